@@ -1,4 +1,4 @@
-"""The shell: driver actor, timers, tracing, the runtime that a host embeds, the command line.
+"""Runs the decider: the driver actor, timers, tracing, the embedding API and the command line.
 
 Every name of the package is imported when it is first asked for: a command that only reads a file
 must not wait for the runtime.

@@ -2,8 +2,8 @@
 
 This package uses no clock, random source, I/O, log or thread.
 
-A rule that is marked ‡ was checked against its alternative in a search; see docs/design.md.
-The function `observe` hides the submodule of that name.
+A rule that is marked ‡ was checked against its alternative in a search of the state space; see
+docs/design.md.  The function `observe` hides the submodule of that name.
 """
 
 from cluster_reconciler.decider.convergence import is_converged

@@ -1,7 +1,8 @@
 """The time that a node's own settings add to the deadlines of the retry policy.
 
-The provider enforces these settings, and gives the better reason.  So a deadline must not come
-before them.  Defaults add nothing: older traces hold the deadlines.
+The provider enforces these settings itself and reports a more precise reason, so the decider's
+deadline must not expire first.  Default settings add no time, so that the deadlines recorded in
+older traces stay valid.
 """
 
 from datetime import datetime, timedelta

@@ -1,7 +1,8 @@
-"""The rules for nodes that are replaced a few at a time: those in `ExpandedShape.paced`.
+"""The rules for rolling updates, which replace the nodes in `ExpandedShape.paced` a few at a time.
 
-- An outdated attempt that is ready, or may be after a takeover, goes on until its turn.  Any other
-  is deleted at once, so that a broken update cannot block its own fix.
+- An outdated attempt that is ready, or may prove ready after a takeover, keeps running until its
+  turn to be replaced.  Any other outdated attempt is deleted at once, so that a broken update
+  cannot block its own fix.
 - Without `max_unavailable`, requested restarts go one at a time, and count only their own nodes.
 - Repairs and new nodes never wait for a turn, so the two limits cannot block each other.
 """

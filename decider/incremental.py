@@ -8,7 +8,8 @@ again when
 
 - the owner of the state has reported a new value of the node (`touch`),
 - a new shape has another spec for it (`expand_shape` keeps equal specs as the same object),
-- a moment has come at which the table may decide otherwise (a heap holds these moments),
+- a moment has come at which the table in `node.py` may decide otherwise (a heap holds these
+  moments),
 - a node that it names has become ready, is not ready any more, or has another address,
 - its stop begins or ceases to wait for the nodes that name it,
 - it is replaced a few at a time, and the shape is new or its trial has ended,
@@ -19,8 +20,8 @@ again when
 - its action was in the last plan: the action may have been refused as stale,
 - it waits because of a limit, and a slot is free.  These nodes are in one queue per gate.
 
-An entry of a heap or queue counts only while its decision is still the kept one.  So no entry has
-to be searched for and removed.
+An entry of a heap or queue is valid only while its decision is still the node's cached decision.
+So no entry has to be searched for and removed.
 """
 
 import heapq

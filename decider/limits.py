@@ -1,7 +1,8 @@
 """Limits concurrent provider calls and node replacements, and orders the nodes that wait.
 
-The nodes with the fewest failures go first, then those with the fewest operations.  In plain order
-of ids, nodes whose creates hang would keep the nodes behind them waiting for ever ‡.
+The nodes with the fewest failures go first, then those with the fewest operations.  If nodes were
+ordered only by id, those whose create calls hang would keep the nodes behind them waiting for ever
+‡.
 """
 
 from typing import Final, Literal

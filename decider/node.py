@@ -6,10 +6,11 @@ nodes, such as limits.
 The order of the rows matters:
 
 - A destroyed node is only removed or restarted.
-- Deleting begins even while an operation is pending.  The result is still taken in: a create that
-  succeeds then is destroyed.
+- Deleting begins even while an operation is pending.  The result is still applied: a machine that
+  is created meanwhile is destroyed.
 - Otherwise a node waits for its one pending operation.
-- Cleanup runs one effect after another, and looks first for what may exist unknown to the state.
+- Cleanup runs one effect after another, and first looks for machines and sessions that may exist
+  without being recorded.
 
 The table in docs/design.md is printed from `ROWS`.
 """

@@ -1,4 +1,4 @@
-"""The decider: observed and desired state in, one plan out.
+"""Computes one plan from the observed state and the desired state.
 
 It changes neither, and the same input always gives the same plan.  It does not know which event led
 to the pass.

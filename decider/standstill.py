@@ -1,4 +1,4 @@
-"""Keeps the time in which the reconciler was suspended from counting against its machines."""
+"""Adjusts the deadlines and bills of nodes after the reconciler was suspended."""
 
 from datetime import datetime, timedelta
 

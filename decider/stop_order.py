@@ -1,7 +1,8 @@
 """Stops a node only after the nodes that use its address.  This rule applies after all others.
 
-Both begin their deletion at once, and only the call that ends the named node's command is held
-back.  Nobody waits for a node that has failed or whose command has ended, nor for a fetch.
+All these nodes begin their deletion at once.  Only the call that stops the referenced node's
+command is delayed.  That call does not wait for nodes that have failed or whose commands have
+ended, nor for a fetch of outputs.
 """
 
 from collections.abc import Iterable

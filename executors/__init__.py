@@ -1,4 +1,4 @@
-"""Carries out what the decider has planned: makes machines, starts nodes, ends both.
+"""Carries out the decider's plans: creates and destroys machines, and starts and stops nodes.
 
 `Executors` takes the driver's effects.  `Provider` is the contract for making machines, and
 `MemoryProvider` is a scripted provider for tests.

@@ -1,4 +1,4 @@
-"""Which optional parts a provider has.  Nothing else tests a provider for a method."""
+"""Detects which optional methods a provider implements.  No other module tests for them."""
 
 import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -1,9 +1,10 @@
-"""The trees that nodes get: the folder of `copy`, its snapshots, and inputs.
+"""Builds the file trees that are sent to nodes: the `copy` folder, its snapshots, and inputs.
 
-A snapshot has the path `FOLDER/FINGERPRINT.tar.gz`, which stores and traces keep.  That file exists
-only if an earlier release or `make_archive` has written it.  `snapshot_store` has the tree.
+State files and traces identify a snapshot by the path `FOLDER/FINGERPRINT.tar.gz`.  That file
+exists only if an earlier release or `make_archive` has written it.  `snapshot_store.py` stores the
+actual content.
 
-Functions are safe for threads.  They raise ProviderError, also soon after `stop` is set.
+The functions are thread-safe.  They raise ProviderError on failure, and soon after `stop` is set.
 """
 
 import os

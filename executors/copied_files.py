@@ -1,10 +1,11 @@
 """Selects the files of the `copy` folder that are sent to nodes.
 
-Left out is `left_out`: globs relative to the folder, as in `outputs`, or absolute paths.  A glob
-that matches every name, such as "." or "*", leaves nothing out.  Of the rest, all that git tracks
-is copied.  So are other files, unless they are generated or a `.gitignore` matches them.
+Paths that match `left_out` are excluded.  Its entries are absolute paths, or globs relative to the
+folder, as in `outputs`.  A glob that matches every name, such as "." or "*", excludes nothing.  Of
+the remaining files, all that git tracks are copied.  Untracked files are copied unless they are
+generated or a `.gitignore` matches them.
 
-Functions are safe for threads.  They raise ProviderError, also soon after `stop` is set.
+The functions are thread-safe.  They raise ProviderError on failure, and soon after `stop` is set.
 """
 
 import os

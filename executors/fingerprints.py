@@ -1,9 +1,9 @@
 """The hash of the names, contents and execute bits in a folder of `copy`.
 
-Shape files are copied, but are no part of it.  They usually lie in the folder, and a changed
-`count` must not restart the nodes as if it were new code.
+Shape files are copied, but are excluded from the hash.  They are usually in the folder, and a
+changed `count` must not restart the nodes as if it were new code.
 
-Functions are safe for threads.  They raise OSError, also soon after `stop` is set.
+The functions are thread-safe.  They raise OSError on failure, and soon after `stop` is set.
 """
 
 import hashlib

@@ -1,4 +1,5 @@
-"""Error texts about a user's code: where it has raised, and what is wrong with its answers.
+"""Builds error messages about user-written providers: where their code raised an exception, and
+what is wrong with a returned value.
 
 The readers are authors of providers, who know our classes but not msgspec.  The texts never show a
 value, since it may be a secret.

@@ -1,7 +1,8 @@
-"""Exec sessions: a command in a node, a port on its loopback, and files from it or to it.
+"""Defines exec sessions, which run a command in a node, connect to one of its ports, or copy files.
 
-A provider with `OpensNodes` answers a request with a socket that carries `node/frames.py`.  That
-socket may be passed on or relayed unread.  Whoever has its end wraps it in a `Visit`:
+A provider with `OpensNodes` answers a request with a socket that carries the frames of
+`node/frames.py`.  That socket may be passed on or relayed unread.  The final client wraps it in a
+`Visit`:
 
     with Visit(provider.open_node(identity, Run((b"nvidia-smi",)))) as visit:
         visit.end_input()

@@ -1,8 +1,9 @@
 """The log of this package: loguru, called on a thread of its own.
 
-A sink belongs to the program that added it, and may block.  Then messages wait for it, the driver
-and the executors don't.  A sink gets each message as if loguru had been called at that place and
-time: name, line, thread, time and `logger.contextualize` are right, and so is `logger.disable`.
+A sink belongs to the program that added it, and may block.  Messages then queue up, so the driver
+and the executors never wait.  A sink receives each message as if loguru had been called directly:
+the name, line, thread and time are the caller's, and `logger.contextualize` and `logger.disable`
+work as usual.
 """
 
 import atexit

@@ -1,4 +1,4 @@
-"""A kind of machine in four methods.  Read this first if you have a cloud of your own.
+"""Defines `Machines`, the four-method interface for a cloud.  Start here to add your own cloud.
 
 You make, list and destroy machines, and say how to reach them.  `MachinesProvider` does the rest:
 it logs in, starts the node's command, watches it and stops it.  A machine needs Linux, `/bin/sh`

@@ -1,4 +1,4 @@
-"""The files and folders of `inputs`: their entries in a tree, and their links for local nodes.
+"""Lists the files and folders of `inputs` for transfer, and links them into local nodes.
 
 Functions raise OSError.
 """

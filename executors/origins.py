@@ -1,7 +1,7 @@
-"""The record of what has made a fetched folder, and the search for a folder by that record.
+"""Records which run and command produced a fetched folder, and finds a folder by that record.
 
 The record is an extended attribute of the folder.  So it moves with the folder in one step, whoever
-moves it, and nothing that lists or copies the outputs meets it.  Where a disk has no such
+moves it, and nothing that lists or copies the outputs sees it.  Where a disk has no such
 attributes, or the record is too long for one, it is a file in `.origins/` beside the folder, named
 after the folder's inode, which a move keeps.
 """

@@ -1,4 +1,4 @@
-"""Optional methods of a provider whose hosts may be silent while it works on with the others."""
+"""Optional methods of a provider that keeps working while some of its hosts are unreachable."""
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol, runtime_checkable

@@ -1,4 +1,4 @@
-"""Lets an exception travel to another process, as out of a `ProcessPoolExecutor`."""
+"""Makes exceptions picklable, so that they can leave a `ProcessPoolExecutor`, for example."""
 
 
 class PicklableError(Exception):

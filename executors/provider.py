@@ -11,8 +11,8 @@ Three rules hold for all methods:
 - **Names.** Derive the external name of everything that you make from the `AttemptIdentity` alone.
   If the answer to a creation is lost, the reconciler asks `find_lease` or `find_bootstrap` instead
   of creating again, and you find the machine or session by this name.
-- **State.** Another process may continue the run.  Keep nothing in memory only that `list_leases`
-  and `find_lease` need.
+- **State.** Another process may continue the run.  `list_leases` and `find_lease` must not depend
+  on data that exists only in memory.
 
 To fail, raise `ProviderError`: it says whether anything was made.  After any other exception out of
 `create_lease` or `start_bootstrap` the reconciler assumes that something may exist, and looks for

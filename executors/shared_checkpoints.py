@@ -1,4 +1,4 @@
-"""The checkpoints of a gang's members, as they would be in one shared folder."""
+"""Merges the checkpoints of a gang's members, as if all had written to one shared folder."""
 
 import os
 import re

@@ -1,4 +1,5 @@
-"""Keeps trees on the disk, with each content once.  For the snapshot `FOLDER/NAME`:
+"""Stores snapshots of file trees on disk, without duplicate content.  For the snapshot
+`FOLDER/NAME`:
 
     FOLDER/trees/NAME.list      its entries; it appears last, and in one step
     FOLDER/trees/content/KEY    whole and synced before it gets this name

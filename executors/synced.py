@@ -1,4 +1,4 @@
-"""Writes that outlast a crash of the machine."""
+"""Writes files durably, so that they survive a crash of the machine."""
 
 import os
 from collections.abc import Sequence

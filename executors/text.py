@@ -1,4 +1,4 @@
-"""Quotes what a user has written, and finds the word that they meant."""
+"""Quotes user input in error messages, and suggests corrections for misspelt words."""
 
 import json
 from collections.abc import Iterable, Sequence

@@ -1,4 +1,4 @@
-"""What a provider offers so that the status shows the use of CPU, memory and GPUs."""
+"""The optional provider interface that reports CPU, memory and GPU usage for the status."""
 
 from collections.abc import Collection, Mapping
 from typing import Annotated, Protocol, runtime_checkable

@@ -3,7 +3,7 @@
 Imports nothing else of this project, and no clock, thread, log or socket.  Every name can be
 imported from this package.
 
-The members of a union are `final`, so that code on the way of every message can ask `type(x) is`.
+The members of a union are `final`, so that code that runs for every message can test `type(x) is`.
 That takes 0.03 µs; an `isinstance` or a `case` that does not match takes 0.18 µs.
 """
 

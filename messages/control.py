@@ -1,4 +1,4 @@
-"""The messages that the driver takes.
+"""The messages that the driver accepts.
 
 Several of them say only that something may have changed: a pass then looks at the whole state.
 """

@@ -1,4 +1,4 @@
-"""What is known of a node, whatever its provider.  Each new observation makes a new record."""
+"""The known facts about a node, for any provider.  Each observation produces a new record."""
 
 from datetime import datetime
 from enum import StrEnum, auto

@@ -1,4 +1,4 @@
-"""What a group says about the end of its command: whether it restarts, where, and what is saved.
+"""A group's settings for when its command ends: whether and where it restarts, and what is saved.
 
 A *life* is one numbered start of a command on a node's machine.  Only nodes with a `Lifecycle` have
 lives.  Other nodes run one command on each machine.

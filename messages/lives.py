@@ -1,4 +1,6 @@
-"""What the reconciler and a provider tell each other about lives and outputs."""
+"""The values that the reconciler and a provider exchange about runs of a command (lives) and their
+outputs.
+"""
 
 from datetime import timedelta
 from enum import StrEnum, auto

@@ -1,7 +1,8 @@
-"""The rows of a group's `matrix`.  Each is one task, which is known by its values.
+"""The rows of a group's `matrix`.  Each is one task, which is identified by its values.
 
-A row keeps its index for as long as the run lasts, also after it was taken out.  Otherwise a new
-value in the middle of a grid would repeat finished tasks, and give one the checkpoint of another.
+A row keeps its index for as long as the run lasts, even after it is removed from the matrix.
+Otherwise a new value in the middle of a grid would repeat finished tasks, and give one the
+checkpoint of another.
 """
 
 import re

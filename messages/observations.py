@@ -1,4 +1,4 @@
-"""What can be observed of a node: results of its operations, and news from outside."""
+"""Observations about a node: the results of its operations, and external events."""
 
 from datetime import timedelta
 from typing import TYPE_CHECKING, final

@@ -1,8 +1,8 @@
-"""The names and values of `reuse`: machines are the nodes of a pool, and tasks take turns on them.
+"""Names and helpers for groups with `reuse`, whose tasks run one after another on pooled machines.
 
-A group with `reuse` has a second group beside it, its pool, which nobody declares.  A pool's node
-owns a machine, with its tags, bill and timer, and runs only the `setup`.  A task's lease is its
-assignment to such a machine.  See "Pools" in docs/design.md.
+A group with `reuse` has an implicit second group, its pool.  A pool's node owns a machine, with its
+tags, bill and timer, and runs only the `setup`.  A task's lease is its assignment to such a
+machine.  See "Pools" in docs/design.md.
 """
 
 from msgspec import Struct

@@ -1,6 +1,6 @@
-"""The desired cluster: groups of nodes, and why a shape is refused.
+"""Defines and validates a shape, which is the desired cluster as groups of nodes.
 
-A shape is checked and copied before it is used, so that a caller may change his own lists and dicts
+A shape is checked and copied before it is used, so that a caller may change its own lists and dicts
 afterwards.
 """
 

@@ -1,8 +1,8 @@
 """Classifies messages that have no machine-readable code.  No other module may parse our texts.
 
 They come from older journals and reconcilers, from plug-ins, and from keepers, whose packets and
-whose stored reasons must stay as they are.  The words here are those that were released, so they do
-not follow a later change of a text.
+whose stored reasons must stay as they are.  The patterns here match the released texts, and must
+not be updated when a text is reworded.
 """
 
 import re

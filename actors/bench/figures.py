@@ -1,4 +1,4 @@
-"""Define every figure of the bench, with its name, description and unit."""
+"""Define every figure that `bench` reports, with its name, description and unit."""
 
 from enum import StrEnum, auto
 

@@ -1,7 +1,7 @@
 """Measure real nodes on this machine: their start, their memory, and a flood of output.
 
-It needs only what version 0.1.0 offers to programs, so that versions can be compared.  With the
-Python of any of them: `python -P local.py [NODES]`.
+This script uses only the public API of version 0.1.0, so that versions can be compared.  Run it
+with the Python environment of any version: `python -P local.py [NODES]`.
 """
 
 import json

@@ -5,8 +5,8 @@ process is started and no connection is opened.
 
 The speed of a machine changes over time, so the peer and ours alternate, and the median counts.
 Times are CPU time of one thread, so other programs do not affect them.  Garbage is not collected
-during a turn.  Before the first turn the peer starts a few nodes without being timed.  This shows
-whether the installed version works, and keeps the time for imports out of the results.
+during a measurement.  Before the first measurement the peer starts a few nodes without being timed.
+This shows whether the installed version works, and keeps the time for imports out of the results.
 
 What is comparable: both start without nodes and request all nodes at once, without a limit on
 simultaneous operations.  Every request is fulfilled before the next pass, and no log is written.

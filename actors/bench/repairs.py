@@ -1,8 +1,9 @@
 """Measure repairs on a ready cluster, through the same actor and host as in production.
 
 In one repair, a node is reported lost and its lease is destroyed.  After a backoff a new attempt
-gets a lease, starts, joins the cluster, is handed over and becomes ready.  `repair_cost` has the
-threads of production, and the driver's also creates the replies.  The others use one thread.
+gets a lease, starts, joins the cluster, is handed over and becomes ready.  `repair_cost` uses the
+same threads as production, and creates the replies on the driver's thread.  The other measurements
+use one thread.
 """
 
 import cProfile

@@ -1,15 +1,15 @@
 """Measure the cost of tracing every message, and the speed of replaying a trace.
 
-Each pair does the same work without a trace and with one: a cluster converges, then nodes are lost
-and repaired one after the other.  The trace goes to a real file.  Neither run writes a log, which
-would make the ratio smaller.
+Each pair of runs does the same work without a trace and with one: a cluster converges, then nodes
+are lost and repaired one after the other.  The trace goes to a real file.  Neither run writes a
+log, which would make the ratio smaller.
 
 Costs are CPU time.  The two runs of a pair alternate every few messages, so that other programs on
 the machine slow down both equally.  Other programs can only add time, and every pair does the same
 work, so each group of messages counts with its minimum over all pairs.
 
-Most of the work for a trace is done by the thread that writes it, at moments of its own.  So the
-ratio over all threads compares whole runs, and the median of the pairs counts.
+Most tracing work happens asynchronously on the writer's thread.  The ratio over all threads
+therefore compares whole runs, and is the median over all pairs.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""`doctor --conformance`: checks a provider's laws on real machines, within a spending limit."""
+"""`doctor --conformance`: tests a provider on real machines, within a spending limit."""
 
 import shlex
 import signal

@@ -1,4 +1,4 @@
-"""`dashboard`: serves the page of the user's runs, until Ctrl-C."""
+"""The subcommand `dashboard`: serves a web page that shows the user's runs, until Ctrl-C."""
 
 import asyncio
 import errno

@@ -2,9 +2,9 @@
 
 Shells expect that: a loop around the program then ends too, and `$?` is 130.
 
-In a container without an init program, this is process 1.  That inherits every orphan, also those
-of `docker exec` and of health checks, and must collect them.  To wait for any child would take exit
-codes from the code that has started it.  So process 1 only does that, and `main` runs in a child.
+In a container without an init program, this is process 1, which must reap every orphan, including
+those of `docker exec` and of health checks.  Waiting for arbitrary children would steal exit codes
+from the code that started them.  So process 1 only reaps, and `main` runs in a child process.
 """
 
 import gc

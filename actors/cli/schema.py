@@ -1,4 +1,4 @@
-"""The subcommand `schema`."""
+"""The subcommand `schema`: prints the JSON schema of shape files."""
 
 import json
 

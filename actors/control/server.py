@@ -1,4 +1,4 @@
-"""Answers on a run's socket.  Each client has a thread of its own, so none holds up another.
+"""Serves requests on a run's socket, with a thread for each client so that none blocks another.
 
 An exec session is handed to its client as a descriptor.  It then needs no thread here, and does
 not count as a client.

@@ -1,7 +1,7 @@
-"""Carries out what the driver returns.
+"""Executes the instructions that the driver returns.
 
-The runtime, the stepped clusters of tests, the bench and the replay of a trace all do it here, each
-with a `DriverHost` of its own.
+The runtime, the stepped clusters of tests, the bench and the replay of a trace all use this module,
+each with a `DriverHost` of its own.
 """
 
 from collections.abc import Sequence

@@ -1,13 +1,16 @@
-"""The driver: the only owner of the observed state, one message and one pass at a time.
+"""The driver, which alone owns the cluster's observed state.  It handles one message or one
+planning pass at a time.
 
-It knows no clock or executor.  `handle` returns what is to be done, as a list; `carry_out` does it.
+The driver uses no clock or executor.  `handle` returns a list of instructions, which `carry_out`
+executes.
 
-A message is folded into the state, or refused with a reason in the node's story.  Each folded
-message queues a pass, unless one is queued.  A pass plans from the latest state and shape, applies
-each action that is still valid, and records an operation as pending before its effect leaves.
+A message is either applied to the state, or refused with a reason in the node's history.  Each
+applied message queues a pass, unless one is already queued.  A pass plans from the latest state and
+shape, applies each action that is still valid, and records an operation as pending before sending
+it to the executors.
 
-A deadline goes to the end of the mailbox before it is judged, so a result that is already waiting
-there counts as in time.  A result that comes after the expiry is refused.
+When a deadline passes, its check is queued at the end of the mailbox, so a result that is already
+waiting there counts as on time.  A result that arrives after that check is refused.
 
 See "The way of a message" in docs/design.md.
 """

@@ -1,4 +1,4 @@
-"""Keeps `ClusterState.gatherings` up to date."""
+"""Updates `ClusterState.gatherings`, which tracks the gangs that wait for missing machines."""
 
 import heapq
 from datetime import datetime

@@ -1,4 +1,5 @@
-"""Checks the decider's invariants in a running driver, in tests and in a host that asks for it.
+"""Checks the decider's invariants in a running driver, in tests and in embedding programs that
+enable the checks.
 
 It repairs nothing.  See "What always holds" in docs/design.md.
 """

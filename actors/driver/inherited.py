@@ -1,6 +1,7 @@
 """The attempts that a driver takes over from an earlier process.
 
-Each begins as a create whose outcome is unknown.  See "Taking over" in docs/design.md.
+Each attempt starts out as a request to create a machine whose outcome is unknown.  See "Taking
+over" in docs/design.md.
 """
 
 from datetime import datetime, timedelta

@@ -1,6 +1,6 @@
 """Turns a restart, move, eviction, stop or start of nodes into the next shape.
 
-The generation stays: it belongs to the caller, who may count it in a file.
+The shape's generation number is not changed, because the caller owns it and may keep it in a file.
 """
 
 from datetime import datetime

@@ -1,8 +1,8 @@
-"""Makes the plan of a pass from the nodes that changed, and now and then compares it with the full
-plan, which looks at every node.
+"""Plans incrementally from the nodes that changed, and periodically compares the result with the
+full plan, which considers every node.
 
 The full plan is right by definition.  If the two differ, which is a defect, both are reported and
-every later answer comes from all nodes: slower, but right.
+only full plans are used from then on, which is slower but correct.
 
 The pass after each safety tick compares the plan, what is overdue, how many operations are in
 flight, and whether the cluster is converged.

@@ -1,4 +1,4 @@
-"""The address at which metrics are served.  No name is looked up."""
+"""Parses the address at which metrics are served, without resolving host names."""
 
 import re
 from ipaddress import ip_address

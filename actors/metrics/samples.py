@@ -3,8 +3,8 @@
 A label's value is the name of a run, group or provider, or one of a fixed list.  Nothing that a
 node or a provider says, and nothing of a command, gets into a metric.
 
-A scrape sends no message to the driver, so it neither waits for it nor holds it up, and leaves
-nothing in the trace.
+A scrape sends no message to the driver.  It therefore never waits for or delays the driver, and
+does not appear in the trace.
 """
 
 import threading

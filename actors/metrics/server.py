@@ -1,6 +1,7 @@
 """Serves a collector over HTTP.
 
-prometheus-client's own server keeps a thread for each client that stays silent, without a limit.
+prometheus-client's own server is not used, because it keeps a thread for each silent client,
+without a limit.
 """
 
 import errno

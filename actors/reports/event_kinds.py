@@ -1,4 +1,4 @@
-"""The kinds of events, and what an event says."""
+"""Defines the kinds of cluster events, and the fields of an event."""
 
 from enum import StrEnum, auto
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""The figures and words for what a run costs."""
+"""Computes and formats the costs of a run."""
 
 from datetime import datetime, timedelta
 

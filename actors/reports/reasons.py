@@ -1,4 +1,4 @@
-"""Puts the reasons of failures and waits into the words that people know."""
+"""Rewords the internal reasons for failures and waits in terms that users know."""
 
 from datetime import datetime
 from functools import lru_cache

@@ -1,4 +1,4 @@
-"""Which code and command a node has run, and whether its group has others by now."""
+"""Reports which code and command a node has run, and whether they are outdated."""
 
 import os
 from hashlib import sha256

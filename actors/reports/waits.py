@@ -1,7 +1,7 @@
 """Describes what nodes are waiting for, and when their configured time limits end.
 
-The state holds only the decider's deadlines, which are later.  When a wait began is counted back
-from them.
+The state holds only the decider's deadlines, which are later than the configured limits.  The start
+of a wait is calculated backwards from those deadlines.
 """
 
 import re

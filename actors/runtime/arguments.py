@@ -1,6 +1,6 @@
 """Checks the arguments of `Cluster.start` before anything is started.
 
-Only looks whether the needed methods exist; it calls none of them.
+The checks only test that required methods exist, and call none of them.
 """
 
 from collections.abc import Iterable

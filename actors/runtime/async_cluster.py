@@ -2,7 +2,7 @@
 
 A wait holds no thread, so it can be cancelled at any moment.  A call that blocks gets a thread of
 its own and always runs to its end; a cancellation takes effect after it.  The loop's executor is
-not used, because the host may keep it busy.
+not used, because the embedding program may keep it busy.
 """
 
 # ruff: noqa: ASYNC109  # unlike `asyncio.timeout`, these timeouts raise errors that name the nodes

@@ -1,4 +1,4 @@
-"""The drain of a cluster: it deletes all nodes, and names what may be left."""
+"""Drains a cluster: deletes all nodes, and reports the machines that may be left behind."""
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta

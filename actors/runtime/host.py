@@ -1,4 +1,4 @@
-"""Does what the driver wants done: operations, timers, events, log and trace.
+"""Carries out the driver's instructions: operations, timers, events, logging and tracing.
 
 It is called in the driver's thread.
 """

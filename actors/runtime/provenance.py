@@ -1,7 +1,8 @@
-"""Ties fetched folders to the run that made them, around the calls to providers of every kind.
+"""Records which run produced each fetched output folder, by wrapping the calls to providers.
 
-A fetch leaves a record on its folder, and the record's id in the node's life.  A start finds the
-folders that it puts back or passes on by these ids, because other runs may share `outputs_to`.
+A fetch attaches an origin record to its folder, and stores the record's id in the node's state.
+When a command starts, the folders to restore or to pass on as inputs are found by these ids,
+because other runs may share `outputs_to`.
 """
 
 import errno

@@ -1,8 +1,9 @@
-"""Knows when two fingerprints stand for the same code, though they differ.
+"""Detects when two different fingerprints of a `copy` folder stand for the same code.
 
-What counts as code can change while no file does: when a run is started from another file in the
-folder, and at an upgrade from a release that asked no git and took every file that looked like a
-shape file for one.  That must not pass for an edit, for which `apply` would restart jobs.
+The set of files that count as code can change without any edit.  This happens when a run is started
+from another shape file in the folder, and after an upgrade from a release that did not consult git
+and excluded every file that looked like a shape file.  Such a change must not count as an edit, for
+which `apply` would restart jobs.
 """
 
 import os

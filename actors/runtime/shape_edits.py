@@ -1,4 +1,4 @@
-"""Makes a shape from another one."""
+"""Functions that return a modified copy of a cluster shape."""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,5 @@
-"""Saves the `copy` folders of groups with a lifecycle, so that an edit reaches no node by chance.
+"""Saves the `copy` folders of groups with a lifecycle, so that later edits do not reach nodes by
+accident.
 
 A retry, a queued task and a node on a new machine all get the snapshot.  A new one is taken when
 the group's command changes, and by `restart` and `update_code`.

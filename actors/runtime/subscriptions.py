@@ -1,7 +1,8 @@
 """Gives events to readers in other threads.
 
 A reader that is too slow loses the oldest events, and gets an event that says how many.  It never
-makes the driver wait.  The nodes' output has its own buffer, so it pushes out nothing but output.
+makes the driver wait.  The nodes' output has its own buffer, so a flood of output cannot displace
+other events.
 """
 
 import threading

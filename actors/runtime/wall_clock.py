@@ -1,7 +1,7 @@
-"""Turns the cluster's times into those of the wall clock, where they are shown.
+"""Converts times from the cluster's clock to the wall clock, for display.
 
-The cluster's clock stands still while the machine sleeps, and ignores a wall clock that is set.
-That is right for deadlines and for a replay, but a person compares what is shown with a watch.
+The cluster's clock pauses while the machine sleeps, and ignores adjustments of the system clock.
+That suits deadlines and replays, but users expect displayed times to match the time of day.
 """
 
 import threading

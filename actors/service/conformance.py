@@ -1,4 +1,4 @@
-"""Prepares a run of the conformance kit with the provider and the machine of a file's group."""
+"""Prepares the conformance tests, using the provider and machine type of a shape file's group."""
 
 import math
 from collections.abc import Sequence

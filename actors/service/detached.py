@@ -1,6 +1,7 @@
 """Starts the supervisor of a run in a process of its own, and waits until the run has started.
 
-That process computes the quote and gets the answer from this one, so providers are made only once.
+The new process computes the price quote and receives the user's answer from this process, so
+providers are created only once.
 """
 
 from collections.abc import Callable, Sequence

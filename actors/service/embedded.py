@@ -1,4 +1,6 @@
-"""`Cluster.from_file` and `serve=`: the supervisor of `up`, inside a host program."""
+"""Implements `Cluster.from_file` and `serve=` by running the supervisor of `up` inside the user's
+program.
+"""
 
 import os
 from collections.abc import Callable, Sequence

@@ -1,7 +1,7 @@
 """Finds a node's provider and attempt by its name, for `exec`, `cp` and `port-forward`.
 
 A node with a machine is found in the state without a message to the driver, so a thousand sessions
-cost it nothing.
+put no load on the driver.
 """
 
 import socket

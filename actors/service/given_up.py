@@ -1,7 +1,7 @@
 """Keeps trying to clean up nodes that were abandoned on an unreachable host.
 
-A provider tries only the hosts of its list.  This covers a host that has left the list, and a
-provider that was removed or has other settings.
+A provider retries only the hosts in its own list.  This module covers hosts that were removed from
+that list, and providers that were removed or reconfigured.
 """
 
 import threading

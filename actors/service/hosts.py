@@ -1,4 +1,4 @@
-"""Answers the requests of `hosts`, with the providers of a cluster or with new ones."""
+"""Serves the subcommand `hosts`, using a running cluster's providers or newly created ones."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing

@@ -1,4 +1,4 @@
-"""Starts a cluster with its folder, its store and its socket, and ends these."""
+"""Starts and shuts down a cluster together with its run folder, state file and control socket."""
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,7 @@
-"""Owns one run, from its start to its end.  It knows no terminal, signal or exit code.
+"""Manages one run from start to end.  Terminals, signals and exit codes are left to the caller.
 
-The thread that calls `run` makes all decisions.  Other threads wait for what may happen, and put
-into `_tasks` what that thread has to do then.  A task that returns a `RunEnd` ends the run.
+The thread that calls `run` makes all decisions.  Other threads wait for events, and queue work for
+that thread in `_tasks`.  A task that returns a `RunEnd` ends the run.
 """
 
 import threading

@@ -1,1 +1,1 @@
-"""The file with which the next process takes a run over, and the first state made from it."""
+"""Writes the state file from which a later reconciler takes a run over, and restores the state."""

@@ -1,13 +1,13 @@
-"""The file in which a run keeps what the next process needs to take over.
+"""Reads and writes the state file, which holds what the next reconciler needs to take over a run.
 
-It is one JSON object: a version, a checksum and the `Stored`.  A new field with a default needs no
-new version, unless an older release would do harm without it.
+The file is one JSON object with a version, a checksum and a `Stored` value.  A new field with a
+default needs no new version, unless an older release would do harm by ignoring it.
 
-A sweep would write all its results again for each task.  So from `RESTING_MANY` results on, changes
-are appended to `FILE.changes` until that is twice as large as the file.  Each line is such an
-object, with only the new results, and with the `series` of the file that it continues.  A
-damaged line therefore costs at most its own results.  The rows of a `matrix` are only in the file,
-which is replaced when a shape with one changes.
+Rewriting all results after each task would be slow for a large sweep.  So from `RESTING_MANY`
+results on, changes are appended to `FILE.changes` until that is twice as large as the file.  Each
+line is such an object, with only the new results, and with the `series` of the file that it
+continues.  A damaged line therefore costs at most its own results.  The rows of a `matrix` are only
+in the file, which is replaced when a shape with one changes.
 """
 
 import fcntl

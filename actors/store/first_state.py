@@ -3,14 +3,14 @@ It does no I/O.
 
 The runtime, the simulator and the search all use it.  See "Taking over" in docs/design.md.
 
-- An attempt that fits the shape is attached.  One with an old spec that the file has is replaced,
-  in its turn if the group has `max_unavailable`.  One of an unknown spec is replaced at once.
-- An attempt is destroyed if it had failed or was being deleted, if its provider is no `KeepsNodes`,
-  or if it is dead and has no lives.
+- An attempt that fits the shape is attached.  An attempt whose outdated spec is in the file is
+  replaced, subject to `max_unavailable`.  An attempt with an unknown spec is replaced at once.
+- An attempt is destroyed if it had failed or was being deleted, if its provider does not implement
+  `KeepsNodes`, or if it is dead and has no lives.
 - Of several attempts of one node the newest usable one stays.  The others are destroyed under the
   name NODE~ATTEMPT.
 - An attempt of a provider that is not configured stays in the file, and is reported as left over.
-- A listing knows better than the file which task has its turn on a pool's machine.
+- If a listing and the file disagree on which task is using a pool's machine, the listing wins.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,4 +1,4 @@
-"""Writes the first stored file of `up --failed`, which continues the jobs of an ended run."""
+"""Writes the initial state file for `up --failed`, which continues the jobs of an ended run."""
 
 from collections.abc import Mapping
 from datetime import datetime, timedelta

@@ -1,4 +1,4 @@
-"""Follows the driver's state, and says what the stored file should hold.  Pure."""
+"""Tracks the driver's state, and computes the content of the state file.  It does no I/O."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable

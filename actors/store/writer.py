@@ -1,7 +1,7 @@
-"""Keeps the stored file up to date, in a thread of its own.
+"""Keeps the state file up to date, on a background thread.
 
-An executor waits until the file has its attempt, and one write serves all that wait.  While the
-disk is full or hangs nobody waits.
+An executor waits until its attempt has been written to the file, and one write releases all waiting
+executors.  While the disk is full or hangs, executors proceed without waiting.
 """
 
 import threading

@@ -3,10 +3,11 @@
 A `FrameHandler` decides who is a member.  No peer can block the thread or keep nodes out:
 
 - A connection is closed `hello_timeout` after its accept, unless it has sent a valid hello.
-- At most `strangers_max` connections without a valid hello are open.  For a new one, a refused one
-  is closed, or else the oldest.
+- At most `strangers_max` connections without a valid hello are open.  To make room for another, a
+  refused connection is closed, or else the oldest.
 - Each round reads a connection at most once.  Unsent answers take at most `ANSWER_BYTES_MAX`.
-- If no file descriptor is free, such a connection is closed too.  Without one, accepting pauses.
+- If no file descriptor is free, a connection without a valid hello is closed.  If there is none,
+  accepting pauses.
 """
 
 import errno

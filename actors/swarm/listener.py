@@ -1,6 +1,6 @@
 """Tells the runtime which nodes have joined and which are lost.
 
-`SwarmSource` is what the runtime needs; a host that tracks its nodes itself can provide its own.
+`SwarmSource` is what the runtime needs; a program that tracks its nodes itself can provide its own.
 `SwarmListener` is the built-in one, which nodes connect to.  It applies the rules of `members` to
 the messages that `connections` receives.
 """

@@ -1,4 +1,4 @@
-"""The base class of every actor, and the register of those of one runtime.
+"""The base class of every actor, and the registry of one runtime's actors.
 
 pykka provides the actor and its mailbox.  But with pykka alone (4.5, `_actor.py`), an exception in
 handling a message ends the actor, a BaseException in one actor stops all actors, and messages that

@@ -1,4 +1,4 @@
-"""The clocks that every time in states and messages comes from, as an aware UTC datetime.
+"""The clocks that supply all times in states and messages, as timezone-aware UTC datetimes.
 
 A clock never goes back and never raises: at `END_OF_TIME` it stops.
 """

@@ -1,5 +1,5 @@
-"""Describes messages in a few words, for stories and logs, in the words that people know: machine,
-start, command.  docs/reference/glossary.md has the code's names for them.
+"""Describes messages briefly for node histories and logs, in user-facing terms such as machine,
+start and command. docs/reference/glossary.md lists the corresponding names in the code.
 
 Only chosen fields are shown, because a whole message may hold an environment or a token.
 """

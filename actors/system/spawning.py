@@ -1,6 +1,6 @@
 """Starts the actors of the executors: each on a thread of its own, or stepped without threads.
 
-Both are a `Spawner` of `executors.provider`.
+Both variants implement `Spawner` from `executors.provider`.
 """
 
 import threading

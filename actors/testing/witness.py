@@ -1,4 +1,4 @@
-"""Tells the oracle which machines really exist.
+"""Reports which machines really exist, so that `oracle.py` can check the driver's state.
 
 A provider for tests says this in its attribute `world`, whatever its answers are, as
 `MemoryProvider` does.  For other providers `list_leases` is used, which must not lag or fail.

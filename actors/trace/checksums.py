@@ -1,4 +1,4 @@
-"""Marks: what a trace holds in place of whole states, plans and effects.
+"""Computes marks: the summaries that a trace stores instead of whole states, plans and effects.
 
 A mark is a checksum with a few plain values, which are there to describe a difference.  The run and
 its replay both compute marks; `differences` compares them.

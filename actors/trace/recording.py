@@ -1,4 +1,4 @@
-"""Collects what the driver did for one message, and makes a line of the trace of it.
+"""Collects what the driver did for one message, and turns that into one line of the trace.
 
 `TraceRecording` runs in the driver's thread and only collects: nodes, plans and effects are frozen,
 so they are handed over as they are.  `line_of` computes the checksums, later and in any thread.  If

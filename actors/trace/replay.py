@@ -2,9 +2,9 @@
 
 The driver's decisions depend only on the messages, their times, the executor's answers and the
 seed.  All of these are in the trace, so the replay gets the same states, and shows what the trace
-does not hold, such as the command of each operation.  The marks in each line prove that the states
-are the same.  A replay has no side effects: effects are noted and not executed, and the answers of
-the executor come from the trace.
+does not hold, such as the command of each operation.  The checksums in each line prove that the
+states are the same.  A replay has no side effects: effects are noted and not executed, and the
+answers of the executor come from the trace.
 """
 
 from collections import deque

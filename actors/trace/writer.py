@@ -1,9 +1,8 @@
 """Writes a trace file.
 
-A thread of its own computes the checksums, encodes the lines and writes them: a killed process
-loses those of its last moments.  Nothing is forced to the disk.  No line is missing in between: if
-the file can't be written, or too slowly, the trace ends with one error in the log, and the driver
-goes on.
+A background thread computes the checksums, encodes the lines and writes them without syncing, so a
+killed process loses its last lines.  A trace never has gaps: if writing fails or is too slow, the
+trace ends, one error is logged, and the driver continues.
 
 A message waits twice: to be encoded (`WAITING_MAX`), and for the disk (`BYTES_MAX`).  Only the
 second limit ends the trace.  The first one is also reached when a busy driver leaves the thread too

@@ -1,7 +1,7 @@
 """Authenticates the dashboard's requests, and limits its connections.
 
 Other users of the machine, other servers on its ports, and any site in the owner's browser can all
-reach a port on loopback.  Only the token tells the owner from them.
+reach a port on loopback.  Only the token distinguishes the owner's requests from theirs.
 
 The token is in a header and in no cookie, because all ports of a host share their cookies.
 """

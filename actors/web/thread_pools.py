@@ -1,4 +1,6 @@
-"""Threads for the calls that block.  Each run has its own, so that none holds up another."""
+"""Thread pools for the dashboard's blocking calls.  Each run has its own pool, so that a slow run
+does not delay the others.
+"""
 
 import asyncio
 import threading

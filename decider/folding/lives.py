@@ -1,4 +1,5 @@
-"""Applies the end of a life, and the results of stops and fetches, to a node.
+"""Applies the end of a life (one run of a command), and the results of stops and fetches, to a
+node.
 
 When a life ends, its session is forgotten at once.  A stop needs no session, and its result reports
 the end again.  So an end is not lost if its own report comes too late.

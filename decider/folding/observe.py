@@ -5,7 +5,8 @@
 - A result is ignored unless it answers the pending operation.
 - A report of a session is ignored unless it is the active one.  While a start is running or has an
   unknown outcome, reports are kept until its session is known.
-- After an attempt has failed, only results are taken in, because cleanup needs their facts.
+- After an attempt has failed, only results of operations are applied, because cleanup needs their
+  facts.
 """
 
 from datetime import datetime, timedelta

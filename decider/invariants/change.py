@@ -1,9 +1,9 @@
 """Checks of the change from a node's value to its next one.
 
-An attempt changes in four ways: BeginDelete, MarkDestroyed, an operation is recorded, or something
-is taken in (a result, a report or a passed deadline).  Of the first three every field is known, so
-the whole value is compared.  Of the last it is checked that each fact came or went with the result
-of an operation that can cause it.
+An attempt changes in four ways: by BeginDelete, by MarkDestroyed, by recording an operation, or by
+applying an observation (a result, a report or a passed deadline).  The first three determine every
+field, so the whole value is compared.  For an observation, each fact that appears or disappears
+must be explained by the result of an operation that can cause that.
 """
 
 from msgspec import Struct

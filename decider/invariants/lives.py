@@ -2,13 +2,15 @@
 
 - No success is repeated, unless the job's work or the jobs before it were changed, or its restart
   was asked for.
-- No machine goes before its outputs are fetched or named as lost.
+- No machine is destroyed before its outputs are fetched or reported as lost.
 - No two lives of a node, and no two epochs of a gang, run at the same time.
-- A copy of checkpoints gives way only to a newer one or to a fetch that is not cut.  It is put back
-  on the next machine, and never on the same.
-- A try is given back only after a new copy and a lost machine, or a few times because of a host.
+- A copy of checkpoints is replaced only by a newer copy or by a fetch with complete checkpoints.
+  It is restored on the next machine, never on the machine that it came from.
+- A try is refunded only if a machine is lost after a new checkpoint copy, or a few times because of
+  a faulty host.
 - `parallel`, `after` and `max_unavailable` hold.
-- No member of a gang holds a machine in vain for longer than `gather_timeout`.
+- No member of a gang holds a machine while waiting for the other members for longer than
+  `gather_timeout`.
 - A member that was released gives its machine back at once, and asks for no other.
 - A position in a queue is not given up, nor the user's own machine on which the command has run.
 """

@@ -1,4 +1,4 @@
-"""Checks of one node.
+"""Checks the invariants of a single node's state.
 
 They follow from the rules and do not call the decider's own code, which would only agree with
 itself.

@@ -1,4 +1,4 @@
-"""Checks of a state, a step, a plan and a dispatch.
+"""Checks the invariants of a cluster state, a state change, a plan and a dispatched operation.
 
 Each check raises AssertionError with the node, what was expected and what was found.  Drivers run
 the checks in tests, and when their caller asks for it.  See "What always holds" in docs/design.md.

@@ -1,4 +1,4 @@
-"""The limit on how long a gang holds machines while it lacks others.
+"""Limits how long a gang holds some of its machines while it waits for the rest.
 
                   gather_timeout is over               the machines are gone
     asks -> partial ---------------------> gives them back ---------------------> pauses -> asks

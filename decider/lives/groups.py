@@ -1,8 +1,8 @@
 """Summarises each group's state, such as whether a gang is complete or a job has succeeded.
 
 Each node has a `Condition`, and each group counts the conditions of its nodes.  So one event costs
-the same in a group of any size.  Both planners use this class: one fills a new one in each pass,
-and the other updates the nodes that have changed.
+the same in a group of any size.  The full planner rebuilds the counts in each pass, and the
+incremental planner updates only the nodes that have changed.
 """
 
 from collections import Counter, defaultdict

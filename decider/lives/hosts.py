@@ -7,10 +7,10 @@ Only failures since a host's latest success count against it, and only if anothe
   the whole queue before any job has ended elsewhere.
 - It is BAD when jobs that have succeeded elsewhere have failed there `STRIKES` times.
 
-Both get no more jobs.  No job is moved while it has a try left, so none loses files that it would
-have kept.  One that has none left gets back those that it has used on BAD hosts.  If it has failed
-only on suspect hosts, it gets one try on another, which shows who is at fault.  A job
-with `retries = 0` or `restart = "never"` gets no try back.
+FAILING and BAD hosts get no more jobs.  A job is not moved while it has a try left, so that it
+keeps its files.  A job with no tries left is refunded the tries that it used on BAD hosts.  If it
+has failed only on suspect hosts, it gets one try on another host, which shows whether the job or
+the host is at fault.  A job with `retries = 0` or `restart = "never"` gets no refund.
 
 The evidence is in the jobs' lives, so the judgement needs nothing else to survive a takeover.  The
 members of a gang fail as one, and services never succeed, so neither gives evidence.

@@ -1,10 +1,12 @@
 """Finds the jobs that must run again because a `matrix` job in their `after` has changed.
 
-A new shape may give the jobs before a step work to do, or other rows.  The step's nodes are then
-marked, which outdates them.  The mark is part of their lives, so it outlasts a stop and a kill.
-Only the difference between two shapes counts, so a takeover with the same shape marks nothing.
+A new shape may give a `matrix` job new work or different rows.  The nodes of the jobs that depend
+on it are then marked as outdated.  The flag is stored in each node's `Life`, so it survives a stop
+and a killed reconciler.  Only the difference between two shapes counts, so a takeover with the same
+shape marks nothing.
 
-Other jobs do not count: released versions promise that their `restart` leaves later steps alone.
+Jobs without a `matrix` do not have this effect, because released versions promise that restarting
+them leaves dependent jobs alone.
 """
 
 from collections.abc import Mapping

@@ -1,9 +1,9 @@
-"""Which task gets which machine of its pool, and which machines the pool needs.
+"""Assigns the tasks of a group with `reuse` to machines, and decides how many machines it needs.
 
 - A machine has at most one task, from that task's create until its attempt is destroyed.  Meanwhile
   its own node takes no step, so it is destroyed only after the task's stop and fetch.
-- The one exception is a task whose cleanup fails.  The machine goes then, and the task waits
-  for its confirmed end, so it never runs again while that machine may exist.
+- The one exception is a task whose cleanup fails.  The machine is then destroyed, and the task
+  waits until that is confirmed, so the task never runs again while that machine may exist.
 - A pool has as many machines as there are due and unfinished tasks, up to `parallel`.  A spare one
   is given back after `idle_timeout`.
 

@@ -1,6 +1,6 @@
-"""The next step of a node whose group has a lifecycle.
+"""Decides the next step of a node whose group has a lifecycle.
 
-These rules come before the table in `node.py`, and leave to it what they share with other nodes:
+These rules come before the table in `node.py`, which still handles the steps that all nodes share:
 getting a machine, starting a session, the hand-over and the destroy.  See "Lives and jobs" in
 docs/design.md.
 

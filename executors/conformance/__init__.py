@@ -1,4 +1,4 @@
-"""The laws of a provider, as tests to run on your own.  See docs/extending/conformance.md.
+"""Conformance tests ("laws") to run against your own provider.  See docs/extending/conformance.md.
 
     class TestMyCloud(ProviderLaws):
         @pytest.fixture

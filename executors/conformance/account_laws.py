@@ -1,4 +1,4 @@
-"""The laws that only a real account can prove.  Each returns what it has seen.
+"""Conformance tests (laws) that need a real cloud account.  Each returns what it observed.
 
 A failure shows the law's docstring.
 """

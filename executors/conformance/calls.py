@@ -1,4 +1,4 @@
-"""Calls a provider as the reconciler does: on another thread, with a limit and checked answers."""
+"""Calls a provider as the reconciler does: on another thread, with a timeout and validation."""
 
 import threading
 from collections.abc import Callable, Sequence

@@ -1,4 +1,6 @@
-"""Destroys what a trial has made.  The provider may be broken, so no failure stops the rest."""
+"""Destroys everything that a conformance test has created.  The provider may be broken, so the
+cleanup continues after errors.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The laws of `OpensNodes`.  A failure shows the law's docstring."""
+"""Conformance tests (laws) for `OpensNodes`.  A failure shows the law's docstring."""
 
 import os
 import secrets

@@ -1,4 +1,4 @@
-"""The laws of `RunsLives`.  A failure shows the law's docstring."""
+"""Conformance tests (laws) for `RunsLives`.  A failure shows the law's docstring."""
 
 from datetime import timedelta
 from pathlib import Path

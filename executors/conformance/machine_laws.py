@@ -1,4 +1,6 @@
-"""The laws about making, finding and destroying machines.  A failure shows the law's docstring."""
+"""Conformance tests (laws) for creating, finding and destroying machines.  A failure shows the
+law's docstring.
+"""
 
 from contextlib import closing
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Counts what the machines of the laws cost, and keeps them within an amount."""
+"""Tracks the cost of the machines that conformance tests rent, and enforces a spending limit."""
 
 import math
 import threading

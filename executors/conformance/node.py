@@ -1,4 +1,4 @@
-"""Records what is heard of one node: from its provider, and from the node through its ticket."""
+"""Records the reports about a node under test, from its provider and its swarm connection."""
 
 import json
 import secrets

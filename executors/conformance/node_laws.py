@@ -1,4 +1,4 @@
-"""The laws about starting, watching, ending and taking over nodes.
+"""Conformance tests (laws) for starting, watching, ending and taking over nodes.
 
 A failure shows the law's docstring.
 """

@@ -1,4 +1,4 @@
-"""The laws of `FetchesOutputs`.  A failure shows the law's docstring."""
+"""Conformance tests (laws) for `FetchesOutputs`.  A failure shows the law's docstring."""
 
 import shlex
 from collections.abc import Iterator

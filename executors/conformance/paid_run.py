@@ -1,4 +1,4 @@
-"""Runs the laws one after the other on rented machines, for as long as the money lasts."""
+"""Runs the conformance tests in sequence on rented machines, within a spending limit."""
 
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

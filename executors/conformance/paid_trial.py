@@ -1,4 +1,6 @@
-"""One law on rented machines: each is admitted by the meter, and the law can be cut short."""
+"""Runs one conformance test on rented machines.  Each rental must fit the spending limit, and the
+test can be interrupted.
+"""
 
 import time
 from collections.abc import Callable

@@ -1,4 +1,5 @@
-"""The laws of `stop_signal` and `before_stop`.  A failure shows the law's docstring.
+"""Conformance tests (laws) for `stop_signal` and `before_stop`.  A failure shows the law's
+docstring.
 
 Each applies only to a provider that lists its option in `boot_options`.
 """

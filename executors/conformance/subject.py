@@ -1,4 +1,4 @@
-"""What the author of a provider tells the conformance kit."""
+"""Describes the provider under test to the conformance kit."""
 
 import time
 from collections.abc import Callable, Mapping

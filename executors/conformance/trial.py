@@ -1,4 +1,4 @@
-"""The steps that laws are written in.  A trial remembers all that it makes, for the cleanup."""
+"""The building blocks of conformance tests.  A `Trial` tracks what it creates, for cleanup."""
 
 import re
 import secrets

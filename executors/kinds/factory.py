@@ -1,4 +1,4 @@
-"""Makes the provider that an entry of a shape file describes, be its kind built in or a plug-in."""
+"""Creates the built-in or plug-in provider that an entry of a shape file describes."""
 
 import inspect
 import os

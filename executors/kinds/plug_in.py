@@ -1,4 +1,4 @@
-"""The kind that stands for all kinds that users write.  Only `make` runs any of their code."""
+"""The `Kind` that represents every user-written provider.  Only `make` runs the user's code."""
 
 import re
 import sys

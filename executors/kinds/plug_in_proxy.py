@@ -1,4 +1,6 @@
-"""Gives a plug-in the name of its table, and keeps the secrets of that table out of its errors."""
+"""Wraps a plug-in provider, to give it its name from the shape file and to mask its secret settings
+in errors.
+"""
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial

@@ -1,8 +1,8 @@
 """Detects when a command's checkpoints are completely written, without help from the command.
 
 They are *at rest* when no process has one open for writing, and none has changed for `QUIET_S`.  A
-program that saves more often than that gets a shorter time, once its rhythm is known.  Logs among
-them never rest, so they count for nothing here.
+program that saves more often than that gets a shorter time, once its interval is known.  Log files
+among the checkpoints change constantly, so they are ignored.
 
     FOLDER/checkpoints.json   the globs, and their mark if one was open at the latest `probe`
 

@@ -4,7 +4,7 @@ The best way that the machine allows is taken:
 
 1. The keeper is process 1 of a pid namespace, and all other processes there are the node's.
 2. It adopts orphans, so all processes of the node stay its descendants.
-3. It finds them by the mark in their environment, and by the groups of its own children.
+3. It finds them by a marker in their environment, and by the process groups of its own children.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Packs and unpacks the tar streams of `cp`, for Docker, plug-ins and earlier releases.  See also
 `sync.py`.
 
-The stream's first member is what was named, and all others lie in it.  Modes, times, hard links and
-holes are kept.  A link that was named is followed; links in a folder stay links.  Functions raise
-OSError.
+The stream's first member is the path that the user named, and all other members are inside it.
+Modes, times, hard links and holes are kept.  A link that was named is followed; links in a folder
+stay links.  Functions raise OSError.
 """
 
 from __future__ import annotations

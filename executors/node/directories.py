@@ -7,7 +7,7 @@
     ROOT/NAME/held        locked by each agent that wants the directory
     ROOT/NAME/until.json  how long it stays taken after its last agent has left
     ROOT/NAME/busy        locked while files are unpacked or removed
-    ROOT/NAME/task-N/     a task that has its turn there; see `task_directories.py`
+    ROOT/NAME/task-N/     a task that uses this machine; see `task_directories.py`
     ROOT/next-NODE/       a directory without a node: it keeps the slot from one attempt to the next
     ROOT/ended/NAME/      the logs of a node that has failed
     ROOT/kept/NAME/       a working folder whose outputs were not fetched; only a person removes it

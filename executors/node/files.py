@@ -2,7 +2,7 @@
 
 `folder` is the node's own folder, which has the records below.  `work` is where its command starts.
 
-    begun                    its age is that of the first command; older files are not the command's
+    begun                    dated to the first command's start; older files are not its results
     outputs.json             the declared outputs, and whether they were fetched since the start
     found.json               with a `workdir`: the files that the outputs matched before the start
 

@@ -1,8 +1,8 @@
 """Finds this host's own folder in a state directory that other hosts may share.
 
-No single fact tells a host from the others.  It may be renamed, copies of one image have one name
-and one machine id, and a reboot changes all that the kernel has drawn.  So each folder records the
-facts of its host, and a host takes the folder that agrees with it best.
+No single property identifies a host.  A host may be renamed, clones of one image share a name and a
+machine id, and a reboot changes the kernel's random ids.  So each folder records several properties
+of its host, and a host uses the folder that matches best.
 
 A folder matches by the boot and the network namespace (after a rename), else by the MAC address
 with the machine id or the name (after a reboot), else by the machine id, the name and the entry in

@@ -1,4 +1,4 @@
-"""`NamedTuple` without `typing`, which would add a tenth to the start of an agent.
+"""Provides `NamedTuple` without importing `typing`, which would slow an agent's start by a tenth.
 
 For the same reason the other modules set `TYPE_CHECKING` themselves.
 """

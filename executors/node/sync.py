@@ -1,9 +1,9 @@
 """Both ends of `cp`, on a node or on the client, with the sections of `trees/stream.py`.
 
-The two sides speak in turns: the list, the files that the target seems to have, their digests, the
-request, the content, and an empty section after the last file.  The list's first entry is what was
-named, and all others lie in it.  Content gathers in a hidden folder at the target, where the next
-copy finds it, and whole files are renamed into place.
+The two sides exchange, in this order: the list, the files that the target seems to have, their
+digests, the request, the content, and an empty section after the last file.  The list's first entry
+is the path that the user named, and all other entries are inside it.  Content is staged in a hidden
+folder at the target, where the next copy finds it, and whole files are renamed into place.
 
 A link that was named is followed; links in a folder stay links.  Functions raise OSError.
 """

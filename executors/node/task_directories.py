@@ -5,7 +5,7 @@
     NAME/task-N/        a task directory: the records of one task, as in any node directory
     NAME/task-N/work    a link to `NAME/work`, because a virtual environment has absolute paths
 
-A task has its turn exactly while its link exists, and a machine has at most one such link.
+A task occupies the machine exactly while its link exists, and a machine has at most one such link.
 Functions raise OSError.
 """
 

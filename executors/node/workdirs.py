@@ -1,7 +1,8 @@
-"""Lets a node's commands run in a folder of the user's, on another machine than the reconciler.
+"""Lets a remote node's commands run in an existing folder of the user's (`workdir`).
 
-That folder is only ever read.  The node directory names it in a record, and keeps its own `work`,
-which stays empty.  So whatever removes, keeps or fills `work` cannot reach the user's files.
+This package never writes to that folder.  The node directory names it in a record, and keeps its
+own `work`, which stays empty.  So whatever removes, keeps or fills `work` cannot reach the user's
+files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
 """Carries out the operations of each attempt, one at a time, and records their results.
 
-A rule that is marked ‡ was checked against its alternative in a search; see docs/design.md.
+A rule that is marked ‡ was checked against its alternative in a search of the state space; see
+docs/design.md.
 """

@@ -1,4 +1,4 @@
-"""Calls a provider, checks its answers to the last field, and classifies its failures.
+"""Calls a provider, validates every field of its answers, and classifies its failures.
 
 A provider is foreign code that may raise and answer anything.  Callers of this module get either an
 answer of the right type, or a `CallFailed` that says whether anything may have been made.

@@ -4,7 +4,7 @@ An attempt must never have two leases or two live sessions.  So a `Holding` reme
 of each.  A command to make one is answered
 
 - from memory, if the lease or session is known to exist;
-- with the result of a look, if it may exist;
+- with the result of a lookup, if it may exist;
 - by making it, otherwise.
 
 It never repeats a call by itself: the decider sends the next command.  The same rules hold for the
@@ -12,11 +12,11 @@ lease and the session:
 
 - After a call that makes something and has no certain answer, the thing may exist: it is
   *unresolved*.  The executor then looks for it, and does not make it again.
-- A look that finds nothing is conclusive only if the settle time has passed since the end of the
-  last call that may have made the thing.  If that end is unknown, the time of the first look counts
-  in its place.  A look does not restart that time ‡.
-- After a conclusive look the next request makes the thing again.
-- A look counts from the time when it was sent (`asked_at`), because the answer may describe that
+- A lookup that finds nothing is conclusive only if the settle time has passed since the end of the
+  last call that may have made the thing.  If that end is unknown, the time of the first lookup is
+  used instead.  A lookup does not restart that time ‡.
+- After a conclusive lookup, the next request makes the thing again.
+- A lookup counts from the time when it was sent (`asked_at`), because the answer may describe that
   moment.
 
 See "When nobody knows whether it worked" in docs/design.md.

@@ -1,4 +1,5 @@
-"""Finds the provider for the first effect of an attempt, and refuses effects of another run.  Pure.
+"""Finds the provider for the first effect of an attempt, and refuses effects of another run.  It
+does no I/O.
 
 The attempt keeps its provider for all later effects.
 """

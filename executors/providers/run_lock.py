@@ -1,8 +1,8 @@
 """Locks a run, because two processes that drive the same run would destroy each other's nodes.
 
-There are two locks, because each has a gap.  A lock file names its holder and works on a shared
-disk, but somebody may delete it.  An abstract socket name cannot be deleted, but works on one
-machine only.  The kernel releases both when the process ends.
+There are two locks, because each has a weakness.  A lock file names its holder and works on a
+shared disk, but somebody may delete it.  An abstract socket name cannot be deleted, but works on
+one machine only.  The kernel releases both when the process ends.
 """
 
 import contextlib

@@ -1,7 +1,8 @@
 """Reads the text of a `.env` file.
 
-Where Compose and python-dotenv agree, so does this.  What they would skip, leave empty or read in
-different ways is refused.  No error quotes the text, since any part of it may be a secret.
+Syntax on which Compose and python-dotenv agree is read in the same way.  Anything that they would
+skip, leave empty or read differently is refused.  No error quotes the text, since any part of it
+may be a secret.
 """
 
 import codecs

@@ -1,6 +1,7 @@
 """`controller = "HOST"`: the reconciler runs on that host, and subcommands are forwarded to it.
 
-The laptop, which is wherever the user types, and the host always run the same release.
+"Laptop" means the machine on which the user types commands.  The laptop and the host always run the
+same release.
 
 both     link.py has many streams on one connection, requests.py what begins each of them,
          trees.py and outputs.py the two ends of a transfer
@@ -10,5 +11,6 @@ laptop   route.py decides whether a subcommand is forwarded, and commands.py for
 host     installer.py installs the release, host.py answers requests, and hosted.py runs a
          subcommand
 
-What `status` needs on the laptop imports little, because that time is added to the login.
+The modules that `status` needs on the laptop import little, because import time adds to the time of
+the SSH login.
 """

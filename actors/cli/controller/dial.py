@@ -1,4 +1,4 @@
-"""Logs in to a controller, and starts this release there.  The first time, it installs it.
+"""Logs in to a controller and starts this release there, installing the release if needed.
 
 The ssh transport takes longer to import than a login takes.  So the command line of its last
 successful `ssh` is kept and tried first, and the transport takes over if that gives no answer.

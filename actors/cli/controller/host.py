@@ -2,7 +2,7 @@
 
 STATE/controller/releases/NAME/   see `installer`
 STATE/controller/mirror/PATH      what the laptop has at PATH, so relative paths stay valid
-STATE/controller/trees/HASH/      what each mirrored folder has brought
+STATE/controller/trees/HASH/      the record of the files uploaded for each mirrored folder
 STATE/controller/locks/HASH       see `requests.Hold`
 STATE/controller/id               a link whose target is `Controlled.host_id`
 """

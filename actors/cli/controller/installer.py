@@ -1,4 +1,5 @@
-"""Installs a release on the host.  It arrives on standard input, with the modules that it needs.
+"""Installs a release on the controller.  This script is sent there on standard input, together with
+the modules that it needs.
 
 The release becomes a virtual environment, made without `venv` or pip.  `bin/ready` is made last.
 """

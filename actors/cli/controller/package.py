@@ -1,7 +1,7 @@
-"""The files of this release and its libraries, for the host's Python.
+"""Collects the files of this release and its libraries, for installation on a controller.
 
-They are taken from this installation.  Only a compiled library that the host cannot load is
-downloaded, by this machine and in the version that it has.
+The files come from the local installation.  If the controller's Python cannot load a compiled
+library, this machine downloads a suitable build of the same version.
 """
 
 import os

@@ -1,7 +1,8 @@
 """Works out which files, secrets and libraries a shape file needs on its controller.
 
-A relative path is the laptop's, and is mirrored.  Any other is the host's.  Secrets are read on the
-laptop whatever their path, and are left out of the mirror, as are the files of accounts.
+A relative path refers to the laptop, and its files are mirrored to the controller.  Any other path
+refers to the controller.  Secrets are always read on the laptop.  Neither secrets nor the
+credential files of accounts are mirrored.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The subcommand `gc`: lists and removes machines that no run knows."""
+"""The subcommand `gc`: lists and removes machines that belong to no known run."""
 
 import shlex
 

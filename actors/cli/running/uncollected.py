@@ -1,4 +1,4 @@
-"""Jobs that have ended without a reconciler, and whose results nobody has collected."""
+"""Reports jobs that ended while no reconciler ran, and whose results are not yet collected."""
 
 from msgspec.structs import replace
 

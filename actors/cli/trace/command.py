@@ -1,7 +1,8 @@
 """`trace` prints the log of a run; `replay` checks that the driver still makes the same decisions.
 
-Both give the log, line by line, to a new driver (`Replay`).  What it does for a line becomes an
-`Entry`.  `trace` prints or summarises the entries that were asked for, `replay` its comparison.
+Both feed the trace, line by line, to a new driver (`Replay`).  The driver's response to each line
+becomes an `Entry`.  `trace` prints or summarises the requested entries, and `replay` prints how
+they compare with the recorded run.
 """
 
 import os

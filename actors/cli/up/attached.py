@@ -1,5 +1,6 @@
-"""`up` in the foreground with `idle_timeout`.  The machines outlast this process, so a reconciler
-in the background keeps the run, and this process shows that run as if it were its own."""
+"""Runs `up` in the foreground for a shape with `idle_timeout`.  The machines outlive this process,
+so a background reconciler manages the run, and this process only displays it.
+"""
 
 import signal
 import threading

@@ -1,4 +1,6 @@
-"""`--metrics`: its port is taken before anything is rented, and held until the drain is over."""
+"""Serves `up --metrics`.  The port is bound before any machine is rented, and stays open until the
+run has shut down.
+"""
 
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""The output of `up` on both streams: lines or JSON, quiet or verbose.
+"""Prints the output of `up` to stdout and stderr, as text or JSON, quietly or verbosely.
 
 With --once, stdout gets the table or the JSON document, and events go to stderr.  Without it, the
 events go to stdout, and a terminal shows a live table of the nodes below them.

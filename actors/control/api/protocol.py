@@ -1,7 +1,7 @@
 """The protocol on a run's socket, as JSON lines: a `Hello`, one request, and one answer.
 
-The server speaks first.  So a client that gives up on a paused reconciler has sent nothing that
-could be carried out later.  The answer to `Open` carries a descriptor.
+The server sends its `Hello` first.  A client that times out on a paused reconciler has therefore
+sent no request that could be carried out later.  The answer to `Open` carries a file descriptor.
 """
 
 import os

@@ -1,1 +1,1 @@
-"""Finds a run from another process, and asks, changes or ends it."""
+"""Finds a run from another process, and queries, changes or shuts down that run."""

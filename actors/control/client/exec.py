@@ -1,4 +1,4 @@
-"""The client's exec sessions: commands and copies, on one node or on many at a time."""
+"""The client side of `exec` and `cp`, for one node or for many nodes at a time."""
 
 import os
 import socket

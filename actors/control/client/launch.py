@@ -1,4 +1,4 @@
-"""Starts a reconciler that has no terminal and holds no pipe of its caller."""
+"""Starts a background reconciler, detached from the caller's terminal and pipes."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Counts equal failures, so that nobody waits for a node that cannot start."""
+"""Counts identical failures, so that a client stops waiting for a node that cannot start."""
 
 import re
 from collections import Counter

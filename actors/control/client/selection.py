@@ -1,8 +1,8 @@
-"""Chooses the run that a command means, and writes commands that choose a given run.
+"""Selects the run that a subcommand applies to, and builds command lines that select a given run.
 
 A directory with a `cluster.toml`, or the same in YAML or JSON, is a project.  Inside it, a run of
-another project is chosen only by its name, unless it was started there.  A directory that has never
-had a run gets the only one.
+another project is chosen only by its name, unless it was started there.  In a directory that has
+never had a run, the user's only run is selected.
 
 A project's run is skipped if it was started outside the project from a file other than its
 `cluster.toml`.  A run that was started here from a file elsewhere is skipped if it was already up

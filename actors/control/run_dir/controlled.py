@@ -1,8 +1,9 @@
 """This machine's records of the runs that it has started on a controller.
 
-Locks do not span machines, so these records keep a second reconciler from starting.  One is written
-before the start, and is open until its run has ended and the outputs are home.  A closed one only
-leads `logs` and `status` to that host, for as long as ended runs are kept.
+Locks do not span machines, so these records keep a second reconciler from starting.  A record is
+written before its run starts, and stays open until the run has ended and its outputs are
+downloaded.  A closed record only directs `logs` and `status` to the controller, for as long as
+ended runs are kept.
 """
 
 import fcntl

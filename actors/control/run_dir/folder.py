@@ -1,7 +1,8 @@
 """The folder of one run.  It exists from before the first machine until the last one has ended.
 
-Only the reconciler writes to it, while it holds `lock`.  Others may add the empty files `down`,
-`hurry` and `untold`.
+Only the reconciler writes to it, while it holds `lock`.  Other processes may add the empty marker
+files `down` (shut down), `hurry` (do not wait for unreachable hosts) and `untold` (the results are
+not yet reported).
 """
 
 import fcntl

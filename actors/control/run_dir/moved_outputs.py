@@ -1,4 +1,4 @@
-"""Names the folders in which outputs are now, after another run has moved them to `earlier/`."""
+"""Finds the current location of outputs that another run has moved to `earlier/`."""
 
 import os
 from functools import cache

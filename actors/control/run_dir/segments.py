@@ -1,8 +1,8 @@
 """Files of JSON lines with a bounded size, which others read while they grow.
 
-A folder has files `SERIES.PART`.  A full part is followed by the next, and the last two stay,
-with some first ones if the writer wants.  No file is renamed, so a reader only needs to know how
-far it has read each.
+The files are named `SERIES.PART`.  When a part is full, the writer starts the next one.  It keeps
+the last two parts and, optionally, the first few.  No file is renamed, so a reader only needs to
+remember its offset in each file.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Makes the table of results from a status and the summaries that were fetched.
+"""Builds the table of `results` from a run's status and its jobs' fetched summary files.
 
 A summary is ignored, with a note, if it is not a regular file inside the fetched folder, or if it
 comes from a `workdir` and is older than the job's last start.  A number that only repeats its

@@ -1,7 +1,8 @@
 """Copies the `checkpoints` of running commands, and reports each copy to the driver.
 
-A copy is no operation: it changes nothing of the attempt, and would hold the node's one pending
-slot for minutes.  All that it needs is in the state, so it goes on after a takeover or a change.
+A copy is not modelled as an operation, because a node can have only one pending operation and a
+copy may take minutes.  Copying depends only on the state, so it continues after a takeover or a
+change of the shape.
 """
 
 import math

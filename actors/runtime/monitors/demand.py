@@ -1,4 +1,4 @@
-"""Tells providers that keep slots which nodes are going to need theirs again."""
+"""Tells providers that reserve slots which nodes will need their slots again."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 

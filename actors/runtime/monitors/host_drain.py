@@ -1,7 +1,7 @@
 """Moves nodes off drained and removed hosts, and ends the wait for unreachable hosts.
 
-Each check starts from the providers' marks and the cluster's state, so a later reconciler continues
-where this one stopped.
+Each check starts from the host states that the providers store and the cluster's state, so a later
+reconciler continues where this one stopped.
 """
 
 import threading

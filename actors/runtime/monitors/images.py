@@ -1,8 +1,10 @@
-"""Keeps a group with a lifecycle on the image that it began with, and finds tags that have moved.
+"""Pins each group with a lifecycle to the container image that it started with, and detects tags
+that now point to another image.
 
-It is to images what `snapshots` is to `copy`, and takes the latest at the same moments.
+A group switches to the latest image at the same moments at which `snapshots.py` takes a new
+snapshot of its `copy` folder.
 
-An image's id is no part of the spec, so building it anew changes no digest.
+An image's id is not part of the spec, so rebuilding the image does not change the spec's digest.
 """
 
 import threading

@@ -1,6 +1,6 @@
 """Shows what providers say about their nodes' waits, in the status and as events.
 
-Only a loss passes through the driver: nothing is decided by the rest.
+Only the loss of a machine is sent to the driver, because no decision depends on the other notices.
 """
 
 import math

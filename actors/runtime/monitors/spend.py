@@ -1,4 +1,4 @@
-"""Connects providers that rent machines with the run's account."""
+"""Connects the providers that rent machines to the run's cost accounting."""
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta

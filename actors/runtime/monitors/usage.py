@@ -1,5 +1,6 @@
-"""Samples what nodes use, and adds it to the status.  Nothing is decided by it, so none of it
-passes through the driver or the trace."""
+"""Samples the CPU, memory and GPU usage of nodes for the status.  No decision depends on the
+samples, so they bypass the driver and the trace.
+"""
 
 import math
 import threading

@@ -1,6 +1,8 @@
-"""The start of a run that has a store: locks it, reads the file, and asks all providers at once.
+"""Resumes a run from its state file: locks the run, reads the file, and lists the machines of all
+providers concurrently.
 
-Nothing is ended here.  The driver does that, while it attaches to the other nodes.
+No machine is destroyed here.  The driver destroys unwanted machines while it attaches to the
+remaining nodes.
 """
 
 import os

@@ -1,7 +1,8 @@
 """Posts one notification, as a program that needs only the standard library.
 
-Only a process can be stopped in a name lookup or a slow answer.  It reads the URL and then the JSON
-from stdin, because other users can see arguments.  What it prints has no part of the URL.
+This is a separate process because a thread cannot be interrupted during a name lookup or a slow
+response.  The URL and then the JSON are read from stdin, because other users can see arguments.
+The output never contains any part of the URL.
 """
 
 import base64

@@ -1,7 +1,8 @@
 """Handles an earlier run of the same file at startup: its results, or an unfinished `down`.
 
-A run that its budget has stopped leaves a marker, so that no restart spends the total again.  The
-marker outlasts the run's folder and its archive, because a service manager may restart it forever.
+A run that its budget has stopped leaves a marker, so that no restart spends the whole budget again.
+The marker outlasts the run's folder and its archive, because a service manager may restart it
+forever.
 """
 
 import os

@@ -1,4 +1,6 @@
-"""Reads from a shared disk how jobs have ended while no reconciler ran.  Nothing is changed."""
+"""Reads from a shared disk the results of jobs that ended while no reconciler ran.  It writes
+nothing.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing

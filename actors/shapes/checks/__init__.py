@@ -1,1 +1,1 @@
-"""Checks the values of a shape file, each alone and how they go together."""
+"""Checks the values of a shape file, individually and in combination."""

@@ -1,4 +1,5 @@
-"""Notices that local nodes would import from the folder of `copy` itself, and not from their copy.
+"""Warns if local nodes would import Python modules from the original `copy` folder instead of from
+their own copy.
 
 No Python is started for that, and only a few small files are read.
 """

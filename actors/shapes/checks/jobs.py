@@ -1,4 +1,6 @@
-"""Checks how the keys of jobs, gangs, outputs and `copy` go together, and their folders."""
+"""Checks that the keys for jobs, gangs, outputs and `copy` are consistent, and checks the folders
+that they name.
+"""
 
 import os
 import re

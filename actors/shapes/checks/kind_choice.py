@@ -1,7 +1,7 @@
 """Chooses between a built-in kind and an installed plug-in of the same name.
 
-A provider of a stored run keeps the kind that made its machines.  Any other has the built-in kind,
-unless the plug-in accepts what that refuses.
+A provider of a stored run keeps the kind that created its machines.  Any other provider uses the
+built-in kind, unless only the plug-in accepts its configuration.
 """
 
 from collections.abc import Callable, Container

@@ -1,4 +1,6 @@
-"""Checks providers, and what groups ask of them, as their kinds declare.  Connects nowhere."""
+"""Checks the settings of providers and groups against the rules of each provider kind, without
+using the network.
+"""
 
 # ruff: noqa: PLC0415  # a file pays only for the imports of its own kinds
 

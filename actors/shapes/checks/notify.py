@@ -1,4 +1,4 @@
-"""Checks `notify`.  No message quotes a URL."""
+"""Checks the key `notify`.  Error messages never quote a URL, which may be secret."""
 
 from cluster_reconciler.actors.shapes.faults import Unresolved
 from cluster_reconciler.actors.shapes.schema.notify_targets import (

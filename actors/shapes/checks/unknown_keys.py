@@ -1,7 +1,8 @@
 """Explains an unknown key: a typing error, a key in the wrong table, or a word of another tool.
 
-The tables have usual keys of SkyPilot, dstack, Ray's launcher, Compose, Kubernetes and process
-supervisors.  Each gets our name for the same thing or, where there is none, a hint.
+The tables here list common keys of SkyPilot, dstack, Ray's launcher, Compose, Kubernetes and
+process supervisors.  Each maps to the equivalent key of a shape file, or to a hint if there is
+none.
 """
 
 import re

@@ -1,4 +1,6 @@
-"""Notices variables that the user has set for a training, and that the nodes would not get."""
+"""Warns about training-related environment variables that the user has set but that nodes would not
+receive.
+"""
 
 import os
 import re

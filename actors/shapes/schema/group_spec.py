@@ -1,4 +1,4 @@
-"""Makes the spec of a checked group: short forms go to their destinations, paths become absolute.
+"""Builds the spec of a validated group, expanding shorthand keys and making paths absolute.
 
 A provider's defaults go into the spec too, so that a change of them replaces the nodes.
 """

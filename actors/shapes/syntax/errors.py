@@ -1,8 +1,8 @@
 """Finds all syntax errors of a text, although parsers stop at the first.
 
-The value with the error is replaced by a -1, which is no value of any key, and the text is parsed
-again.  Its length stays the same, so that positions stay right.  Where the meaning is not clear,
-nothing more is reported: a false fault is worse than a missing one.
+The faulty value is replaced by -1, which no key accepts, and the text is parsed again.  The
+replacement keeps the text's length, so that positions stay correct.  The search stops where the
+text is ambiguous, because a false error is worse than a missing one.
 """
 
 import re

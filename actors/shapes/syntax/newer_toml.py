@@ -1,4 +1,4 @@
-"""Finds what only TOML 1.1 allows.  Python reads that from 3.15 on, and refuses it before."""
+"""Finds syntax that only TOML 1.1 allows, which Python rejects before version 3.15."""
 
 import re
 from collections.abc import Iterator

@@ -1,9 +1,9 @@
 """Serves all nodes of a machine over one connection, because sshd allows only ten sessions on one.
 
-The agent lives as long as that connection.  It takes node directories, starts keepers, and passes
+The agent lives as long as that connection.  It claims node directories, starts keepers, and passes
 their reports on.  Keepers outlive it, and the next agent attaches to them.  See `node/protocol.py`.
 
-Large outputs, uploads and copies do not take this way: an agent on another connection gets
+Large outputs, uploads and copies do not use this connection: an agent on another connection gets
 `send`, `send_checkpoints`, `receive` or `sync` as its only request.
 
 Closing an SSH channel does not stop a process that has no terminal, so the agent ends when its

@@ -1,6 +1,6 @@
 """Sends a node's outputs.  `remote/agent/download.py` is the other end.
 
-The sections of `trees/stream.py` have more around their list:
+The protocol extends that of `trees/stream.py` with sections before and after the file list:
 
     a line of JSON about the outputs   ->
     the list                           ->

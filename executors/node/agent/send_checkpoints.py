@@ -1,8 +1,9 @@
 """Sends a running command's checkpoints.  `remote/agent/checkpoints.py` is the other end.
 
-They go like outputs, and a last section confirms them.  Each file is held open from its listing on,
-so the command may rename or remove it.  What the other end lacks is first copied to files without
-a name, so the command may overwrite it too.  Nothing of that outlasts this process.
+Checkpoints are sent like outputs, followed by a section that confirms them.  Each file is held open
+from the time it is listed, so the command may rename or remove it.  Files that the receiver lacks
+are first copied to unnamed temporary files, so the command may also overwrite them.  Those copies
+vanish with this process.
 """
 
 from __future__ import annotations

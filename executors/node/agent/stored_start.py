@@ -6,8 +6,8 @@
     FOLDER/stored-start.bypassed  a reconciler has reached the machine, which may have another disk
 
 The machine takes the file, or else a reconciler withdraws it.  Each is one atomic step, also on
-NFS, so no lock is needed between the hosts.  The node's variables are not in the file, because
-they have secrets.  The scheduler brings them.
+NFS, so no lock is needed between the hosts.  The node's variables are not in the file, because they
+contain secrets.  The scheduler passes them to the job.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Measures the CPU, memory and GPU usage of nodes.  Keepers take no part, so any release works."""
+"""Measures the CPU, memory and GPU usage of nodes.  Keepers are not involved, so this also works
+for nodes that an older release started.
+"""
 
 from __future__ import annotations
 

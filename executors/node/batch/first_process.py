@@ -1,11 +1,12 @@
-"""The process that holds a scheduler's machine: process 1 of a pod, or the batch script of a job.
+"""The process that keeps a scheduler's machine alive: process 1 of a pod, or the batch script of a
+job.
 
 It starts the commands that `handover.py` brings, because Slurm kills whatever a step has started
 when that step ends.  It stays while a keeper runs or a reconciler is there, also after TERM, so
-that commands stop in order and outputs can be fetched.  Left alone, it ends after a while.
+that commands stop in order and outputs can be fetched.  With neither, it exits after a timeout.
 
 Its socket is abstract, so it needs no folder, and both sides check the other's user.  The name has
-a random end, so nobody can take it first.  Each packet begins with a letter:
+a random suffix, so nobody can take it first.  Each packet begins with a letter:
 
     to it     c WORDS      with three descriptors: run this command; a 0 byte ends each word
               r SECONDS    a reconciler is there; wait so long for the next after this connection
@@ -13,15 +14,16 @@ a random end, so nobody can take it first.  Each packet begins with a letter:
               h SECONDS    the machine holds outputs; wait so much longer
               i SECONDS    it is idle; wait at most so long, or without a number as at its start.
                            Paths may follow, each after a 0 byte: the time runs once they exist
-              w TEXT       its last words, until the next k
+              w TEXT       its termination message, until the next k
               z CODE       its exit code if it ends by itself, unless that is 0; until the next k
     from it   the command's exit code, in digits; after r and k, `e`: the machine ends
 
 A third argument says that its container is started again after a failure.  It then exits with 0
 unless it got TERM, and notes in that file how long it would wait, for its successor after a kill.
 
-It outlives upgrades, so all this must stay.  Other letters are ignored.  The text stands in each
-pod spec and batch script, and imports only what loads at once.
+This process outlives upgrades, so the protocol must stay compatible.  Unknown letters are ignored.
+The source is embedded in each pod spec and batch script, and imports only modules that load
+quickly.
 """
 
 import _signal  # type: ignore[import-not-found]

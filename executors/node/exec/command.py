@@ -4,9 +4,9 @@
     porter        enters the keeper's namespaces, after which a process cannot have threads
     reaper        adopts all that the command starts, and ends it with the node (`records.py`)
 
-The exec process and the reaper share a socket.  It carries signal numbers down and the exit code
-up, a byte each.  Its end hangs the command up, also when the exec process was killed.  The porter
-and the reaper stay for as long as any process of the command does.
+The exec process and the reaper share a socket.  It carries signal numbers to the reaper and the
+exit code back, one byte each.  When the socket closes, the command gets a hang-up, even if the exec
+process was killed.  The porter and the reaper stay for as long as any process of the command does.
 """
 
 from __future__ import annotations

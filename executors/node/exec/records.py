@@ -1,8 +1,9 @@
 """Stops the processes that `exec` has started on a node when that node ends.
 
-The reaper of each command (see `command.py`) locks a file in FOLDER/visits for as long as it
-has processes, and ends them when that file is gone.  So it needs no reconciler, and any later one
-can stop it.  The file's name is also a mark in their environment, in case the reaper is killed.
+The reaper of each command (see `command.py`) locks a file in FOLDER/visits for as long as it has
+processes, and ends them when that file is gone.  So it needs no reconciler, and any later one can
+stop it.  The file's name is also a marker in the environment of those processes, in case the reaper
+is killed.
 """
 
 from __future__ import annotations

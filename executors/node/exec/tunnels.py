@@ -4,7 +4,7 @@ Each request has the tunnel's `key`, and `do`:
 
     open     start a child that runs the program which is written to it first
     write    answered when the child has taken the `data`
-    read     answered when it has some; with none at its end
+    read     answered when the child has output, or without data at the end of its output
     close    hang up
 
 The provider keeps a fixed number of reads and writes unanswered.  That bounds every buffer, so a

@@ -1,1 +1,1 @@
-"""The GPUs of a machine, and which node holds which."""
+"""Detects the GPUs of a machine, and records which node holds each one."""

@@ -1,4 +1,4 @@
-"""Asks `nvidia-smi` which GPUs a machine has, who computes on them, and how busy they are."""
+"""Asks `nvidia-smi` which GPUs a machine has, which processes use them, and how busy they are."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Starts the keepers of the reconciler's own machine as forks of one process that has their code.
+"""Starts local keepers by forking one server process that has already loaded their code.
 
 A request is a node's folder, with two descriptors: the keeper's connection and its log.  All else
-passes through that connection, which this process never reads, so it has no secret to hand down.
+passes through that connection, which this process never reads, so later forks cannot inherit a
+secret.
 
 A fork is made by `clone`, for two things that `os.fork` cannot do.  It begins as process 1 of its
 own namespace, so no parent has to wait beside it.  And it is a child of the reconciler, which

@@ -1,10 +1,10 @@
 """Coordinates the members of a gang that were started while their shared Slurm job was queued.
 
-No reconciler may be there when that job runs.  So it tells them their hosts, and they do through
-their folders on the shared disk what the reconciler does for other gangs:
+The job may run while no reconciler is connected.  The job therefore tells the members their hosts,
+and they coordinate through these files on the shared disk:
 
     FOLDER/at-start.N       this member is set up, and would begin the command of life N
-    FOLDER/all-at-start.N   so are all, as a reconciler has heard; this needs no shared disk
+    FOLDER/all-at-start.N   a reconciler has seen all members set up; needs no shared disk
     FOLDER/gang-has-failed  the job's script has seen a member end without success
 
 Folders are listed, because NFS remembers for a minute that a name does not exist.

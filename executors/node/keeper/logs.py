@@ -1,7 +1,7 @@
 """Stores a node's output in a log file for each stream, and in memory for the reconciler to read.
 
-A job's output also goes into its spool.  All of these have a limited size.  Neither a full disk nor
-a slow reader makes the command wait.
+A job's output also goes into its spool (see `spool.py`).  All of these have a limited size.
+Neither a full disk nor a slow reader makes the command wait.
 """
 
 from __future__ import annotations

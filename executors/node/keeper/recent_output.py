@@ -1,7 +1,7 @@
 """Buffers a node's latest lines in memory, and limits the rate at which they are sent.
 
-A burst arrives whole.  An endless flood costs the reconciler, which reads many nodes, no more than
-a steady rate.
+A short burst of lines is sent in full.  Continuous heavy output is throttled to a steady rate,
+because the reconciler reads from many nodes.
 """
 
 from __future__ import annotations

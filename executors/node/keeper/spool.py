@@ -3,7 +3,8 @@
     FOLDER/spool.N    pieces from position N on, each as "POSITION STREAM NUMBER BYTES", a line end,
                       and its text
 
-The first parts and the last two stay.  The files outlast the keeper, until the next life begins.
+The first few files and the last two are kept.  The files outlast the keeper, until the next life
+begins.
 """
 
 from __future__ import annotations

@@ -6,16 +6,17 @@ full disk nor a login without root stops a renewal.  It has one line:
 
     END LIMIT SPARE SPARE:LIMIT:END
 
-The machine ends at END, which is never moved beyond LIMIT.  Both count from the boot, so no step of
-the clock matters.  SPARE is the least time after a reboot.  The repetition shows a torn line.
+The machine ends at END, which is never moved beyond LIMIT.  Both count from the boot, so clock
+adjustments have no effect.  SPARE is the minimum time left after a reboot.  The values are repeated
+so that a partly written line can be detected.
 
 A timer that can stop its machine also makes `OWED`, on the disk.  While that has a number, the
 machine holds a job's result: it stops at END and keeps its disk, and END is at most so many seconds
 ahead.  `OFF` gets a line for each boot, with the seconds for which the machine was off.
 
-That is too short for a keeper that stalls, as on a machine that swaps.  So such a timer also makes
-`JOB`, in the format of `ORDERS`, with a keeper's pid and a time.  While that process lives, an END
-counts only from that time, or from LIMIT.
+The time in `OWED` is too short for a keeper that stalls, as on a machine that swaps.  So such a
+timer also makes `JOB`, in the format of `ORDERS`, with a keeper's pid and a time.  While that
+process lives, an END counts only from that time, or from LIMIT.
 
 `TRY` has the stderr of the last try to end the machine in this boot.  If that has failed, a line
 with `FAILED` follows.

@@ -1,10 +1,10 @@
 """Caches the files uploaded to a machine by content key, so that its nodes can share an upload.
 
     CACHE/lock         locked by whoever receives, delivers or removes
-    CACHE/BOOT/KEY     a file, or its beginning.  Nothing is synced, so only this boot's count.
+    CACHE/BOOT/KEY     a whole or partial file; not synced, so valid only until a reboot
 
-A node never gets the cache's own file while that stays in the cache.  A file that was written to
-has another time, and is sent again.  Methods raise OSError.
+A node never shares a file with the cache.  A cached file that was modified is detected by its
+modification time, and is uploaded again.  Methods raise OSError.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Each node gets files of its own, so none can change another's, or their source. 
 has these records for each kind of tree, "code" or "inputs":
 
     KIND.name      which tree was delivered completely; it is written last
-    KIND.list      the paths that trees have brought, each ended by a NUL
+    KIND.list      the paths delivered so far, each ended by a NUL
     KIND.entries   the entries of that tree, so that the next one leaves equal files alone
 
 The tree is the user's own, so its links may lead anywhere.  Functions raise OSError.

@@ -1,11 +1,11 @@
 """Keeps one copy of a run's code on a shared disk, from which all its nodes get their files.
 
     ROOT/code/RUN/KEY   a whole file, synced before it got that name, and never changed
-    NODE/code.due       a tree that a queued node builds from these files when its turn has come
+    NODE/code.due       a tree that a queued node builds from these files when it starts
 
-Locks may not reach another host, so there is none: a node receives what is lacking in a folder of
-its own, and renames it.  Only the login host makes and removes `ROOT/code/RUN`, so nothing stays on
-a disk that it does not see.  Functions raise OSError.
+Locks may not reach another host, so none is used: a node receives missing files in its own folder,
+and renames them into place.  Only the login host makes and removes `ROOT/code/RUN`, so nothing
+stays on a disk that it does not see.  Functions raise OSError.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Writes and reads tar streams, for `cp`, container engines and plug-ins.
 
-Holes travel as zeros, because the readers of earlier releases refuse sparse members.
+Holes in sparse files are sent as zeros, because the readers of earlier releases refuse sparse
+members.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Protects a run from a provider listing that wrongly shows none of its machines.  It does no I/O.
 
-One machine is given up as a trial.  If the loss is real, its replacement is listed, and the others
-are given up too.  It may get no replacement, so the number of trials doubles over time.
+At first only one machine is given up, as a test.  If the loss is real, its replacement appears in
+the listing, and the other machines are given up too.  That machine may never be replaced, so the
+number of machines tested doubles over time.
 """
 
 from cluster_reconciler.messages import AttemptIdentity

@@ -1,8 +1,8 @@
 """Decodes `shape.options`, which a spec stores as strings, into the struct of a kind.
 
-A built-in kind has learnt to read some options after a release in which it ignored them.  A spec
-that was written for that release must keep its meaning and its digest.  So such an option counts
-only if the option `enable` names it, which the short keys see to.
+Some options were ignored by earlier releases.  A spec that was written for such a release must keep
+its meaning and its digest.  These options therefore apply only if the option `enable` lists them.
+The shorthand keys of a shape file set `enable` automatically.
 
 It imports little, because `validate` uses it.
 """

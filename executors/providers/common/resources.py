@@ -1,6 +1,6 @@
 """Reads `cpus`, `memory` and `gpu`.  It imports little, because `validate` uses it.
 
-Each reader raises ValueError with what it expected.
+Each parsing function raises a ValueError that describes the expected value.
 """
 
 import re

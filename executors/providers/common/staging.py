@@ -3,9 +3,9 @@
     .fetching-NAME-BOOT/content/KEY   the content of each file, under the key of its entry
     .fetching-NAME-BOOT/tree/         the tree, built from links to those when all are there
 
-`content` outlasts an error or a kill, and the next fetch goes on with it.  It is not synced, so it
-counts only in the boot that has written it.  A tar stream cannot go on, so its files are written
-straight into `tree`.  Functions raise OSError.
+`content` survives an error or a kill, and the next fetch resumes from it.  It is not synced, so it
+is valid only until a reboot.  A tar stream cannot be resumed, so its files are written straight
+into `tree`.  Functions raise OSError.
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""Describes a container to the engine, and reads the engine's description of one."""
+"""Builds the request that creates a container, and parses the engine's container details."""
 
 import math
 import os

@@ -1,7 +1,8 @@
 """Hands out the GPUs of an engine's machine.  A container's labels say which ones it has.
 
-On this machine the ledger decides, as for the other kinds.  A reconciler elsewhere sees only the
-labels, so each new container is compared with the others before its command starts.
+For a local engine, the ledger of `node/gpus/ledger.py` decides which GPUs are free, as for other
+providers.  A reconciler elsewhere sees only the labels, so each new container is compared with the
+others before its command starts.
 """
 
 import shutil

@@ -506,8 +506,10 @@ class DockerProvider:
         self._watches.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and connections.  Running containers are killed, unless the setting
-        `unattended` lets them outlive the reconciler.
+        """Release threads and connections, and kill the running containers.
+
+        A nonzero `unattended` lets containers outlive the reconciler.  Jobs are also spared if
+        `finishes_jobs` is set (`unattended = "finish"` in a shape file).
         """
         self._watches.close()
         self._gpus.site.close()

@@ -1,6 +1,6 @@
-"""Reads the values of a Docker provider.  It imports little, because `validate` uses it.
+"""Parses the settings of a Docker provider.  It imports little, because `validate` uses it.
 
-Each reader raises ValueError with what it expected.
+Each parsing function raises a ValueError that describes the expected value.
 """
 
 import ipaddress

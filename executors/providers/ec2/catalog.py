@@ -1,4 +1,4 @@
-"""Finds the instance types, images and subnets that fit a shape, and their prices: its offers."""
+"""Builds EC2 offers from the instance types, images, subnets and prices that fit a group."""
 
 import json
 import math

@@ -1,4 +1,4 @@
-"""The request for one instance, and what its refusal means."""
+"""Builds the request that launches an EC2 instance, and interprets its errors."""
 
 import json
 

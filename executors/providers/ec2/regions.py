@@ -1,4 +1,4 @@
-"""Where the regions of AWS lie.  It imports little, because `validate` uses it."""
+"""Maps AWS regions to countries.  It imports little, because `validate` uses it."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,6 @@
-"""The security group of all our machines in a VPC: SSH from anywhere, and all from each other."""
+"""Manages the security group that the rented instances in a VPC share.  It allows SSH from
+anywhere, and all traffic between the instances.
+"""
 
 import threading
 

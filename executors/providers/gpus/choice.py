@@ -1,4 +1,6 @@
-"""Chooses GPUs from surveys of machines, or explains why none fit.  It contacts no machine."""
+"""Chooses GPUs from those that machines have reported, or explains why none fit.  It contacts no
+machine.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

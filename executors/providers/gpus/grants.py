@@ -1,4 +1,4 @@
-"""The devices that the nodes of one provider have, and their claims in the ledgers."""
+"""Tracks the GPUs assigned to one provider's nodes, and claims them in the GPU ledgers."""
 
 import threading
 from collections.abc import Callable, Sequence

@@ -1,7 +1,8 @@
 """Gives the nodes of one provider their GPUs, or lets them wait.  See docs/reference/gpus.md.
 
-A node gets its devices before its lease, so a wait is a deferred create: it is no failure, and has
-no time limit.  The members of a gang get theirs together or not at all.
+A node gets its devices before its lease, so waiting only defers the creation of its machine.  The
+wait is not a failure, and has no time limit.  The members of a gang get theirs together or not at
+all.
 """
 
 import threading

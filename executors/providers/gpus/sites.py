@@ -1,4 +1,4 @@
-"""The machines whose GPUs are assigned to nodes, and a cache of their latest surveys."""
+"""The machines whose GPUs are assigned to nodes, and a cache of the latest state of their GPUs."""
 
 import math
 import threading

@@ -1,8 +1,8 @@
 """The nodes of one provider that wait for GPUs: how they are spread, and their reservations.
 
-Whoever asks gets what is free.  So that small jobs cannot starve a node or gang that needs several
-devices, its group takes a `Reservation` at them after a while, which later jobs of all runs
-respect.
+Free GPUs normally go to the first node that asks.  Small jobs could then starve a node or gang that
+needs several GPUs, so after a while its group places a `Reservation` on them, which later jobs of
+all runs respect.
 """
 
 import random

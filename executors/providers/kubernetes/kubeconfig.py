@@ -1,4 +1,4 @@
-"""Finds the user's cluster and namespace as kubectl does.  Connects nowhere.
+"""Finds the user's cluster and namespace as kubectl does.  It does not use the network.
 
 Functions raise ProviderError.  No message quotes a kubeconfig, because it holds credentials.
 """

@@ -1,4 +1,6 @@
-"""Kubernetes as a `Machines`, and its provider.  A machine is a pod or a Job, known by its name."""
+"""Implements `Machines` and the provider for Kubernetes.  A machine is a pod or a Job, identified
+by its name.
+"""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The folder `ended`: the logs of each node's last lives.
+"""Keeps the logs of each local node's most recently ended commands in the folder `ended`.
 
 Each node has its own limit, so nodes that crash in a loop do not push out the logs of another.
 """

@@ -1,8 +1,8 @@
 """The process provider: each node is a group of processes on this machine.
 
-A lease is a directory.  A bootstrap session is a keeper with the user's command.  The
-nodes end with this process, or `unattended` later, and the next process finds their directories.
-Works on Linux only, because it reads /proc.
+A lease is a directory.  A bootstrap session is a keeper with the user's command.  The nodes end
+with this process, or as much later as `unattended` and `finishes_jobs` allow.  The next process
+finds their directories.  Works on Linux only, because it reads /proc.
 """
 
 import os
@@ -601,8 +601,10 @@ class ProcessProvider:
         self._sessions.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and files.  Running nodes are killed, unless the setting `unattended`
-        lets them outlive the reconciler.
+        """Release threads and files, and kill the running nodes.
+
+        A nonzero `unattended` lets nodes outlive the reconciler.  Jobs that are not already being
+        stopped are also spared if `finishes_jobs` is set (`unattended = "finish"` in a shape file).
         """
         _OPEN_INSTANCES.discard(self._instance)
         self._fetches.close()

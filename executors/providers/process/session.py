@@ -1,4 +1,5 @@
-"""One bootstrap session: turns the keeper's reports, and its end, into calls of the context.
+"""One bootstrap session: turns the keeper's reports, and its end, into calls of the
+`BootstrapContext`.
 
 The reader's thread calls it, so nothing here may block.
 """

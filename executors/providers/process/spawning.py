@@ -1,6 +1,6 @@
 """Starts a node's keeper so that no process of the node can outlive the keeper.
 
-A keeper is a fork of the fork server.  Where that cannot be had, it is a Python of its own.
+A keeper is forked from the fork server or, if that is unavailable, started as a new Python process.
 
 The keeper notices when this process ends, even by SIGKILL: it has a connection that only this
 process keeps open, and a pidfd of this process.

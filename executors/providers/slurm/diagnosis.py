@@ -1,4 +1,4 @@
-"""The checks of `doctor`.  They submit nothing."""
+"""Checks a Slurm cluster for `doctor`, without submitting a job."""
 
 import os
 import re

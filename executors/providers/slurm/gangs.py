@@ -1,7 +1,9 @@
-"""Gets the members of a gang one job, and ends that job for all when it cannot serve them all.
+"""Submits one Slurm job for all members of a gang, and cancels it when it can no longer serve them
+all.
 
-To the reconciler they stay nodes with a machine each.  Their creates are deferred until all have
-asked.  The last one submits the job, and the others then find their machines in it.
+To the reconciler they stay nodes with a machine each.  Their requests for a machine are deferred
+until every member has made one.  The last one submits the job, and the others then find their
+machines in it.
 
 Nothing here has to outlast the process.  The submitter's create is recorded before `sbatch`, the
 job's tags name all members, and the job is cancelled when no node holds a machine of it any more.

@@ -1,4 +1,4 @@
-"""Finds the limit that a queued job exceeds by itself, so that no wait helps.
+"""Finds a Slurm limit that a queued job exceeds by itself, which means that it can never start.
 
 Slurm accepts such a job, and gives it the same reason as one that waits for the user's other jobs.
 """

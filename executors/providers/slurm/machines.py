@@ -1,4 +1,4 @@
-"""Slurm as a `Machines`, and its provider: submits, lists and cancels the jobs of nodes."""
+"""Implements `Machines` and the provider for Slurm: submits, lists and cancels jobs."""
 
 import json
 import re

@@ -1,6 +1,7 @@
 """Turns a group's keys into options of `sbatch`.  It imports little, because `validate` uses it.
 
-Each reader raises ValueError with what it expected, and after a semicolon what to do.
+Each parsing function raises a ValueError that describes the expected value and, after a semicolon,
+the remedy.
 """
 
 import math

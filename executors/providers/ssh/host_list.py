@@ -1,6 +1,6 @@
-"""Lists of hosts as people write them: ranges, tables and host files; and choosing among them.
+"""Parses lists of SSH hosts, written as ranges, tables or host files, and selects hosts from them.
 
-Functions raise `HostsError`, which has the parts of a fault in a shape file.
+Functions raise `HostsError`, which carries the details needed to report a fault in a shape file.
 """
 
 import codecs

@@ -1,7 +1,8 @@
 """Chooses the host of each node, and keeps its slot from one attempt to the next.
 
-Before the directory of a node that is to restart is removed, its slot passes to an empty one,
-`next-...`.  That is on the host, so other runs respect it and the next reconciler finds it.
+When a node is to restart, its slot passes to an empty directory, `next-...`, before the node's own
+directory is removed.  This reservation is on the host, so other runs respect it and the next
+reconciler finds it.
 """
 
 import asyncio

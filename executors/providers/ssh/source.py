@@ -1,4 +1,4 @@
-"""The source for SSH hosts.  The machine of an attempt is one slot on one host."""
+"""The machine source for SSH hosts.  The machine of an attempt is one slot on one host."""
 
 import asyncio
 import threading

@@ -2,8 +2,8 @@
 
     cr-worker-0-1-5f1c2b7a90de .owner=8c1d55e0a3b2 .run=1 .node=worker-0 .attempt=1 team=vision
 
-A dot stands for the prefix of our own tags.  Running machines have this form, so it must stay
-readable.
+A dot stands for the prefix of our own tags.  Running machines carry labels in this format, so later
+releases must still parse it.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""Finds the offers that fit, and says why there are none."""
+"""Finds the Vast.ai offers that meet a group's requirements, or explains why none do."""
 
 import threading
 from collections import Counter, deque

@@ -1,4 +1,4 @@
-"""The scripts that run in a container.  Every listing shows them, so they hold no secret."""
+"""The startup scripts of a Vast.ai container.  Listings show them, so they must hold no secret."""
 
 import shlex
 

@@ -1,9 +1,10 @@
 """The shell code of an exec session in a container.
 
-A session has two execs of the engine.  Its reaper is a `Shell`, which writes the job into a file in
-memory, so that no secret is on a command line.  The other exec runs that job, and leaves its pid
-beside it.  However the reaper ends, also by a broken connection, it hangs the job up.  It then
-stays beside what is left, so that this does not use up the node's stop time.
+A session uses two exec instances of the engine.  The first, the reaper, is a `Shell` that writes
+the command to an in-memory file, so that no secret is on a command line.  The second runs that
+command, and records its pid beside the file.  When the session ends for any reason, including a
+broken connection, the reaper sends the command a hang-up.  It then watches the remaining processes,
+so that they do not use up the node's stop time.
 """
 
 from shlex import quote

@@ -1,7 +1,8 @@
-"""The shell functions that both kinds of first process have.  See `node.py` for their files.
+"""The shell functions of a container's first process, shared by `node.py` and `lives.py`.
+`node.py` describes the files that they use.
 
 Programs log to /proc/1/fd/2, so the first process never redirects its own standard error, not even
-for one command.  Whatever may complain runs in a subshell.
+for one command.  Any command that may print an error runs in a subshell.
 """
 
 FOLDER = "/.cluster-reconciler"

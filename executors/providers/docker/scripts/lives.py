@@ -1,4 +1,5 @@
-"""The shell code of a container with lives.  It adds to `node.py`.
+"""The shell code of a container that is kept between runs of its command (lives).  It extends
+`node.py`.
 
 Here the first process outlives the command: it records the end, ends every other process, and waits
 for the next job.  The provider's shells are among those processes, so they notice each end.
@@ -16,8 +17,8 @@ And in `KEPT`:
   place with one write, so it is never empty and needs no room on a full disk.
 - `fence`: no life up to this number may begin.
 - `began`: its time of change tells where the latest life begins in the engine's log.
-- `owed`: "yes" while there may be outputs that nobody has fetched.  A fetch adds its globs.
-  "job" for a job without `outputs`, and "sum" while such a job owes its summary.
+- `owed`: "yes" while there may be outputs that nobody has fetched.  A fetch adds its globs.  "job"
+  for a job without `outputs`, and "sum" while such a job's summary is not yet fetched.
 - `results`: the `outputs` with which a job began, other than its summary.
 - `before`: the working folder's files before the command first ran.
 

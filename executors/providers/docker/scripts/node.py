@@ -3,8 +3,8 @@
 The first process starts the node's command and ends the container.  The provider talks to a second
 shell, which lives as long as its connection.  They share these files, which are in memory only:
 
-- `beat`: a text that changes while the provider is heard, the limit of silence in seconds, and the
-  stop time in hundredths.
+- `beat`: a text that changes with each heartbeat of the provider, the limit of silence in seconds,
+  and the stop time in hundredths of a second.
 - `job`: the commands with their environment.  It is emptied when it has been read.
 - `stage`: idle, given, verify-N, port, running.
 - `boot`: the digest of what the job was made from.
@@ -13,7 +13,8 @@ shell, which lives as long as its connection.  They share these files, which are
 - `before_stop`: that command with its environment, once the node's command has started.
 - `before_pid`, `before_code`: its process, and its exit code.
 - `kills`: how many processes had been killed for memory before the job.
-- `ready`, `stopping`: they are empty or not.  A shell alone cannot remove a file.
+- `ready`, `stopping`: flags that are set if the file is not empty, because a shell alone cannot
+  remove a file.
 
 A container with lives has another first process: see `lives.py`.
 

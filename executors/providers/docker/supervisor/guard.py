@@ -1,7 +1,7 @@
 """Kills containers when this process ends, also by `kill -9`.
 
-A container cannot tell a dead reconciler from a broken connection, so it waits for `lost_after`.
-A small process on this machine can: the pipe from the reconciler ends.
+A container cannot tell a dead reconciler from a broken connection, so it waits for `lost_after`.  A
+small process on this machine can tell them apart, because its pipe from the reconciler closes.
 """
 
 import os

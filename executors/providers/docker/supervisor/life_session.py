@@ -1,4 +1,4 @@
-"""The session of one life: starts it or attaches to it, and reports the end that was recorded."""
+"""Starts or attaches to one run of a container's command (a life), and reports its recorded end."""
 
 from contextlib import suppress
 from time import monotonic

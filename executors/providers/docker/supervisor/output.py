@@ -1,10 +1,11 @@
-"""Reads a container's log: the node's lines, and what its first process says between them.
+"""Reads a container's log, which mixes the node's output with messages of the first process.
 
 The engine keeps the log, so the node never waits for us, and a new connection can read on.
 
-The log is followed until the node exceeds its allowance.  After a pause, a catch-up counts the new
-lines and passes on the latest.  Lines that the engine has dropped meanwhile cannot be counted, so
-a note gives their time span.  A job first has as much output passed on whole as a keeper spools.
+The log is followed until the node exceeds its output rate limit.  After a pause, the new lines are
+counted and only the latest are passed on.  Lines that the engine has dropped meanwhile cannot be
+counted, so a message gives their time span.  A job is throttled only after as much output as a
+keeper would store on disk.
 """
 
 import re

@@ -1,6 +1,6 @@
 """One bootstrap session: starts the command, checks it, and says why it ended.
 
-The container knows the stage.  So a new connection, or a new process, goes on from there.
+The startup stage is stored in the container, so a new connection or reconciler can resume from it.
 """
 
 import math

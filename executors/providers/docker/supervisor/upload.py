@@ -1,7 +1,7 @@
 """Uploads a node's code and inputs into its container's working folder.
 
-The note `supplied` in the container says which trees it has, which paths they have brought, and a
-hash of each file's entry, so that the next tree leaves equal files alone.
+The file `supplied` in the container records the uploaded trees, their paths, and a hash of each
+file's entry, so that the next upload skips unchanged files.
 """
 
 import json

@@ -1,7 +1,7 @@
 """Copies a running command's checkpoints.  `node/agent/send_checkpoints.py` is the other end.
 
-A copy is named TIME-MARK.  So the next process knows from the state alone whether there is
-anything new on the machine.
+A copy is named TIME-MARK, where MARK is a fingerprint of the checkpoint files.  A later reconciler
+can therefore tell from the stored name whether the machine has newer checkpoints.
 """
 
 import itertools

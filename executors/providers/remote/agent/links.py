@@ -1,4 +1,4 @@
-"""All links of a provider, and the thread on which they live."""
+"""Manages a provider's connections (links) to its machines, and the thread that runs them."""
 
 import asyncio
 import threading

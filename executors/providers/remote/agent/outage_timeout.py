@@ -1,13 +1,15 @@
 """Decides how long to wait for a node whose machine does not answer.
 
-A node never runs twice.  While its machine is silent, it is given up only when its keeper, which
-hears nothing either, has certainly stopped it, or when the user wants no such wait.  The same holds
-for each life of a node.
+A node must never run twice at the same time.  A node on an unreachable machine is therefore given
+up only when its keeper, which has lost contact too, has certainly stopped it, unless the user has
+turned this wait off.  The same holds for each life of a node.
 
-On a machine with a timer, a job may use its whole time limit alone.  It is given up as early as any
-other node, but no stop is confirmed, so the reconciler destroys the machine before it goes on.
+On a machine with a self-destruct timer, a job may run unattended for its whole time limit.  It is
+given up as early as any other node, but its stop is not confirmed, so the reconciler destroys the
+machine before it continues.
 
-On any other machine, a job that is to finish is waited for until its time limit, or without end.
+On any other machine, a job with `unattended = "finish"` is awaited until its time limit, or
+indefinitely if it has none.
 """
 
 import asyncio

@@ -1,10 +1,10 @@
-"""Tracks which task has its turn on which machine of a pool.  See `LendsMachines`.
+"""Tracks which task is using which machine of a pool.  See `LendsMachines`.
 
 A source knows only machines.  A task's calls reach it under the identity of the machine, whose node
 meanwhile works in the task's directory.  `node/task_directories.py` is the other end.
 
-Each turn is also noted in a file beside the run's lock, for a takeover without the state file.  The
-machine could not tell then: it may be stopped or silent.
+Each assignment is also recorded in a file beside the run's lock, for a takeover without the state
+file.  The machine itself may be stopped or unreachable at that time.
 """
 
 import os

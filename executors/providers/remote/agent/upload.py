@@ -1,7 +1,7 @@
 """Brings code and inputs into a node's folder.  `node/agent/uploads.py` is the other end.
 
 A small upload goes over the machine's link, which saves a login.  Any other gets a connection and a
-thread of its own.  Both send only what the machine lacks, and so go on after a break.
+thread of its own.  Both send only what the machine lacks, and so resume after a broken connection.
 """
 
 import asyncio

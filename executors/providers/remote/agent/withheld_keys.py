@@ -1,4 +1,4 @@
-"""Keeps an account's key out of the code that goes to its machines.
+"""Keeps a cloud account's API key out of the code that goes to its machines.
 
 With `copy = "."` the key would travel in a key file, a `.env` or the shape file itself, and the
 owner of a rented host can read everything there.

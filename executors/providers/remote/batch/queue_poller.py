@@ -1,7 +1,7 @@
 """Polls a scheduler for the state of its machines.  Unlike a cloud's, its listing is trusted.
 
-One thread decides when to list: soon after a change, and then ever less often.  Orders and destroys
-that follow each other count as one change, so the listings do not grow with the nodes.
+One thread decides when to list: soon after a change, and then ever less often.  Consecutive create
+and destroy calls count as one change, so more nodes do not cause more listings.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Chooses among the offers of a service.  The result of one search is reused for many orders."""
+"""Chooses among a cloud's offers.  The result of one search is reused for many rentals."""
 
 import threading
 from collections.abc import Sequence

@@ -1,10 +1,11 @@
 """The script that a rented machine runs at each boot.  It needs only a POSIX shell and Linux.
 
-Its timer follows the orders that `node/keeper/timer.py` describes, and copies the deadline to
-`DEADLINE` in the same format: the date, the seconds that are left, and the spare time.  After a
-reboot the date counts.  A clock that is behind gets no more than the seconds that were left.  A
-clock that is ahead leaves the spare time for a login, but only once for each renewal.  A
-machine that its timer has stopped always gets the time for a login at its next start.
+The script is a self-destruct timer, controlled by the files that `node/keeper/timer.py` describes.
+It copies the deadline to `DEADLINE` in the same format: the date, the remaining seconds, and the
+spare time.  After a reboot the date applies.  If the clock is behind, the machine gets at most the
+seconds that remained.  If the clock is ahead, it gets the spare time to allow a login, but only
+once for each renewal.  A machine that its timer has stopped always gets time for a login at its
+next start.
 """
 
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE

@@ -1,4 +1,6 @@
-"""Private keys in files.  `ssh` is stricter about their mode and form than libraries are."""
+"""Prepares private key files for `ssh`, which is stricter about their permissions and format than
+libraries are.
+"""
 
 import asyncio
 import os
