@@ -133,9 +133,10 @@ def _judge_moved_workdir(
 ) -> None:
     """Report a group's `workdir` if it is inside an output folder that the run moves or deletes.
 
-    Old outputs are only moved to `earlier/`, so that case is a notice.  Old checkpoints are
-    deleted, so that case is an error.  The output folders of jobs that the group waits for are
-    allowed, because the group starts after they are written.
+    Old outputs are only moved to `earlier/`, so that case is a notice.  It is an error if other
+    nodes write outputs there, because their fetches would read the folder that took its place.
+    Old checkpoints are deleted, so that case is an error too.  The output folders of jobs that the
+    group waits for are allowed, because the group starts after they are written.
     """
     group = checked.groups[path]
     key_path, workdir = folder_of("workdir", checked, path)
@@ -165,16 +166,22 @@ def _judge_moved_workdir(
                 f"a fetch of the outputs of {moved['node']} may move {quoted(workdir)} "
                 f"with your files into {quoted(earlier)}"
             )
-            document.notice(key_path, f"{cause}; {remedy}")
+            other_nodes = group.count - 1 if group is job else group.count
+            is_harmful = bool(group.all_outputs) and other_nodes > 0
+            if is_harmful:
+                cause += ", and other nodes that run there would get wrong outputs"
         elif deleted and int(deleted["index"]) < job.count:
             cause = (
                 f"{quoted(workdir)} is in a copy of the checkpoints of {deleted['node']}, "
                 "which the run may delete"
             )
-            if is_stored():
-                document.notice(key_path, f"{cause}; {remedy}")
-            else:
-                document.conflict(key_path, cause, remedy)
+            is_harmful = True
+        else:
+            continue
+        if is_harmful and not is_stored():
+            document.conflict(key_path, cause, remedy)
+        else:
+            document.notice(key_path, f"{cause}; {remedy}")
 
 
 def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:

@@ -154,6 +154,27 @@ def test_a_workdir_inside_outputs_loses_no_file_and_gets_a_notice_if_a_fetch_mov
     assert len([*project.glob(f"{moved_to or workdir}/train.py")]) == 1
 
 
+OTHER_JOB = '[groups.k]\nrestart = "never"\ncommand = "true"\nworkdir = "outputs/j-0"\n'
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_refused"),
+    [("count = 2", True), (f'{OTHER_JOB}outputs = "n"', True), (OTHER_JOB, False)],
+    ids=["same group", "other group", "other group without outputs"],
+)
+def test_a_workdir_that_a_fetch_moves_is_refused_if_other_nodes_write_outputs_there(
+    user, project, keys, is_refused
+):
+    # given a second node that runs in the output folder of j-0
+    write_job_in("outputs/j-0", keys)
+
+    # when the file is checked
+    output = user("validate", 2 if is_refused else 0)
+
+    # then a refusal gives its reason
+    assert ("would get wrong outputs" in output) == is_refused
+
+
 def test_a_workdir_in_a_checkpoint_copy_that_the_run_may_delete_is_refused(user, project):
     # given the user's script in a copy of the job's checkpoints
     write_job_in("outputs/checkpoints/j-0/20250101-120000-0123456789ab")
