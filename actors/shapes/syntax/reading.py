@@ -7,7 +7,7 @@ import tomllib
 from collections.abc import Callable
 from itertools import islice
 
-from cluster_reconciler.actors.shapes.syntax.document import Broken, Document
+from cluster_reconciler.actors.shapes.syntax.document import DEPTH_MAX, Broken, Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.text import quoted
 
@@ -62,6 +62,7 @@ def read_document(file: str) -> Document:
             for at, warning in islice(newer_forms(document.text), 100):
                 document.caution_at(at, warning)
     except RecursionError:
+        document.tree = None
         document.fault((), "a shape", "a text that is nested, or expands, without end")
     document.tree = None if document.tree == {} else document.tree
     if document.tree is None and not document.faults:
@@ -146,7 +147,7 @@ def _read_json(document: Document, text: str) -> Broken | None:
 class Positions:
     """Finds the offsets of keys in TOML or JSON text, which the parsers do not report.
 
-    The text may be cut off anywhere.
+    The text may be cut off anywhere.  Raises RecursionError if it is nested too deeply.
     """
 
     def __init__(self, text: str, read_string: Callable[[str], str]) -> None:
@@ -178,6 +179,8 @@ class Positions:
                     self._entries[path] = 0
                 if token["value"] in {"[", "{"}:
                     around.append(path)
+                if len(around) > DEPTH_MAX:
+                    raise RecursionError
 
     def _open(self, path: Path, written: str, at: int, *, is_entry: bool) -> Path:
         """Return `path` extended by the parts of the dotted key `written`, such as `a.b`, and

@@ -71,8 +71,13 @@ def test_unusable_file_content_gives_the_same_error_in_every_format(suffix, cont
 
 @pytest.mark.parametrize(
     ("suffix", "text"),
-    [("toml", f"a = {'[' * 1000}"), ("yaml", "a: &a [*a]"), ("json", "[" * 200_000)],
-    ids=["toml", "yaml", "json"],
+    [
+        ("toml", f"a = {'[' * 1000}"),
+        ("yaml", "a: &a [*a]"),
+        ("json", "[" * 200_000),
+        ("json", "[" * 3000 + "]" * 3000),
+    ],
+    ids=["toml", "yaml", "json", "well-formed json"],
 )
 def test_excessive_nesting_in_a_shape_file_is_reported(suffix, text):
     Path(f"shape.{suffix}").write_text(text)
