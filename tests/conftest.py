@@ -52,6 +52,9 @@ for name in list(os.environ):
         del os.environ[name]
 os.environ.update(TERM="xterm", HISTFILE="")
 
+# Tests compare the modes of the files that they create.
+os.umask(0o022)
+
 # Requests to the stand-ins must not go to the user's proxy.
 if proxies := urllib.request.getproxies_environment():
     os.environ["no_proxy"] = f"127.0.0.1,localhost,{proxies.get('no', '')}"
@@ -113,8 +116,9 @@ def pytest_report_header():
 
 
 @pytest.fixture(scope="session", autouse=True)
-def private_state_directory(tmp_path_factory):
-    """Keep the tests away from the user's real runs, and from those of the other workers."""
+def private_user_directories(tmp_path_factory):
+    """Keep the tests away from the user's saved API keys and runs, and from other workers' runs."""
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 
 

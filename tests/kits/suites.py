@@ -24,6 +24,8 @@ ALLOWED_BY = {
     "process": {"proof", "server", "smoke", "process"},
 }
 """The markers that allow a test to start a server, or another process."""
+CORES_MAX = 8
+"""The most cores to use.  Each worker collects all tests, which takes time and memory."""
 
 _PROCESS_EVENTS = {"subprocess.Popen", "os.posix_spawn", "os.system", "os.fork", "os.forkpty"}
 _PROBING_MODULES = {"ctypes.util", "platform"}
@@ -79,7 +81,8 @@ def pytest_xdist_auto_num_workers(config):
     """Use more workers than cores, because tests wait: with servers, two thirds of the time."""
     if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
         return None
-    return len(os.sched_getaffinity(0)) + (3 if _runs_servers(config) else 1)
+    cores = min(len(os.sched_getaffinity(0)), CORES_MAX)
+    return cores + (3 if _runs_servers(config) else 1)
 
 
 @pytest.hookimpl(tryfirst=True)

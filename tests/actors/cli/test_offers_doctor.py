@@ -1,6 +1,7 @@
 """`offers` and `doctor` ask the providers of a file, and rent nothing."""
 
 import json
+import shlex
 import sys
 from pathlib import Path
 
@@ -259,7 +260,7 @@ def test_doctor_suggests_uv_when_pip_is_not_installed(monkeypatch):
 
     advice = " ".join(run_verb("doctor").out.split())
 
-    assert f"uv pip install --python {sys.executable} not_installed" in advice
+    assert f"uv pip install --python {shlex.quote(sys.executable)} not_installed" in advice
 
 
 def test_doctor_checks_the_local_state_folder_and_containment_without_writing(

@@ -3,6 +3,7 @@
 import os
 import pty
 import select
+import shlex
 import subprocess
 import sys
 import time
@@ -111,4 +112,5 @@ def test_completion_without_shtab_says_how_to_install_it(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "shtab", None)
     monkeypatch.setitem(sys.modules, "pip", None)  # As under `uv tool`.
     assert main(["--completion", "bash"]) == 2
-    assert f"`uv pip install --python {sys.executable} shtab`" in capsys.readouterr().err
+    python = shlex.quote(sys.executable)
+    assert f"`uv pip install --python {python} shtab`" in capsys.readouterr().err

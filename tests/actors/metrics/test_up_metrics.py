@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import signal
 import socket
 import sys
@@ -116,7 +117,8 @@ def test_up_metrics_exits_2_for_an_invalid_address_or_a_missing_extra(
     monkeypatch.setitem(sys.modules, "prometheus_client", None)
 
     assert main(["up", *mode, "--metrics", "0"]) == 2
-    advice = f"(the extra [metrics]); run: {sys.executable} -m pip install prometheus_client"
+    python = shlex.quote(sys.executable)
+    advice = f"(the extra [metrics]); run: {python} -m pip install prometheus_client"
     assert advice in capfd.readouterr().err
 
 

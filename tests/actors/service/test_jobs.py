@@ -23,7 +23,7 @@ retry = {{ initial_delay = "20ms" }}
 [groups.rank]
 count = 3
 copy = "."
-setup = "ln -s {sys.executable} python"
+setup = "ln -s {shlex.quote(sys.executable)} python"
 command = "./python -IS train.py"
 restart = "on-failure"
 together = true
