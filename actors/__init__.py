@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.errors import StartFailed as StartFailed
     from cluster_reconciler.decider import RetryPolicy as RetryPolicy
     from cluster_reconciler.messages import ShapeRefused as ShapeRefused
-else:  # A type checker would take every name for one of ours.
+else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
     __getattr__, __dir__, __all__ = lazy_names(
         __name__,
         {

@@ -151,7 +151,7 @@ def budget_step(
         limit = total - prices * (margin_of(shape, prices, account.fetch_s) / HOUR)
         due = now if total <= account.used_up else _moment_of(limit + account.doubt, account, now)
     else:
-        # A run that is found beyond its total still gets its margin: its outputs are paid for.
+        # A run that is already over budget still gets time to fetch the outputs that it paid for.
         due = _moment_of(total - prices * (stop.margin * (1 - FETCH_SHARE) / HOUR), account, now)
         due = due and max(due, later(stop.at, stop.margin * FETCH_SHARE))
     step = BudgetStep.STOP if stop is None else BudgetStep.GIVE_UP

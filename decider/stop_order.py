@@ -111,7 +111,8 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
     waits = [max(limit, NO_TIME)]
     for boot in boots:
         stop_time = boot.stop_time + KILL_TIME
-        if boot.stop_time == DEFAULT_STOP_TIME:  # It is cut to fit, and few commands need it.
+        # The default stop time is shortened to fit the limit; few commands need all of it.
+        if boot.stop_time == DEFAULT_STOP_TIME:
             stop_time = min(stop_time, limit * 0.75)
         fetches = boot.lifecycle is not None and boot.lifecycle.outputs
         waits.append(max(limit - stop_time, NO_TIME) * (0.5 if fetches else 0.8))

@@ -141,7 +141,8 @@ def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
     yield folder
     above, name = os.path.split(folder)
     names = listed(f"{above}/{EARLIER}")
-    moved = names[bisect_left(names, f"{name}-") : bisect_left(names, f"{name}.")]  # "." follows.
+    # "." follows "-" in ASCII, so this selects the names that start with "NAME-".
+    moved = names[bisect_left(names, f"{name}-") : bisect_left(names, f"{name}.")]
     yield from (f"{above}/{EARLIER}/{moved_name}" for moved_name in reversed(moved))
 
 

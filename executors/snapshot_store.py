@@ -133,7 +133,7 @@ def prune(folder: str, used: Iterable[str]) -> None:
         for path in present - kept:
             shutil.rmtree(path, ignore_errors=True)
         if present - kept:
-            sync_folder(trees)  # A list must not come back without its content.
+            sync_folder(trees)  # Sync first, or a crash could restore a list whose content is gone.
             needed = {entry.key for path in present & kept for entry in _entries_in(path)}
             for key in set(os.listdir(os.path.join(trees, CONTENT))) - needed:
                 os.unlink(os.path.join(trees, CONTENT, key))

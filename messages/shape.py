@@ -220,7 +220,8 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
         """
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
-        # The default's own object: msgspec omits it by identity, and traces sum what it writes.
+        # Use the default object itself: msgspec omits defaults by identity, and trace checksums
+        # cover the encoded form.
         job = replace(job, setup=job.setup or "true", restart_on=type(job)().restart_on)
         pool = replace(self, group_id=pool_of(self.group_id), count=self.at_once)
         return replace(pool, boot=replace(self.boot, lifecycle=job), matrix=(), after=())

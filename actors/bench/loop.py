@@ -112,7 +112,7 @@ class Loop:
             replies_to(effect)
         return spent - (thread_time() - begun)
 
-    # What the driver wants done: this class is its host.
+    # The `DriverHost` methods, which carry out the driver's instructions.
 
     def retire(self, _identity: AttemptIdentity) -> None:
         """Do nothing, because the benchmark keeps no per-attempt data that would need

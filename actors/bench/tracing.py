@@ -92,7 +92,7 @@ def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Str
     ratio = (writing + sum(stretch.spent for stretch in traced)) / sum(
         stretch.spent for stretch in plain
     )
-    return plain[:-1], traced[:-1], ratio  # To close is not the driver's work.
+    return plain[:-1], traced[:-1], ratio  # Omit the closing, which is not the driver's work.
 
 
 def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch]) -> Iterator[None]:

@@ -34,7 +34,7 @@ def anonymous(line: str) -> str:
 
 
 def _without_ipv6(match: re.Match[str]) -> str:
-    with suppress(ValueError):  # A time of day looks alike.
+    with suppress(ValueError):  # A time of day can look like an IPv6 address.
         IPv6Address(match[0])
         return "[address]"
     return match[0]

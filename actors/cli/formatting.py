@@ -41,7 +41,7 @@ def drain_waits(status: ClusterStatus, left: timedelta) -> str:
     for reason, nodes in alike.items():
         names = some([node.node for node in nodes])
         longest = max(node.until - status.at if node.until else left for node in nodes)
-        # A turn depends on other nodes, so it has no limit of its own.
+        # A wait behind other nodes has no time limit of its own.
         is_turn = nodes[0].wait_kind in {None, WaitKind.TURN, WaitKind.PARALLEL}
         limit = "" if is_turn else f", at most {_seconds(min(longest, left))}"
         lines.append(joined_lines(f"waiting for {names}: {reason}{limit}"))

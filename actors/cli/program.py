@@ -29,7 +29,8 @@ def run() -> int:
     """
     _leave_process_one()  # Before the slow imports: until then, process 1 hears no signal.
     gc.disable()  # Imports make little garbage.
-    if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:  # `prepare_streams`
+    # Logging in early needs all standard streams, and `prepare_streams` has not run yet.
+    if sys.argv[1:2] == ["status"] and sys.stdin and sys.stdout and sys.stderr:
         from cluster_reconciler.actors.cli.controller.login import begin_early  # noqa: PLC0415
 
         begin_early()

@@ -198,7 +198,7 @@ class Machines:
             if is_active
             else f"provider {kind} answered with machine {machine}, which {other} still has"
         )
-        # Another attempt asks the provider anew; this one would always get the same answer.
+        # End the attempt: it would always get the same answer, while a new one may not.
         error = EffectError(reason, Disposition.ATTEMPT_ENDING)
         return OperationFailed(observation.operation, error)
 

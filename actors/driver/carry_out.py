@@ -83,7 +83,7 @@ def _ask_executors(
 
 
 def _reply(output: Reply) -> None:
-    with suppress(InvalidStateError):  # The cluster has ended and replied with that.
+    with suppress(InvalidStateError):  # The cluster's shutdown has already answered.
         if output.error is None:
             output.to.set_result(output.value)
         else:

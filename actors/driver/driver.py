@@ -390,7 +390,7 @@ class Driver:
         for node_id in self.planning.overdue(self.state, now):
             node = self.state.nodes[node_id]
             if node.pending is not None and node.pending.deadline <= now:
-                # Whether it has begun decides how the node goes on: see `_take_answer`.
+                # The next step depends on whether the operation has begun; see `_take_answer`.
                 self._outputs.append(Expire(node_id, node.pending.id))
                 asked = True
             else:
@@ -474,7 +474,7 @@ class Driver:
 
     def _judge_hosts(self) -> None:
         if self.draining:
-            return  # The last status still names the bad hosts.
+            return  # Keep the verdicts, so that the final status names the bad hosts.
         for kind, text in self.hosts.judge(self.state, self.desired):
             self._report(kind, text)
         for node, text in self.hosts.revisions(self.state, self.desired):
@@ -523,7 +523,7 @@ class Driver:
                 self._guard.dispatch(self.state, action.effect)
             self._outputs.append(Submit(action.effect))
             if old is not None and awaited_until(old, self.state, now):
-                self.request_pass()  # The wait of the nodes that it names has another limit now.
+                self.request_pass()  # Nodes that must stop after this one now have a new deadline.
             return node.pending.deadline
         # A reaped node may have had the slot that another waits for, or have held up its gang.
         is_member = old is not None and lifecycle_of(old).together

@@ -76,7 +76,7 @@ class Hosts:
                     kind, text = why_avoided(host, group, standing, judge.witnesses(host))
                     since = state.next_attempt_id if entry is None else entry.since
                     entry = _Avoided(standing, since, text, is_reported)
-                    if is_reported:  # Until a job has succeeded, all may be about to fail.
+                    if is_reported:  # Until some job has succeeded, the host may not be at fault.
                         yield kind, text
                 now[host] = entry
             for host in (
@@ -196,7 +196,8 @@ def _leaving(
     """
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)
-        host = host or life.host  # After a takeover, one that has a task asks for no endpoint.
+        # After a takeover, a busy machine has no endpoint, so use the stored host.
+        host = host or life.host
         is_avoided = host in avoided and node.attempt < avoided[host].since
         if is_avoided and is_live(node) and not life.leaves:
             leaving = replace(life, leaves=True)

@@ -144,7 +144,8 @@ def _first_node(
         trial_time=earlier.trial_time,
         life=earlier.life or fresh.life,
     )
-    if is_pooled(spec) and assignment_of(node) is None:  # No turn stored means no create yet.
+    # A task without a stored assignment cannot have asked for its machine yet.
+    if is_pooled(spec) and assignment_of(node) is None:
         node = replace(fresh, life=node.life, next_operation_sequence=node.next_operation_sequence)
     if earlier.ending:
         about = spec.logical_node_id, earlier.attempt

@@ -125,7 +125,7 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
     ended = retry.last_error == record.failed_reason or retry.last_error_attempt != node.attempt
     ended = ended or (node.life is not None and node.life.tries > 0)
     if is_outdated(node, state, desired) and (ended or holds_nothing(node)):
-        return ""  # Its successor may do better.
+        return ""  # The outdated node's replacement may succeed.
     return cause_of(retry.last_error or "") if ended or retry.consecutive_failures >= TRIES else ""
 
 

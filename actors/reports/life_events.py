@@ -35,7 +35,8 @@ def removal_text(node: ManagedNode) -> str:
         return "stopped"
     if result_of(life).outcome is JobResult.FAILED:
         return "had failed, and is removed"
-    is_open = life.result is None and lifecycle_of(node).together  # It depends on the others.
+    # A gang member's result also depends on the other members.
+    is_open = life.result is None and lifecycle_of(node).together
     return f"had {'exited with code 0' if is_open else 'succeeded'}, and is removed"
 
 
@@ -53,7 +54,8 @@ def life_events(
     if now.end is not None and now.end != was.end and not _is_reported(was.end, now.end):
         yield from _end(node, now, at, restarts)
     elif now.end and was.may_run and not now.may_run and is_unread(replace(node, life=was)):
-        yield failure_news(now.end.reason, None, at, restarts)  # Its machine knew no better.
+        # The machine had no record of another end, so report the presumed failure now.
+        yield failure_news(now.end.reason, None, at, restarts)
     if now.result and now.result is not was.result:
         task = f" ({row_text(values)})" if (values := node.record.desired.values) else ""
         if now.result is JobResult.SUCCEEDED:

@@ -508,7 +508,8 @@ def _wait(
     if spec is not None and is_steady(node, spec):
         return NO_WAIT  # The table below says the same, but takes longer.
     if node.life is not None and node.record.stage is not NodeStage.DESTROYED:
-        spec = spec and node.record.desired  # Its own rules deal with another spec.
+        # The lifecycle rules handle a changed spec, so hide the change from the table.
+        spec = spec and node.record.desired
     record, row = node.record, row_of(node, spec, now)
     until = row.decide(node, spec, now).requeue_at
     match row.name:

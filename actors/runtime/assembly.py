@@ -344,7 +344,7 @@ class Assembly:
     def _handled(self, message: object) -> None:
         """Update the trace, the store and the monitors after a message, in the driver's thread."""
         self.host.handled(message)
-        if self._writer is not None:  # The executors' answers may have changed more.
+        if self._writer is not None:  # The executors' answers may have changed more nodes.
             self._writer.look(self.driver.touched)
         self._faults.look(self.driver.state.nodes, self.driver.touched)
         self._copies.look(self.driver.touched)

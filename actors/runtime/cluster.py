@@ -382,7 +382,7 @@ class Cluster:
 
         Providers whose machines cost nothing keep the files.
         """
-        # A drain that was just accepted has its first pass before this.
+        # Wait for the driver, so that a drain that was just accepted has had its first pass.
         self._calls.ask(StatusQuery())
         if self.is_draining:
             self._drain.limit_rescues(timedelta(0))

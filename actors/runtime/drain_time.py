@@ -137,7 +137,7 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
     for provider, times in calls.items():
         slots, longest = limits.get(provider, ProviderLimits()).in_flight, max(times)
         in_rounds = longest * ceil(len(times) / slots)
-        # Closer where few nodes are slow: all slots are busy until the last call begins.
+        # A tighter bound if few nodes are slow: all slots are busy until the last call begins.
         slowest_last = (sum(times, NO_TIME) - longest) / slots + longest
         needed = max(needed, min(in_rounds, slowest_last))
     return needed

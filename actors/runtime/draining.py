@@ -85,7 +85,7 @@ class Draining:
         is_fixed = timeout is not None or self._fixed is not None
         deadline = DrainDeadline(limit, None if is_fixed else self._assembly.state)
         fit_stops_to_drain(self._providers, limit, specs, limits)
-        if is_fixed:  # The machines must still go after their rescues.
+        if is_fixed:  # Leave time to destroy the machines after rescuing their files.
             self.limit_rescues(limit - min(limit, SPARE_TIME) / 2)
         return generation, deadline
 

@@ -95,7 +95,7 @@ class LogFolding:
         if self._echoes.is_echo(event):
             return None
         if event.node is None:
-            if event.kind in _TRANSITIONS:  # Each generation counts apart.
+            if event.kind in _TRANSITIONS:  # Count repeats separately for each generation.
                 return self._failure(event, (event.kind, event.text))
             return self._failure(event, _key(event)) if event.kind in FAILURES else event.text
         seen = self._seen(event.node, event.at)

@@ -189,7 +189,8 @@ def _guarded(
     An equal run id alone is no conflict, because different providers see different machines.
     """
     stored = folders_with_id(run_id)
-    # A start with the store of a run is that run, and its service has checked the others.
+    # A start that uses a run's state file continues that run, whose service has already checked for
+    # conflicts.
     path = os.path.realpath(store) if store else None
     own_folder = own_folder or next((f for f in stored if os.path.realpath(f.store) == path), None)
     others = [folder for folder in stored if own_folder is None or folder.path != own_folder.path]

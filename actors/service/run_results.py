@@ -86,7 +86,7 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
     """Update the `stopped` and `finishing` jobs with results and outputs from the node states."""
     results = results_of(nodes.values(), before.desired, before.at)
     versions = Versions(before.desired)
-    # The store of a killed drain has lost the shape that would tell this.
+    # After a killed drain the stored shape is empty, so take the outdated jobs from the status.
     outdated = set() if before.desired.shape.groups else set(status.outdated)
 
     def updated(view: NodeView) -> NodeView:
@@ -237,7 +237,8 @@ class RunResults:
             status = _with_lives(status, last, before)
             status = _with_losses(status, dict(_losses(before.nodes, last)))
             if removed := tuple(_removed(before.desired, {**before.nodes, **last})):
-                status = replace(status, removed=removed)  # The drain may have fetched theirs.
+                # The drain may have fetched the outputs of removed nodes.
+                status = replace(status, removed=removed)
         gangs = {group.group for group in status.groups if group.together}
         fetching = {group.group for group in status.groups if group.outputs_to}
 

@@ -448,7 +448,7 @@ class Supervisor:
         status = done.result()
         self._limit.lift()  # A slow edit must not end the cluster.
         if any(node.is_job for node in status.nodes):
-            self._converging = None  # `apply` has brought them.
+            self._converging = None  # `apply` has added jobs since the wait began.
             return None
         if ending := self._end_if_nothing_to_run():
             return ending

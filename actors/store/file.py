@@ -296,7 +296,7 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
     *lines, last = content.split(b"\n")
     for line in lines:
         yield (change := valid(line))
-        if change is None:  # It is two lines if the damage has hit the break between them.
+        if change is None:  # Damage to a line break may have joined two valid lines.
             yield from map(valid, _CHANGE.findall(line))
     # A crash has cut the last line, so nothing has begun that relies on it.
     yield from filter(None, map(valid, _CHANGE.findall(last)))
@@ -497,7 +497,7 @@ class RunStore:
         new.unlink(missing_ok=True)
         try:
             write_synced(new, os.O_CREAT | os.O_EXCL, content)
-            if series:  # Before the file, so that a reader who misses it knows of a loss.
+            if series:  # Create the change log first, so that a missing log always means a loss.
                 os.close(os.open(self._changes, os.O_WRONLY | os.O_CREAT, 0o600))
             if self._is_damaged:
                 write_synced(self.backup_path(), os.O_CREAT | os.O_EXCL, self.path.read_bytes())

@@ -115,7 +115,8 @@ class RunRecord:
                 self._seen[slot] = node, restarts
             is_gone = node is not None and node.record.stage is DESTROYED
             rests = is_gone and node is not None and node.life is not None
-            # A trial passes to the next attempt: a kill must not let a broken change go on.
+            # Keep a rolling update's trial period for the next attempt, so that a killed reconciler
+            # does not let a broken update continue.
             is_over = is_gone and not rests and node is not None and not node.trial_time
             kept = self._resting if rests else self._attempts
             entry = None if node is None or is_over else self._entry(slot, node, seen)

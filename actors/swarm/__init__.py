@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.swarm.listener import SwarmListener as SwarmListener
     from cluster_reconciler.actors.swarm.listener import SwarmSource as SwarmSource
     from cluster_reconciler.actors.swarm.listener import token_of as token_of
-else:  # With this, a type checker would accept any name.
+else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
     __getattr__, __dir__, __all__ = lazy_names(
         __name__,
         {f"{__name__}.listener": ("SwarmListenError", "SwarmListener", "SwarmSource", "token_of")},

@@ -29,7 +29,8 @@ class ReusedThreads:
         """Run `work` in a daemon thread with this name.  Raises RuntimeError if none can start."""
         with self._lock:
             if self._free:
-                self._free.popitem()[1].put((name, work))  # The latest, so that the others end.
+                # Reuse the most recently freed thread, so that the others time out.
+                self._free.popitem()[1].put((name, work))
                 return
         inbox: SimpleQueue[_Work | None] = SimpleQueue()
         inbox.put((name, work))

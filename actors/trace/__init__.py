@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.trace.format import TraceVersionError as TraceVersionError
     from cluster_reconciler.actors.trace.reader import read_trace as read_trace
     from cluster_reconciler.actors.trace.writer import TraceWriter as TraceWriter
-else:  # A type checker would accept every name.
+else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
     __getattr__, __dir__, __all__ = lazy_names(
         __name__,
         {

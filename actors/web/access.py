@@ -76,7 +76,7 @@ class Connections:
         """Register a new connection, and return its protocol handler."""
         new = self._server()
         self._open[new] = False, monotonic() + STRANGER_S
-        if not self._is_due:  # Once for all that arrive together.
+        if not self._is_due:  # Schedule one sweep for all connections that arrive together.
             self._is_due = True
             asyncio.get_running_loop().call_soon(self.sweep)
         return new

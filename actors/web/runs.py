@@ -158,7 +158,8 @@ class Watched:
         seen = self._seen.value
         if not seen or not self._is_fresh(STALE_S):
             return await self._for_files.run(lambda: Seen.of(self._stored(_SLOW)))
-        if had_answered and seen.status.run.state == "running":  # The first page comes first.
+        # Skip the details on the first request, so that the page loads quickly.
+        if had_answered and seen.status.run.state == "running":
             await self._detailed.refresh(0)
         return seen
 

@@ -104,9 +104,11 @@ def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode
     """Use up all tries of a job, so that it fails and the rest of its gang stops costing money."""
     if node.life is None or not lifecycle_of(node).is_job:
         return node
-    is_last = node.life.end is not None and node.life.end.is_last  # Or the stop replaces this end.
+    # Preserve `is_last`, or the result of the stop would replace this end.
+    is_last = node.life.end is not None and node.life.end.is_last
     end = Ending(EndCause.LOST, now, reason, result=JobResult.FAILED, is_last=is_last)
-    tries = lifecycle_of(node).tries + bool(lifecycle_of(node).checkpoints)  # One may be excused.
+    # With checkpoints, one try may be refunded later, so use up one more.
+    tries = lifecycle_of(node).tries + bool(lifecycle_of(node).checkpoints)
     return replace(node, life=replace(node.life, end=end, tries=tries))
 
 

@@ -195,7 +195,7 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
     since = life.stuck_since or now
     if now >= later(since, lifecycle_of(node).resume_timeout) and not keeps_disk(node):
         stopped = replace(life, may_run=False, stuck_since=None)
-        if owes_outputs(node):  # The fetch would wait for the same start once more.
+        if owes_outputs(node):  # Do not let the fetch wait again for the machine to start.
             return _abandon_if_stalled(node, replace(stopped, stuck_since=since), _STAYS_OFF, now)
         return replace(node, life=stopped)
     node = fail_attempt(node, "its machine has stopped", now, retry)

@@ -250,7 +250,8 @@ def _check_lease(
         assert after.lease == before.lease, f"{node_id}: its lease changed to {after.lease}"
         if before.connection is not None:
             is_alone = before.lease is not None and before.lease.metadata.starts_alone
-            is_placed = is_alone and kind is OperationKind.START_BOOTSTRAP  # By a kept report.
+            # A buffered report may change the endpoint when the start's result is applied.
+            is_placed = is_alone and kind is OperationKind.START_BOOTSTRAP
             assert is_placed or after.connection == before.connection, (
                 f"{node_id}: its endpoint changed"
             )

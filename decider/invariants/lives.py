@@ -191,7 +191,8 @@ def _check_success_is_kept(
     asked = (shape.restarts.get(node_id), shape.restart_lives.get(node_id))
     if _lifecycle(node).together:  # A gang has succeeded only if all its members have.
         count = desired.lives[spec.group_id].count
-        named = ChainMap(desired.nodes, desired.stopped)  # Not what is left of earlier tries.
+        # Ignore nodes that are no longer in the shape.
+        named = ChainMap(desired.nodes, desired.stopped)
         members = (other for other in group if other.record.logical_node_id in named)
         lives = [other.life for other in members if other.life and other.life.size == count]
         if sum(other.has_succeeded for other in lives) < count or any(
@@ -296,7 +297,8 @@ def why_unsettled(node_id: LogicalNodeId, node: ManagedNode | None, desired: Exp
     if life is None and record.desired == desired.nodes.get(node_id):
         return "" if record.ready else f"{node_id}: not ready"
     if life and is_pool(record.desired) and is_live(node) and node_id in desired.nodes:
-        return "" if life.set_up else f"{node_id}: is not set up"  # A change waits for its task.
+        # A pool's machine may be outdated, because a change waits for its task to end.
+        return "" if life.set_up else f"{node_id}: is not set up"
     if life is None or not is_live(node) or record.desired != desired.nodes.get(node_id):
         return f"{node_id}: is being replaced or removed"
     return "" if record.ready or life.has_succeeded else f"{node_id}: neither runs nor is done"

@@ -111,7 +111,7 @@ def law_a_listing_has_every_machine(trial: Trial) -> None:
 def law_a_listing_has_no_other_run(trial: Trial) -> None:
     """A listing must omit other runs, as the reconciler destroys unneeded listed machines."""
     trial.listed(trial.create())
-    # The id of the second run is the beginning of ours.
+    # The second run's id is a prefix of this run's id.
     for run in (trial.run + 1, trial.run // 10):
         listing = trial.call("list_leases", run)
         require(not listing, f"run {run} has no machines, but list_leases answered {listing}")

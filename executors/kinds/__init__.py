@@ -86,7 +86,8 @@ def remote_group_keys() -> dict[str, Key]:
     """Return the group keys of the built-in kinds that make sense on any remote machine."""
     remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
     keys = {name: key for kind in remote for name, key in kind.group_keys.items()}
-    keys["disk"] = kind_of("vast").group_keys["disk"]  # That of pods goes to an option of theirs.
+    # The `disk` key of Kubernetes sets an option that only pods have.
+    keys["disk"] = kind_of("vast").group_keys["disk"]
     return {name: key for name, key in keys.items() if name != "workdir"}
 
 

@@ -146,7 +146,7 @@ def _explained(prefix: str, secrets: list[str]) -> Iterator[None]:
 def _check_arguments(
     kind: str, parameters: Mapping[str, inspect.Parameter], arguments: Mapping[str, object]
 ) -> None:
-    named = {  # With whether it is required.
+    named = {  # Maps each parameter's name to whether it is required.
         name: parameter.default is parameter.empty
         for name, parameter in parameters.items()
         if parameter.kind in {parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY}

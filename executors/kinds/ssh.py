@@ -88,7 +88,7 @@ class _Ssh(Kind):
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.ssh.provider import SshProvider
 
-        # `hosts` has those of the file, which a later `down` must not depend on.
+        # `hosts` already includes the hosts of `hosts_file`, which a later `down` must not need.
         settings = {name: value for name, value in request.settings.items() if name != "hosts_file"}
         return SshProvider(owner=request.owner, **request.common(), **settings)
 

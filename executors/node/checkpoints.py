@@ -221,4 +221,4 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
     if end["cause"] != "exit" and scan.written > ended + HANDLER_S:
         is_over = read_record(folder, STATE_FILE).get("stage") == "ended"
         return not is_over or _time_of(folder, STATE_FILE) > ended + stop_time - HANDLER_S
-    return scan.written > ended - 2 * QUIET_S  # A longer stall is seen by a `probe`.
+    return scan.written > ended - 2 * QUIET_S  # `probe` detects a save that stalled longer.

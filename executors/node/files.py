@@ -425,7 +425,8 @@ def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
 
     for entry in outputs.entries:
         source = Source(os.path.join(outputs.work, entry.path))
-        start = max(0, skip - PIECE_BYTES)  # Its headers are shorter, so all before is skipped.
+        # Tar headers are shorter than PIECE_BYTES, so content before `start` is skipped anyway.
+        start = max(0, skip - PIECE_BYTES)
         for piece in tar.member_of(entry, content_of(entry, source, start) if entry.size else ()):
             yield piece[skip:]
             skip = max(0, skip - len(piece))

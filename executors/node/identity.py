@@ -58,7 +58,8 @@ def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
             return _updated(best, records[best], facts)
         for folder, record in records.items():
             if _runs_here(folder, facts) or (not record and _was_here(folder, named, facts, names)):
-                _take(folder, facts)  # Two hosts of one name may both have nodes in it.
+                # Use the folder even if another host of the same name owns it.
+                _take(folder, facts)
                 return os.path.realpath(folder)
         for folder in itertools.chain([named], (f"{named}-{n}" for n in itertools.count(2))):
             is_another_hosts = folder != named and records.get(folder) == {}
@@ -112,7 +113,7 @@ def _was_here(folder: str, named: str, facts: Facts, names: Collection[str]) -> 
     """
     if any(os.path.isdir(os.path.join(folder, name)) for name in names):
         return True
-    # A keeper that has its lock runs elsewhere, since this host does not see it.
+    # A locked folder's keeper must run on another host, since its process is not visible here.
     locks = (os.path.join(path, "lock") for path in _started_in(folder, facts))
     return not os.path.isdir(named) and not all(map(is_locked, locks))
 

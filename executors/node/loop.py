@@ -127,7 +127,7 @@ class Loop:
             until = deadline
             for beat in beats:
                 if now >= beat.at:
-                    # At most one interval from now.
+                    # Schedule the next heartbeat at most one interval from now.
                     beat.at = (now // beat.step + _MOMENTS) * beat.step
                     try:
                         rest = beat.data[write(beat.descriptor, beat.data) :]

@@ -359,7 +359,8 @@ class _Target:
         ):
             raise BadStream("the list has what was not asked for")
         of_folder = stat.S_ISDIR(entries[0].mode)
-        # A folder that this copy has made is no folder to copy into while it is unfinished.
+        # Mark a destination that this copy creates, so that a retry does not nest the source inside
+        # it.
         mark = os.path.join(path, PARTIAL + _hashed(f"/{name}")[:12])
         self._is_new = of_folder and (is_folder(mark) or not os.path.isdir(path))
         self.destination = os.path.join(path, ".")

@@ -113,7 +113,7 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
         if any(listed.get(path, _FOLDER) != _FOLDER for path in code):
             raise OSError(f"the task has changed {lacking[0]}, and the setup other files of `copy`")
         write_atomically(f"{folder}/{CODE}.name", b"")
-    # Python would run the bytecode for the next task's module of the same size and second.
+    # Remove bytecode, which Python would reuse for a later module with the same size and mtime.
     caches = {
         os.path.join(os.path.dirname(path), _BYTECODE)
         for path in task_files

@@ -42,7 +42,7 @@ class _Host:
         with suppress(OSError):  # With a full disk, `status` and `down` must still work.
             os.makedirs(mirror.root, 0o700, exist_ok=True)
             os.makedirs(mirror.of(begin.directory), exist_ok=True)
-            # Outside a project, a subcommand would choose the only run, whoever's it is.
+            # Mark the folder as a project, or a subcommand might select another project's run.
             if begin.project and not os.path.lexists(mirror.of(begin.project)):
                 Path(mirror.of(begin.project)).touch()
         here = Path(mirror.of(begin.directory))
@@ -119,7 +119,7 @@ class _Host:
             except BlockingIOError:
                 send(stream, Reply(path))
                 MIRROR_LOCKS.enter_context(locked(file, mode))
-            except OSError:  # The transfer reports a full disk, with the way out.
+            except OSError:  # The transfer reports a full disk, with advice.
                 break
         send(stream, Reply(""))
 
@@ -142,7 +142,7 @@ class _Host:
 
         def is_meant(folder: RunFolder) -> bool:
             origin = folder.origin()
-            if not origin.own_file:  # It is starting, or damaged.
+            if not origin.own_file:  # The run is starting, or its record is damaged.
                 return bool(request.names) and not origin.directory
             files = {origin.own_file, origin.first_file, origin.file}
             return origin.name in request.names or self.mirror.of(request.file) in files

@@ -183,7 +183,7 @@ def _attached(options: Options, output: Output) -> int:
     try:
         if options.logs:
             follower = in_background(command.logs, later, output)
-            with suppress(ControlError):  # `wait` tells it below, after the last lines.
+            with suppress(ControlError):  # `wait` reports the error below, after the logs.
                 run.wait(later.timeout)
             if run.has_ended() or not (options.once or run.status(details=False).run.jobs):
                 follower.join()

@@ -109,7 +109,8 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
         if entry.size and is_in_result(full):
             about = os.lstat(full) if os.path.lexists(full) else None
             is_same = about and stat.S_ISREG(about.st_mode) and about.st_size == entry.size
-            if not (about and is_same and abs(about.st_mtime - entry.mtime) <= 2):  # As FAT rounds.
+            # FAT rounds modification times to two seconds.
+            if not (about and is_same and abs(about.st_mtime - entry.mtime) <= 2):
                 advice = "`fetch` brings that home; to use yours, copy it to another folder"
                 raise OSError(f"{entry.path} is part of a result that differs there ({advice})")
     tree.entries[:] = [entry for entry in tree.entries if not is_in_result(f"{work}/{entry.path}")]
@@ -250,7 +251,7 @@ def _remove_older_copies(result: Result, kept: set[str]) -> None:
 
 def _is_gone(result: Result) -> bool:
     if os.path.basename(os.path.dirname(result.folder)) == origins.EARLIER:
-        return False  # It has another name here, or the user has tidied up.
+        return False  # An archived result may have another local name, or be deleted on purpose.
     return origins.find(result.folder, result.key) is None
 
 

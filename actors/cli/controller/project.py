@@ -60,7 +60,7 @@ class Project(Struct, frozen=True):
         """
         barred = set()
         secrets = (path for run in (self.run, *controlled_runs()) for path in run.secret_files)
-        for path in (*self.accounts, *secrets):  # Also those of the project's other files.
+        for path in (*self.accounts, *secrets):  # This includes the secrets of other runs.
             with suppress(OSError):
                 barred.add(os.stat(path)[1:3])
         for top in sorted(self.code | self.data):
@@ -127,7 +127,8 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
     referred = [text[5:] for text in texts if text[:5] == "file:" and is_read(text)]
     written = {full(path): path for path in referred + texts * bool(run.file) if is_rooted(path)}
     rooted = [text for _, text in paths_of_controller(tree) if run.file]
-    of_host = {full(path) for text in rooted for path in (text, text.partition(":")[0])}  # A mount.
+    # For a mount, the host's path is the part before the colon.
+    of_host = {full(path) for text in rooted for path in (text, text.partition(":")[0])}
     code = {run.directory} if _runs_a_command(loaded) and not run.file else set()
     data = {*files}
     secret_files = {*map(full, referred)}

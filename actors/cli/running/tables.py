@@ -332,7 +332,7 @@ def _wait(node: NodeView, now: datetime) -> str:
     limit = f", at most {_age(now, node.until)}" if node.until else ""
     if not node.waits_for:
         return ""
-    # The event of the failure has named this restart, and RESTARTS does not count it yet.
+    # Show the same number as the failure event.  The RESTARTS column does not count it yet.
     number = f" (restart {node.restarts + 1})" if node.wait_kind == WaitKind.RESTART else ""
     return f"{node.waits_for}{number}{limit}"
 

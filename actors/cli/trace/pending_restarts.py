@@ -29,7 +29,7 @@ def with_waiting(report: PlanReport, log: Path) -> PlanReport:
     except (OSError, ShapeRefused, TraceError) as error:
         fault = Fault(str(log), "a trace of the run of --from", _found(error), hint=_HINT)
         return PlanReport(report.new, report.old, False, INVALID, (fault,), report.warnings)
-    # A node that the plan removes, replaces or restarts needs no turn.
+    # A node that the plan removes, replaces or restarts no longer waits for its repair.
     kept = {node.node for node in report.nodes if node.change == "kept" and not node.restarted}
     lost = {name for name, node in replay.state.nodes.items() if name in kept and is_lost(node)}
     waiting = tuple(

@@ -70,7 +70,7 @@ def up(options: Options, output: Output) -> int:
         record = folder.record()
         if record and (text := offline_queue_warning(loaded, record, status)):
             output.inform(printable(text))
-        # The next `run` in this folder would change what a command without the name means.
+        # After `run`, hints name the run, because the next `run` here would become the default.
         named = partial(hint, Connection(folder, None).readable(), anywhere=options.verb == "run")
         wait, logs, down = map(named, ("wait", "logs -f", "down"))
         end = "" if status.finished and status.ends_with_jobs else f", {down} ends the run"

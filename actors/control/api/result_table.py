@@ -45,7 +45,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         """
         order = [*range(len(self.rows))]
         for column in (name for name in reversed(columns) if name in self.columns):
-            if column == "node":  # The status has trial-2 before trial-10.
+            if column == "node":  # Keep the natural order: trial-2 before trial-10.
                 order.sort(reverse=descending)
                 continue
             ranks = [_rank(row[column]) for row in self.rows]

@@ -274,7 +274,7 @@ class Connection:
             )
         if run.finishes_jobs:
             nodes = f"that are jobs run to their end, while others {nodes}"
-        # The timers of rented machines decide their end, which `billing_text` tells.
+        # Rented machines end by their own timers, which `billing_text` describes.
         nodes = "" if run.spend and run.spend.ends_in is not None else f", and its nodes {nodes}"
         if not run.file:
             them = "them" if nodes else "its nodes"

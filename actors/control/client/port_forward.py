@@ -116,7 +116,8 @@ class Forward:
             except (ControlError, OSError, RuntimeError) as error:
                 if isinstance(error, ControlError):
                     self._report(why_failed(self.node, error))
-                with suppress(OSError):  # A reset, so that a part is not taken for the whole.
+                # Reset, so that the client sees that the data is incomplete.
+                with suppress(OSError):
                     client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                     client.shutdown(socket.SHUT_RD)
         self._clients.discard(client)

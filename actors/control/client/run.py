@@ -210,7 +210,7 @@ class Run:
 
         def past(node: str, start: tuple[int, int]) -> Iterable[LogLine]:
             reader.begin_at(node, start[0])
-            # A start that has come since the choice is not skipped.
+            # Also show the output of starts that happened after `start` was selected.
             shown = (
                 line
                 for line in reader.stream(node)

@@ -133,7 +133,8 @@ class NodeCopy:
     def _send(self, session: Visit, blocks: Iterable[bytes]) -> None:
         if all(map(session.send, self._passed(blocks))):
             session.end_input()
-        elif self._request.name:  # A receiver learns the cause when it reads, or needs no more.
+        elif self._request.name:
+            # Read the node's error.  When downloading, the next read does that.
             for _ in session.output():
                 pass
 

@@ -212,7 +212,8 @@ def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
             raise NoAnswer(f"{error}.  The run ends as soon as a reconciler works") from None
         return False
     except RequestRefused:
-        pass  # It has ended.  Or it is of another version, and acts on the mark.
+        # The run has ended, or its reconciler is another version and will see the `down` file.
+        pass
     return True
 
 

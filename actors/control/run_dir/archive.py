@@ -41,7 +41,8 @@ _KEPT = {
 def archive(folder: RunFolder) -> None:
     """Move an ended run's folder to the archive, or delete the folder if the move fails."""
     root = folder.path.parent.with_name(ENDED_RUNS)
-    # The slow part comes first, because clients take the move for the reconciler's end.
+    # Do the slow pruning first: once the folder moves, clients assume that the reconciler has
+    # exited.
     earlier = _unexpired(root)
     size = _size_of(folder.path) if earlier else 0
     for number, path in enumerate(earlier, 1):

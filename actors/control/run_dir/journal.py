@@ -471,7 +471,7 @@ class OutputReader:
 
     def _lines(self, node: str, record: _OutputRecord, life: int) -> Iterator[LogLine]:
         if record.count is None and is_stored_gap_note(record.text):
-            return  # The next record's number gives the same note.
+            return  # The next record's line number reveals the same gap.
         at, attempt, is_error = record.at, record.attempt, record.is_error
         count = 1 if record.count is None else record.count
         before = [*record.numbers]

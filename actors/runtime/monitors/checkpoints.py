@@ -120,7 +120,8 @@ class RunCheckpoints:
                     self._warn(topic, f"{identity.node}: its checkpoints are not copied: {why}")
             else:
                 last, failures, failing_since = saved.folder, 0, math.inf
-                # Counted from the copy, the work at risk would be up to two periods.
+                # Count from the save, not from the copy, or up to two periods of work would be at
+                # risk.
                 written_at = time.monotonic() - saved.ago.total_seconds()
                 self._observed(identity, saved)
                 self._warn(topic, None)

@@ -143,7 +143,7 @@ class MissingLeases:
         elif guard.is_on or len(self._misses) > 1:
             guard.spared &= set(lost)
             lost = [i for i in lost if guard.gives_up(i, asked_at.timestamp())]
-        for i in spared & set(lost):  # The driver hears of it for the first time.
+        for i in spared & set(lost):  # Spared leases have not been reported yet.
             self._misses[i] = missing[i] = MISSES_MIN
         return Verdict(
             missing=tuple(
@@ -358,7 +358,7 @@ class LeaseCheck:
             self._warn_unchecked("the cluster was closed before the answer")
             return lambda: None
         began = monotonic()
-        # The time for which the one before has been hanging is not waited for again.
+        # If the previous listing still hangs, subtract the time that it has already taken.
         spent = began - self._last[1] if self._last and self._last[0].is_alive() else 0.0
         seconds = max(LAST_LISTING_MIN_S, min(seconds, LAST_LISTING_MAX_S - spent))
         deadline = began + seconds
@@ -396,7 +396,7 @@ class LeaseCheck:
         with self._lock:
             ended = {(identity, lease_id) for _, identity, lease_id in self._ended}
             ended_at = {identity: at for at, identity, _ in self._ended}
-            # The only machine of an attempt may be the ended one under another name.
+            # An ended attempt's only listed machine may be the destroyed one under another id.
             machines = Counter(lease.identity for lease in leases)
             ended_too = {identity for identity in ended_at if machines[identity] == 1}
             others = [x for x in leases if _key(x) not in ended and x.identity not in ended_too]

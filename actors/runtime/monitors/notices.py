@@ -80,12 +80,12 @@ class ProviderNotices:
         attempts = {node.node: node.attempt for node in status.nodes}
 
         def shown(node: NodeStatus) -> NodeStatus:
-            # A provider knows only machines, and the wait is that of the task which has one.
+            # Providers report waits by machine, so show a pool machine's wait on its task.
             key = node.runs_on or node.node, attempts.get(node.runs_on or node.node)
             if key not in waits or node.node in lent:
                 return node
             (wait, since), until = waits[key], node.until
-            if node.wait_kind is WaitKind.POLL:  # It ends with the next question, not the answer.
+            if node.wait_kind is WaitKind.POLL:  # `until` is only the time of the next poll.
                 until = None
             if wait.seconds == math.inf:
                 until = None

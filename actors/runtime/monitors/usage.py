@@ -169,7 +169,7 @@ def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: 
     cpu = _cores(last.reading, new) if last and last.reading else _cores_since_start(new)
     percents = [gpu.percent for gpu in new.gpus if gpu.percent is not None]
     memories = [gpu.memory for gpu in new.gpus if gpu.memory is not None]
-    if new.gpus:  # One busy device of eight is work, and so may be one that does not tell.
+    if new.gpus:  # The node is idle only if every GPU reports a low usage.
         is_idle = len(percents) == len(new.gpus) and max(percents) < IDLE_GPU_PERCENT
     else:
         is_idle = cpu is not None and cpu < IDLE_CORES and not new.computes

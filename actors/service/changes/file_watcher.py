@@ -160,7 +160,7 @@ class FileWatcher:
         if later:
             self._listener.warn(self._message("`up` must be started again for", *later))
         if why := self._withdrawn(plan, report.moved if isinstance(report, PlanWithMoves) else 0):
-            self._content = self.used  # The edit is new again if it comes back.
+            self._content = self.used  # Treat the same edit as new if it is saved again.
             return self._refuse(why)
         if desired.use(new, keeps_scales=True):
             applied()

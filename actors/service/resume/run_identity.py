@@ -147,7 +147,7 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
     is_kept = folder.pid() is not None and not folder.is_held
     has_nodes = record is None or record.leaves_nodes or record.background or is_kept
     files = [file for file in folder.origin().files if os.path.exists(file)]
-    # Files without a name or a project have always taken turns at run 1.
+    # Shape files without a name or a project share run id 1, so none of them owns it.
     is_claimed = any(loaded.name or project_of(file.parent) for file in files)
     is_abandoned = not has_nodes and not is_claimed
     belongs_to_other = is_of_another_project(loaded.file, folder) and not is_abandoned

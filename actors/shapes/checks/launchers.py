@@ -42,7 +42,7 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
         return
     line = group.short.get("command") or group.boot.start_swactor_command
     words = [*_words(f"{line} {shlex.join(group.short.get('args', group.boot.args))}")]
-    # With it, a single process that accelerate starts joins the others by their variables.
+    # With LOCAL_RANK set, a single accelerate process joins the gang through its environment.
     has_local_rank = "LOCAL_RANK" in ascii((words, group.short.get("env"), group.boot.env))
     advice = []
     for after, (before, word) in enumerate(pairwise(["", *words]), 1):
@@ -50,7 +50,7 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
             advice.append(_torchrun_advice(words[after:]))
         elif _ACCELERATE.search(f"{before}\0{word}"):
             advice.append("" if has_local_rank else _accelerate_advice(words[after:]))
-        if advice[1:]:  # Each may be for another member, or for a step that needs no gang.
+        if advice[1:]:  # Several launchers are ambiguous: each may be for another member or step.
             return
     if any(advice):
         long = (*path, "boot", "start_swactor_command")

@@ -342,7 +342,7 @@ def _plain(form: type, value: Any, key: Key) -> Any:  # noqa: ANN401
         least, greatest = key.bounds or (0, 2**63 - 1)  # For all wire formats.
         if is_number := form in {int, float}:
             expected += f" from {least} to {greatest if key.bounds else '2^63 - 1'}"
-        if form is float and key.expected and not key.bounds:  # It has better words.
+        if form is float and key.expected and not key.bounds:  # Prefer the key's own description.
             expected = key.expected(math.nan) or expected
         if type(value) not in accepted or (is_number and not least <= value <= greatest):
             raise ValueError(expected)

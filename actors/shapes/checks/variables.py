@@ -57,7 +57,8 @@ def judge_variables(document: Document, checked: Checked) -> None:
     for path, group in checked.groups.items():
         provider = checked.providers[group.provider]
         is_local = provider.kind == "process"
-        # A file for other machines says what they get, while `run` reads like a plain command.
+        # Skip shape files for remote machines, where users expect to list variables.  With `run`,
+        # they expect their environment to be inherited.
         is_judged = (is_local and not checked.file.controller) or document.is_from_options
         if is_judged and group.count and group.option("inherit_env", provider.settings) is None:
             relevant = _SETTINGS + _FOLDER_VARIABLES if is_local else _SETTINGS

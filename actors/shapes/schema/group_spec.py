@@ -85,7 +85,8 @@ def spec_of(
         lifecycle, spec = replace(lifecycle, reuse=False), replace(spec, idle_timeout=None)
     may_be_ignored = {*kind.opt_in} if knows_kind else {*kind.opt_in, COPY}
     names = {*group.short, *defaults} & may_be_ignored & spec.shape.options.keys()
-    # A life brings its own code on every kind, and its machine outlasts a change of `copy`.
+    # With a lifecycle, every kind sends the code at each start, so `copy` need not be enabled, and
+    # changing it must not replace the machine.
     if lifecycle:
         names.discard(COPY)
     if names:

@@ -36,7 +36,7 @@ def json_schema() -> Schema:
     _add_group(tables)
     _add_providers(tables)
     file = tables["ShapeFile"]
-    # Side by side, because for `anyOf` an editor does not name the key with the fault.
+    # List the types instead of using `anyOf`, for which editors do not name the faulty key.
     file["properties"]["groups"].update(type=["object", "array"], items=_reference("Group"))
     notify = file["properties"]["notify"]
     notify.update(type=["array", "string", "object"])

@@ -43,7 +43,8 @@ def read_yaml(document: Document, text: str) -> Broken | None:
     broken = _read(document, text)
     if broken is None or not _ODD_BREAK.search(text):
         return broken
-    # The parser may stumble lines later.  They are the cause if it gets further without them.
+    # Unusual line breaks may cause an error lines later.  Blame them if parsing gets further
+    # without them.
     without = _read(document, _ODD_BREAK.sub(" ", text))
     if without is None or without[1] > broken[1]:
         positions = document.positions

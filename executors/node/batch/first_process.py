@@ -120,7 +120,7 @@ class FirstProcess:
             self.awaited.pop()
         self.idle_at = time.monotonic() if self.awaited else self.idle_at
         until = min(self.left_at + self.timeout, max(self.left_at, self.idle_at) + self.most)
-        if self.commands:  # An agent that has just left: its step is to get its exit code.
+        if self.commands:  # Leave time to deliver the exit code of an agent that just left.
             until = max(until, self.left_at + 0.5)
         return 0 if self.is_ending else until + self.more - time.monotonic()
 

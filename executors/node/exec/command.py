@@ -180,7 +180,7 @@ class _Reaper:
         self._pid = _fork(lambda: _become(order, streams, self._lock.key))
         for descriptor in {begins, *streams}:
             os.close(descriptor)
-        os.read(has_begun, 1)  # Before its exec, a signal would be lost.
+        os.read(has_begun, 1)  # Wait for the child's exec; an earlier signal would be lost.
 
     def guard(self) -> None:
         """Supervise the command's processes until all have exited, and kill them if the
@@ -191,7 +191,8 @@ class _Reaper:
         while not loop.run_until(lambda: not processes.collect() or loop.stop_signal, LOOK_S):
             if self._lock.is_over():
                 break
-        processes.on_end(self._pid, lambda _code: None)  # It would pass for the command's result.
+        # Do not report an exit that these signals cause as the command's result.
+        processes.on_end(self._pid, lambda _code: None)
         for number in (signal.SIGHUP, signal.SIGTERM, signal.SIGCONT):
             processes.send(number)
         loop.run_until(processes.have_ended, KILL_AFTER_S)

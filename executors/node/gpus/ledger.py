@@ -226,7 +226,7 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
     holder is the node that makes the claim `asking`.
     """
     path = os.path.join(ledger, uuid)
-    # In this order: a process lets go only when its node is there, or never will be.
+    # Check the lock first: its holder releases it only once the node exists, or never will.
     is_held, claim = is_locked(path), _claim_on(ledger, uuid)
     if not claim or (asking and (claim["key"], claim["home"]) == (asking["key"], asking["home"])):
         return None

@@ -102,7 +102,7 @@ class _Forks:
         self._clone = _CLONE[os.uname().machine if sys.maxsize > 2**32 else ""]
         self._ids = os.geteuid(), os.getegid()
 
-        # /proc shows the arguments and the environment as they are now where `exec` has put them.
+        # Find the memory from which /proc reads this process's arguments and environment.
         getenv = libc.getenv
         getenv.restype = ctypes.c_void_p
         before = f"{NAME}\0{ROOM_VARIABLE}=".encode()

@@ -37,7 +37,8 @@ def add_gang_hosts(spec: Spec) -> None:
     """
     env = spec["env"]
     folders, hosts = env.pop(FOLDERS, "").split(), env.pop(HOSTS, "").split()
-    if not ("life" in spec and spec["life"]["in_gang"]):  # The job may outlast `together`.
+    # `together` may have been removed since the Slurm job was submitted.
+    if not ("life" in spec and spec["life"]["in_gang"]):
         return
     if (own_folder := os.path.basename(spec["folder"])) in folders:
         spec["gang"], env[_ADDRESS] = folders, hosts[folders.index(own_folder)]

@@ -361,7 +361,8 @@ class Keeper:
         if (before_stop := self._before_stop) is not None:
             self._await_before_stop(before_stop)
             self._terminate()
-            # Also a keeper that was held up leaves the command the rest of the time.
+            # Count at most the limit of `before_stop`, so that a delayed keeper does not shorten
+            # the command's stop time.
             used = min(time.monotonic() - before_stop.begun, self._spec["before_stop"]["seconds"])
             left, first = seconds - used, "before_stop began"
         if not processes.adopts:
@@ -538,7 +539,8 @@ class Keeper:
         if time.monotonic() >= self._overdue_at:
             seconds, is_setup = self._spec["time_limit"], self._spec.get("is_setup", False)
             self._fail(time_limit_passed(seconds, is_setup=is_setup), "time_limit")
-        is_alone = self.attachment.alone_since < NEVER  # A reconciler keeps the budget itself.
+        # An attached reconciler enforces the budget itself.
+        is_alone = self.attachment.alone_since < NEVER
         if is_alone and time.monotonic() + self._spec["stop_time"] + SYNC_S >= self._paid_until:
             raise Over("orphaned", "budget.total was nearly spent while no reconciler was attached")
         if self._wall_time.has_notice:

@@ -148,7 +148,7 @@ class Presence:
         The delay begins once all `awaited` paths exist and no reconciler is connected.  The job
         never exits while a command is being supervised.
         """
-        self._send(b"z%d" % code)  # First, because it may end at once.
+        self._send(b"z%d" % code)  # Send the code first: the next packet may end the job.
         self._send(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))
 
     def why_stopped(self, number: int) -> str:

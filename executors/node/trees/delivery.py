@@ -158,7 +158,7 @@ def deliver(
     for entry in reversed(folders):
         if entry.path not in others:
             stamp(f"{work}/{entry.path}", entry)
-    with suppress(OSError):  # It only saves work.
+    with suppress(OSError):  # This record only speeds up the next delivery.
         write_atomically(f"{record}.entries", b"".join(packed(tree.entries)))
     write_atomically(f"{record}.name", os.fsencode(name))
 

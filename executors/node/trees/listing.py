@@ -280,7 +280,7 @@ class Checker:
 
 def why_too_long(path: bytes) -> str | None:
     """Return a phrase that says which limit the path exceeds, or None if it exceeds none."""
-    if len(path) < DEPTH_MAX:  # The least of the limits.
+    if len(path) < DEPTH_MAX:  # DEPTH_MAX is the smallest of the limits.
         return None
     if len(path) > PATH_BYTES_MAX:
         return f"has a path of more than {PATH_BYTES_MAX} bytes"

@@ -387,7 +387,8 @@ class Receiver:
         raise BadStream(f"the stream lacks {entry.path[:200]!r}")
 
     def _write(self, descriptor: int, offset: int, data: bytes | memoryview) -> None:
-        # The sender may have called data a hole, and a piece takes at least a block of the disk.
+        # Recheck the free space regularly: the sender may have understated a sparse file's data,
+        # and each piece takes at least one disk block.
         self._unchecked += max(len(data), 4096)
         if self._unchecked > CHECK_BYTES:
             self._unchecked = 0

@@ -151,7 +151,8 @@ class FileReuse:
         go_on(0)
         if theirs is None and version_of(os.lstat(path)) != version_of(info):
             return False
-        # A link shares its mode and time, and must not join two files that the sender has apart.
+        # Hard links share their mode and time, and must not join files that are separate at the
+        # sender.
         may_link = self._base.links and _is_like(entry, info) and info.st_ino not in self._linked
         if may_link and hard_link(path, new):
             self._linked.add(info.st_ino)

@@ -69,7 +69,7 @@ def node_spec(
     except UnicodeError:  # Its text shows the value, perhaps a secret.
         cause = "a command or variable of the node is no text"
         raise ProviderError(f"{cause}; write it in UTF-8") from None
-    # A token that our swarm has made is known to no command.
+    # Mask only a user's own token, because no command knows a generated one.
     token = (ticket.token,) if session.swarm_join.join_token_ref else ()
     spec: Spec = {
         "folder": "",

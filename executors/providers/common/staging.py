@@ -167,7 +167,8 @@ class Staging:
                 self._create(entry._replace(link=link), None)
                 return
         except OSError as error:
-            if error.errno not in _NO_SYMLINKS:  # Its target arrives, so no content is lost.
+            # Skipping the link loses no content, because its target is fetched too.
+            if error.errno not in _NO_SYMLINKS:
                 raise
         self.refused.append(entry.path)
 
@@ -337,7 +338,7 @@ def _is_stale(path: str, ours: str, stack: ExitStack) -> bool:
         if boot == _boot() and time.time() < os.stat(f"{path}/content").st_mtime + STALE_S:
             return False
     has_lock = _lock(path, stack)
-    # Without locks, only the same node's is certainly not in use.
+    # Without locks, only this node's own staging folder is certainly unused.
     return stem == ours.rpartition("-")[0] if has_lock is None else has_lock
 
 

@@ -330,7 +330,7 @@ class Line:
         if is_complete:
             return None
         for grant in lent:
-            grant.is_lent = True  # So the next try takes it again, whatever has become of it.
+            grant.is_lent = True  # Make the next try claim these GPUs again, whatever their state.
             self._grants.lend(grant)
         return fault
 

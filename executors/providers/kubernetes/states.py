@@ -79,7 +79,7 @@ def machine_of(pod: Json, kubectl: tuple[str, ...], python: str) -> Machine:
     if (ended := _ended(machine, pod, _last_end(container))) is not None:
         if ended.never_starts or not _comes_back(pod):
             return ended
-        # What `setup` has installed is gone, so it only hands its outputs over.
+        # The restarted container has lost what `setup` installed, so it only serves its outputs.
         machine = replace(ended, is_offline=True)
     elif _is_dropped(pod):
         cause = "Kueue will never admit its pod, which has joined a pod group that was over"

@@ -100,7 +100,7 @@ def await_fork(connection: socket.socket) -> "Fork":
     if not data:
         raise OSError("the fork server has ended")
     fork, (code,) = Fork(_CREDENTIALS.unpack(sender[0][2])[0]), ANSWER.unpack(data)
-    if code < 0:  # It is the fork that has failed.
+    if code < 0:  # The child was created but has failed, so reap it.
         fork.wait()
     if code:
         raise OSError(abs(code), os.strerror(abs(code)))

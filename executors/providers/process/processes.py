@@ -104,7 +104,8 @@ def parts_of(
     which may be from its own pid namespace.
     """
     if has_namespace:
-        keepers = [first] if _inner_pid(first) == 1 else children(first)  # Or it is `unshare`.
+        # `first` is either the keeper or its parent, `unshare`.
+        keepers = [first] if _inner_pid(first) == 1 else children(first)
         outer = {_inner_pid(pid): pid for keeper in keepers for pid in children(keeper)}
         outer[1] = keepers[0] if keepers else 0
         pids = {part: outer.get(pid, 0) for part, pid in pids.items()}

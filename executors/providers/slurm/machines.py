@@ -312,7 +312,8 @@ class SlurmMachines:
         shared = allocations.shared_job(machine)
         machine = shared or machine
         with self._asking:
-            # An id that this object has not made comes from a listing, or is older than all.
+            # List the jobs once if the id was not submitted here, as it may be an earlier
+            # process's.
             if self._listed_at is None and machine not in self._submitted:
                 self._jobs()
         with self._lock:

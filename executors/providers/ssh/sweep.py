@@ -27,7 +27,7 @@ def sweep(given_up: Collection[GivenUp], seconds: float, stop: threading.Event) 
     """
 
     async def sweep_host(login: Login) -> list[str]:
-        with suppress(ProviderError, ValueError):  # Its nodes stay noted.
+        with suppress(ProviderError, ValueError):  # The host's nodes stay recorded for a retry.
             settings = Settings(login.python, login.ssh_config, login.state_dir, 0.0, 0.0)
             abandoned = Abandoned(login)
             link = Link(

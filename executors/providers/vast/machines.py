@@ -282,7 +282,7 @@ class VastMachines:
             self._api.do("POST", f"/api/v0/instances/{machine}/ssh/", body, 0, ATTACH_TIMEOUT_S)
         except ProviderError as error:
             words = error.words if isinstance(error, Refused | UnknownAnswer) else ""
-            if _MISSING.search(words):  # Its listing was ahead, or late.
+            if _MISSING.search(words):  # The listed machine does not exist yet, or is gone.
                 return
             if "already" not in words:
                 self._refused_keys.add(machine)

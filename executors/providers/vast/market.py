@@ -105,7 +105,7 @@ class Market:
             "limit": limit,
             **({"gpu_name": {"in": spellings(model)}} if model else {}),
         }
-        # Of two lower limits on one field the search gets one, and `_unmet` checks both.
+        # The search takes only one lower limit per field; `_unmet` checks all of them afterwards.
         filters: dict[str, dict[str, object]] = {}
         for condition in conditions:
             filters.setdefault(condition.field, {})[condition.operator] = condition.value

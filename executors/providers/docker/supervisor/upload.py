@@ -116,7 +116,8 @@ class Uploader:
         name = code.fingerprint_in(self._snapshot)
         if name and self.fingerprint == name:
             return
-        if not name and (self.fingerprint or not self._folder):  # A live folder is copied once.
+        # Without a snapshot, the folder is copied only once.
+        if not name and (self.fingerprint or not self._folder):
             return
         for mount, kind in self._disk.mounts().items():
             if kind == "bind" and _is_in(self._disk.folder, mount):

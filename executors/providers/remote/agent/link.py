@@ -387,7 +387,7 @@ class Link:
         return self.broken(cause, last_output)
 
     def _went_down(self) -> None:
-        # If our end of this connection reaches the agent, it must not look like our death.
+        # Announce the disconnect, so that the agent does not assume that the reconciler died.
         self._send({"t": "leave", "seconds": None})
         self._channel = None
         if self.up.is_set():

@@ -247,7 +247,7 @@ class _Upload:
             if "wanted" not in answer:
                 return True
             reader = stream.Reader([base64.b64decode(answer["wanted"])])
-            # Whole files: a beginning may be gone by the next request, and would pass for a hole.
+            # Send whole files: a partial file may be gone by the next request, leaving a hole.
             wanted = dict.fromkeys(stream.wanted_in(reader.section(), entries), 0)
         return False
 

@@ -75,7 +75,7 @@ class WithheldKeys:
                 ", ".join(names[:NAMED_MAX]),
                 folder,
             )
-        # A snapshot is kept only while its own sources are referred to.
+        # Keep a reference to the original sources, which protects the snapshot from pruning.
         return Tree(tree.entries, ChainMap(masked, tree.sources))
 
     def without_in_inputs(self, tree: Tree, names: Iterable[str]) -> Tree:

@@ -27,7 +27,7 @@ def workdir_spec(workdir: str, session: BootstrapSessionSpec, identity: AttemptI
     for name, folder in folders.items():
         with suppress(OSError):
             inodes[name] = os.stat(folder).st_ino
-    with suppress(OSError, ValueError):  # It resumes nothing.
+    with suppress(OSError, ValueError):  # There may be no folder to resume from.
         resumed_marks = "".join(
             mark_of(path) for path, entry in content_of(life.resumes) if not entry.is_dir()
         )

@@ -270,7 +270,7 @@ class Scheduler:
         The report of the command's end may be delayed until the scheduler shows whether it killed
         the command.
         """
-        # The guard must be on the stored record, also if no other call has come before.
+        # Store the record if this is the first call, so that the guard set below is not lost.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
         should_hold = partial(self._poller.should_hold_end, record)
         guarded = record.exit.guard(context, should_hold)

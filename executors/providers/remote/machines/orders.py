@@ -191,7 +191,7 @@ class Refusals:
         with self._lock:
             line = self._lines.setdefault(_key(identity), _Line())
             now = monotonic()
-            if now >= line.free_at:  # Of orders that were out together, only the first counts.
+            if now >= line.free_at:  # Of concurrent refusals, only the first extends the pause.
                 line.pause = min(max(2 * line.pause, PAUSE_S), PAUSE_MAX_S)
             least = (refusal.error.retry_after or timedelta(0)).total_seconds()
             line.reason, line.free_at = str(refusal), now + max(line.pause, least)

@@ -91,7 +91,9 @@ def timer_script(
     """
     timer = _TIMER
     words = _quoted(self_destruct)
-    if self_stop:  # The shorter script has the room that released plug-ins count on.
+    # Use the longer script only if needed: released plug-ins rely on the space left by the shorter
+    # one.
+    if self_stop:
         timer = _STOPPING_TIMER
         words = f"{words} {_quoted(self_stop)} {login}"
     script = (

@@ -124,7 +124,7 @@ class Timers:
             return ""
         left = self._links.run(self._shorten())
         most = math.ceil(self._grace(spec) + self._login())
-        # However long its image takes to load, only the budget shortens its first time.
+        # Only the budget shortens the timer's first period, however long the image takes to load.
         return timer_script(
             self._traits.self_destruct,
             date=int(min(time.time() + left, 2**53)),
@@ -285,7 +285,9 @@ class Timers:
             self._spent_at = math.inf
         elif left >= 2 * TICK_S:
             self._spent_at = now + left
-        else:  # An end that was foreseen stays.  A sudden one must not take the outputs with it.
+        else:
+            # Keep a deadline that was already near.  If the budget ran out suddenly, leave time to
+            # fetch the outputs.
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:

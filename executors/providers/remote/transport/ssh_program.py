@@ -85,7 +85,7 @@ async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
             stale = ssh_log.stale_master(hops[-1])
             try:
                 channel = await log_in(uses_master=False)
-            except Fault as fault:  # The master may come back, so this does not last.
+            except Fault as fault:  # The SSH master may recover, so make the fault temporary.
                 cause = split_advice(fault.text).cause
                 raise Fault(fault.phase, f"{cause}, and {stale}") from fault
             logger.warning("a connection of our own is used, because {}", stale)
