@@ -37,7 +37,7 @@ from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
-from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
 from cluster_reconciler.actors.system.actor import ActorSystem
@@ -211,7 +211,7 @@ class Assembly:
 
     def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:
         inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
-        record = RunRecord(self.driver, resumed.first, self._wall.moment)
+        record = StoredStateTracker(self.driver, resumed.first, self._wall.moment)
         writer = StoreWriter(resumed.store, record, resumed.aside, partial(self._warn, "store"))
         self.actor.changed = writer.look
         self._executors.inherited, self._executors.before = resumed.first.leases, writer.before

@@ -23,7 +23,7 @@ from cluster_reconciler.messages.ids import identity_in
 BILLED_EVERY = timedelta(seconds=20)
 
 
-class RunRecord:
+class StoredStateTracker:
     """Tracks the part of the driver's state that must be stored, updating only what changed.
 
     It is not thread-safe.

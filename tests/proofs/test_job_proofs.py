@@ -26,8 +26,8 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 def forget_results(put):
-    right = run_record.RunRecord.stored
-    put(run_record.RunRecord, "stored", lambda self: replace(right(self), resting=()))
+    right = run_record.StoredStateTracker.stored
+    put(run_record.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
 
 
 def skip_the_fetch(put):

@@ -38,8 +38,8 @@ def trust_a_found_machine(put):
 
 
 def forget_results(put):
-    right = run_record.RunRecord.stored
-    put(run_record.RunRecord, "stored", lambda self: replace(right(self), resting=()))
+    right = run_record.StoredStateTracker.stored
+    put(run_record.StoredStateTracker, "stored", lambda self: replace(right(self), resting=()))
 
 
 FAULTS = {

@@ -7,7 +7,7 @@ import pytest
 from cluster_reconciler import messages as msg
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.first_state import first_state
-from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
@@ -228,7 +228,7 @@ def test_a_pool_machine_is_destroyed_even_if_its_task_cleanup_keeps_failing():
 
 def test_a_pool_machine_is_kept_while_its_tasks_success_cannot_be_stored(tmp_path):
     world = warm(sweep(1))
-    record = RunRecord(world.cluster._driver, first_state(None, {}, world.cluster.desired))
+    record = StoredStateTracker(world.cluster._driver, first_state(None, {}, world.cluster.desired))
     (tmp_path / "disk").write_text("nothing can be written in here")
     writer = StoreWriter(RunStore(tmp_path / "disk/store.json"), record, None, lambda _: None)
     world.cluster._actor.changed, world.executors.before = writer.look, writer.before

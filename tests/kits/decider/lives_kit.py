@@ -10,7 +10,7 @@ from cluster_reconciler.actors.reports.events import state_word
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store.file import decoded, encoded
 from cluster_reconciler.actors.store.first_state import Listing, first_state
-from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
@@ -94,7 +94,9 @@ class World(SteppingWorld):
 
     def stored(self):
         """The state file, as it is now."""
-        record = RunRecord(self.cluster._driver, first_state(None, {}, self.cluster.desired))
+        record = StoredStateTracker(
+            self.cluster._driver, first_state(None, {}, self.cluster.desired)
+        )
         return decoded(encoded(record.stored()), "the file")
 
     def take_over(self, down=0, *, has_file=True, old_file=None):

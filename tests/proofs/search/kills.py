@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.store import first_state
-from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.digest import digest_of
 from cluster_reconciler.messages import CreateLease, OperationId, PlannedEffect
@@ -18,7 +18,7 @@ def restarts(rig, place):
     """Each way in which the next process can begin: its name, and the place."""
     shape = rig.setting.shapes[place.wanted].shape
     rig.stand(place)
-    stored = RunRecord(rig.driver, first_state.first_state(None, {}, shape)).stored()
+    stored = StoredStateTracker(rig.driver, first_state.first_state(None, {}, shape)).stored()
     things, nodes = _left_behind(place), dict(place.nodes)
     listed = tuple(
         ListedLease(

@@ -8,7 +8,7 @@ from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store import first_state, writer
 from cluster_reconciler.actors.store.file import decoded, encoded
-from cluster_reconciler.actors.store.run_record import RunRecord
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.spawning import SteppingSpawner
 from cluster_reconciler.executors import Executors
@@ -31,7 +31,7 @@ class StoredWorld(SimulatedWorld):
     # -- the file ---------------------------------------------------------------------------------
 
     def _follow(self, first):
-        self._record = RunRecord(self.cluster._driver, first)
+        self._record = StoredStateTracker(self.cluster._driver, first)
         self.cluster._actor.changed = self._changed
         self.executors.inherited, self.executors.before = first.leases, self._before
         self._write()
