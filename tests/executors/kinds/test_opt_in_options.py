@@ -6,6 +6,7 @@ import pytest
 
 from cluster_reconciler import BootSpec, Cluster, Group, RunNodeGroupSpec, load_shape
 from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.actors.shapes.checks import jobs
 from cluster_reconciler.executors import kinds
 from cluster_reconciler.executors.providers.common.options import RemoteOptions
 from cluster_reconciler.executors.providers.digest import digest_of
@@ -55,6 +56,12 @@ READ_BY_RELEASE = {
 def in_a_project(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(autouse=True)
+def no_scan_of_copied_folders(monkeypatch):
+    """A recorded digest includes the path /tmp, and a scan of that would outlast the test."""
+    monkeypatch.setattr(jobs, "_search", lambda *_: ([], {}, []))
 
 
 def written(text, name="cluster.toml"):
