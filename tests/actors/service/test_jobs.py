@@ -11,8 +11,9 @@ import pytest
 from cluster_reconciler import Cluster, connect, load_shape
 from cluster_reconciler.actors.control.errors import RunFailed
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, commands_dir
+from tests.kits.cli.timeouts import command_line_after
 from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.process
 
@@ -228,10 +229,20 @@ def test_an_interrupted_sweep_fetches_its_outputs_and_resumes_with_up_failed(use
 
 def test_outputs_that_cannot_be_fetched_keep_their_machine_until_they_are_abandoned(user):
     write_jobs(user, "echo 1 > out; exec sleep 300", 'restart = "never"\noutputs = "out"')
-    with spawn("up", "--drain-timeout=0.5") as first:
+    paused_drain = command_line_after(
+        "import os; from cluster_reconciler.actors.runtime import drain_time;"
+        f"drain_time.monotonic = lambda: {NEVER_S} * os.path.exists('time-is-up')"
+    )
+    with spawn(
+        "up", f"--drain-timeout={NEVER_S}", program=(sys.executable, *paused_drain)
+    ) as first:
         user.commands(1)
         Path("outputs").write_text("a file is in the way")
         first.send_signal(signal.SIGINT)
+        try:
+            until(lambda: "cannot be fetched" in user("events"), "the fetch fails")
+        finally:
+            Path("time-is-up").touch()
         said = first.communicate(timeout=DEADLINE_S)[0]
     assert first.returncode == 1 and "`down --abandon-outputs -r job`" in said
 

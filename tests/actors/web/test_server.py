@@ -4,6 +4,7 @@ import gzip
 import json
 import os
 import signal
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
@@ -153,11 +154,17 @@ def test_a_secret_that_a_node_prints_appears_in_no_api_response(site, user, monk
 def test_the_api_reports_a_paused_or_dead_reconciler_and_can_still_end_the_run(
     site, user, monkeypatch
 ):
+    def receive_patiently(peer, seconds, *more, receive=connection.protocol.receive):
+        """Apply the timeout only to the reconciler that the test pauses."""
+        is_paused = peer.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED) == pid
+        return receive(peer, seconds if is_paused else DEADLINE_S, *more)
+
     user("up -d")
     run, pid = site.run("job"), find_run("job").pid()
     site.until(run, lambda status: status["nodes"][0]["details"])
 
     # when it is paused, its output and other runs are still shown
+    monkeypatch.setattr(connection.protocol, "receive", receive_patiently)
     monkeypatch.setattr(connection, "HELLO_S", 1.0)
     os.kill(pid, signal.SIGSTOP)
     status = site.until(run, state_is("not answering"))

@@ -6,6 +6,7 @@ import pty
 import re
 import signal
 import subprocess
+import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,6 +23,8 @@ from cluster_reconciler.executors.conformance.paid_run import (
     laws_in_order,
 )
 from tests.kits.cli.cli_kit import insist
+from tests.kits.cli.timeouts import command_line_after
+from tests.kits.clouds import vast_kit
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
@@ -29,6 +32,15 @@ from tests.kits.waiting import DEADLINE_S, until
 
 GROUP = "image = 'pytorch/pytorch'\ngpu = 'RTX 4090:1'\ncommand = 'echo started; exec sleep 1000'"
 KIT = ("doctor", "--conformance", "--spend")
+SKIP_ENDPOINT_WAIT = f"""
+from cluster_reconciler.executors.conformance.trial import Trial
+def until(trial, look, otherwise, limit=None, until=Trial.until):
+    if "gives no endpoint" in otherwise:
+        limit = trial.subject.time_limit - {DEADLINE_S}
+    return until(trial, look, otherwise, limit)
+Trial.until = until
+"""
+"""Takes `DEADLINE_S` off the wait for an endpoint.  Renting and destroying keep their timeout."""
 
 
 @pytest.fixture
@@ -145,10 +157,12 @@ def test_killed_paid_conformance_leaves_a_timed_machine_that_gc_removes(project)
 
 
 @pytest.mark.server
-def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project):
+def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project, monkeypatch):
+    program = sys.executable, *command_line_after(SKIP_ENDPOINT_WAIT)
+    monkeypatch.setattr(vast_kit, "PROGRAM", program)
     project.fake.load = 600
 
-    code, said = project.run(*KIT, "1", "--law", "a_node_joins", "--timeout", "3s")
+    code, said = project.run(*KIT, "1", "--law", "a_node_joins", "--timeout", f"{DEADLINE_S + 1}s")
 
     assert code == 1
     assert "broken   a_node_joins" in said and "gives no endpoint" in said

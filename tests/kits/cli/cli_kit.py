@@ -32,9 +32,23 @@ from cluster_reconciler.actors.cli.output import Output, prepare_streams
 from cluster_reconciler.actors.cli.up.command import up
 from cluster_reconciler.messages import NodeIntent, NodeStage
 from tests.kits.cli.fake_internals import fake_internals, start_with
+from tests.kits.waiting import NEVER_S
 
 behaviour = json.loads(os.environ["BEHAVIOUR"])
 UpScreen.timeout_s = behaviour.get("reader_s", UpScreen.timeout_s)
+
+def end_with_patience(screen, *arguments, end=UpScreen.end):
+    # Only a wait for a stalled reader may time out.  Stderr is a file, which never stalls.
+    end_prose, end_data = screen._prose.end, screen._data.end
+    screen._prose.end = lambda seconds: end_prose(seconds and NEVER_S)
+    if behaviour.get("reader_returns"):
+        screen._data.end = lambda seconds, *last: end_data(
+            NEVER_S if seconds == screen.timeout_s else seconds, *last
+        )
+    return end(screen, *arguments)
+
+if "reader_s" in behaviour:
+    UpScreen.end = end_with_patience
 now = datetime.now(UTC)
 LEFT = (LeftLease("w-0", 1, "process", "lease-1", "run 7, node w-0, attempt 1", True, "stage x"),)
 

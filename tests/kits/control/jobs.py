@@ -22,7 +22,7 @@ def starts():
     return sorted(Path("witness").read_text().split()) if Path("witness").exists() else []
 
 
-def spawn(*words):
+def spawn(*words, program=PROGRAM):
     return subprocess.Popen(
-        [*PROGRAM, *words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        [*program, *words], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )

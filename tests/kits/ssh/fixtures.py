@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler import Cluster, RetryPolicy, SshProvider
-from cluster_reconciler.executors.providers.remote.agent import link, outage_timeout
 from cluster_reconciler.executors.providers.ssh import host_pool
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.ssh.pings import Pings
 
 SOON = timedelta(seconds=0.1)
 
@@ -32,11 +32,8 @@ def lab(tmp_path):
 
 
 @pytest.fixture
-def impatient(monkeypatch):
-    """A connection is broken after 1.5 s of silence."""
-    monkeypatch.setattr(link, "PING_S", 0.3)
-    monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
-    monkeypatch.setattr(outage_timeout, "KILL_TIME", timedelta(seconds=1))
+def pings(monkeypatch):
+    return Pings(monkeypatch)
 
 
 @pytest.fixture

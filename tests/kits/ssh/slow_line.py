@@ -9,7 +9,9 @@ import socket
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+
+TRICKLE_RATE = 50_000
 
 
 class SlowLine:
@@ -20,6 +22,17 @@ class SlowLine:
         self._counts.touch()
         words = f"{sys.executable} -IS {__file__} %h %p {rate} {round_trip / 2} {self._counts}"
         lab.configure_first(f"Host {host.name}\n ProxyCommand {words}")
+
+    @contextmanager
+    def trickling_after(self, size):
+        """Slow each connection to `TRICKLE_RATE` once it has sent `size` bytes to the host."""
+        limit = self._counts.with_suffix(".sent-limit")
+        limit.touch()
+        os.truncate(limit, size)
+        try:
+            yield
+        finally:
+            limit.unlink()
 
     @property
     def sent(self):
@@ -41,12 +54,17 @@ def _relay(address, port, rate, delay, counts):
             under_way.put((0, b""))
 
         threading.Thread(target=take, daemon=True).start()
+        carried = 0
         with open(counts, "ab", 0) as noted, suppress(OSError):
             for due, data in iter(under_way.get, (0, b"")):
                 time.sleep(max(0, due - time.monotonic()))
                 noted.write(b"%d\n" % len(data))
                 write(data)
                 time.sleep(len(data) / int(rate))
+                carried += len(data)
+                with suppress(FileNotFoundError):
+                    if carried > os.path.getsize(f"{counts}-limit"):
+                        time.sleep(len(data) / TRICKLE_RATE)
         os._exit(0)
 
     def to_user(data):

@@ -17,6 +17,17 @@ def states(cluster):
     return sorted(map(state_word, cluster.status(details=False).nodes))
 
 
+def seconds_until_lost(cluster):
+    """Wait until the only node is unreachable, and return how long the cluster will wait for it."""
+
+    def time_left():
+        status = cluster.status(details=False)
+        [node] = status.nodes
+        return node.unreachable and node.until and node.until - status.at
+
+    return until(time_left, cluster.status).total_seconds()
+
+
 def restarts(cluster):
     return sum(node.restarts for node in cluster.status(details=False).nodes)
 

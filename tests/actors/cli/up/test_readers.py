@@ -36,7 +36,7 @@ def test_a_stalled_stdout_reader_blocks_neither_the_drain_nor_the_exit_of_up(
 
 
 def test_up_waits_for_a_slow_stdout_reader_to_take_the_report(run):
-    up = run("--json", floods=True, reader_s=2)
+    up = run("--json", floods=True, reader_s=0.3, reader_returns=True)
     up.wait_for("converged")
     up.send(signal.SIGINT)
     up.wait_for("stdout's reader does not read")

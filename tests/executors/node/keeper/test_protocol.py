@@ -206,6 +206,28 @@ def test_keeper_does_not_block_on_a_stalled_reader_and_reports_the_dropped_line_
     assert (host.folder / "stdout.log").read_text().endswith("\n3000000\n")
 
 
+class GraceClock:
+    """A keeper's clock that stands still until the test advances it in a job's grace period."""
+
+    def __init__(self, folder):
+        self._file = folder / "grace-period"
+        source = f"""
+import os, sys, time
+def monotonic(file={str(self._file)!r}, start=int(time.monotonic())):
+    if os.path.exists(file):
+        return start + os.path.getsize(file)
+    if sys._getframe(1).f_code.co_name == "_await_rest":
+        open(file, "a").close()
+    return start
+time.monotonic = monotonic
+"""
+        self.preamble = f"exec({source!r}, {{}});"
+
+    def advance_to(self, seconds):
+        until(self._file.exists, "the grace period begins")
+        os.truncate(self._file, seconds)
+
+
 def printed(reports):
     return [line for r in reports if r["t"] == "output" for line in r["text"].split("\n")]
 
@@ -247,9 +269,14 @@ def test_keeper_waits_for_a_jobs_background_process_before_reporting_the_end(hos
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-def test_keeper_kills_and_names_background_processes_that_outlast_a_jobs_grace_period(host):
-    node = host.start("sleep 98765 & echo", life=JOB, verify=["sleep 99 &"], secrets=["8765"])
+def test_keeper_kills_and_names_background_processes_that_outlast_a_jobs_grace_period(
+    host, tmp_path
+):
+    clock = GraceClock(tmp_path)
+    command = "sleep 98765 & until grep -qx sleep /proc/$!/comm; do sleep 0.01; done; echo"
+    node = host.start(command, clock.preamble, life=JOB, verify=["sleep 99 &"], secrets=["8765"])
 
+    clock.advance_to(5)
     warning, end = node.until(t="warning")["text"], node.until(stage="ended")["end"]
 
     assert warning.startswith("killed what still ran 5 s after its command's exit: `sleep 9***`; ")
@@ -306,11 +333,16 @@ def test_keeper_kills_the_command_60_seconds_after_a_preemption_notice(host, tmp
     assert node.until(stage="ended")["end"].items() >= {"cause": "lost", "is_last": True}.items()
 
 
-def test_job_failure_time_and_reason_come_from_the_exit_not_from_later_background_output(host):
+def test_job_failure_time_and_reason_come_from_the_exit_not_from_later_background_output(
+    host, tmp_path
+):
     # given a helper that goes on printing after the crash
-    linger = "while [ -e /proc/$$ ]; do sleep 0.01; done; sleep 1; echo tick >&2"
-    node = host.start(f"({linger}) & echo crash >&2; exit 3", life=JOB)
+    clock = GraceClock(tmp_path)
+    linger = f"until [ -e {tmp_path}/go ]; do sleep 0.01; done; echo tick >&2"
+    node = host.start(f"({linger}) & echo crash >&2; exit 3", clock.preamble, life=JOB)
 
+    clock.advance_to(1)
+    (tmp_path / "go").touch()
     end = node.until(stage="ended")["end"]
 
     # then a gang can tell which member has failed first, and why

@@ -12,6 +12,7 @@ from cluster_reconciler.executors.inside import Connect, Read, Run, Terminal, Vi
 from cluster_reconciler.executors.node.copies import Packed
 from tests.executors.providers.exec.conftest import SECRET
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, is_gone, read_until, send_all, sleepers
+from tests.kits.ports import free_port
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.server
@@ -200,17 +201,19 @@ def test_node_requests_with_nul_bytes_oversized_arguments_or_invalid_ports_are_r
 def test_port_forwarding_reaches_ipv4_and_ipv6_loopback_and_reports_a_closed_port(node, host):
     data = os.urandom(1_000_000)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.create_server((host, 0), family=family) as server:
-        port = server.getsockname()[1]
-        with node.open(Connect(port)) as visit:
-            sender = threading.Thread(target=visit.send, args=[data])
-            sender.start()
-            with server.accept()[0] as served, served.makefile("rb") as file:
-                assert file.read(len(data)) == data
-                served.sendall(b"\0bye")
+    port = free_port()  # The relay tries both addresses, so no other server may have this port.
+    with (
+        socket.create_server((host, port), family=family) as server,
+        node.open(Connect(port)) as visit,
+    ):
+        sender = threading.Thread(target=visit.send, args=[data])
+        sender.start()
+        with server.accept()[0] as served, served.makefile("rb") as file:
+            assert file.read(len(data)) == data
+            served.sendall(b"\0bye")
 
-            assert all_of(visit) == b"\0bye"
-            sender.join()
+        assert all_of(visit) == b"\0bye"
+        sender.join()
 
     with node.open(Connect(port)) as visit, pytest.raises(VisitFailed, match="nothing listens"):
         all_of(visit)

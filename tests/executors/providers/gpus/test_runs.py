@@ -20,10 +20,10 @@ from cluster_reconciler.executors.node.machine import read
 from cluster_reconciler.executors.providers.docker import gpus as docker_gpus
 from cluster_reconciler.executors.providers.docker.leases import Leases
 from cluster_reconciler.executors.providers.gpus import waiting_line
-from cluster_reconciler.executors.providers.remote.agent import link
 from tests.kits.docker.engines import IMAGE
 from tests.kits.gpus.kit import Machine, on_hosts
 from tests.kits.process.process_kit import paths_under
+from tests.kits.ssh.pings import Pings
 from tests.kits.waiting import DEADLINE_S, until
 from tests.proofs.gpus import compete, kill
 
@@ -242,14 +242,17 @@ def test_many_small_gpu_jobs_do_not_starve_a_large_node_of_the_same_run(bench, m
 
 @pytest.mark.server
 def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):
-    monkeypatch.setattr(link, "PING_S", 0.3)
+    pings = Pings(monkeypatch)
     with started(bench, on_hosts(bench), 1, gpu=1) as one:
         one.wait_converged(DEADLINE_S)
         until(bench.starts)
         before = bench.commands()
         bench.machine.set(fault="hang")
+        calls = bench.machine.calls()
         with started(bench, on_hosts(bench), 2, gpu=1) as two:
             until(lambda: "h0 has not listed its GPUs yet" in waits(two))
+            until(lambda: bench.machine.calls() != calls, "nvidia-smi hangs")
+            pings.await_answers(bench.lab.hosts[0])
             bench.machine.set(fault="")
             two.wait_converged(DEADLINE_S)
             until(lambda: len(bench.starts()) == 2)

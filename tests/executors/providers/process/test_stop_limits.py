@@ -7,29 +7,47 @@ from datetime import timedelta
 
 import pytest
 
-from cluster_reconciler.messages import DEFAULT_STOP_TIME
+from cluster_reconciler.executors.providers.common import stop_limits
 from tests.kits.cli.process_kit import up  # noqa: F401
+from tests.kits.cli.timeouts import command_line_after
 from tests.kits.log_kit import logged
 from tests.kits.variants import proofs
+from tests.kits.waiting import NEVER
 
 pytestmark = pytest.mark.process
 
 
 DEAF = "trap 'echo TERM' TERM; echo up; while :; do sleep 1; done"
 FILE = f'[groups.w]\ncommand = "{DEAF}"\nready.output = "up"\n'
+STOP_CLOCK = """
+from cluster_reconciler.actors.runtime import drain_time
+from cluster_reconciler.executors.providers.common import stop_limits
+from cluster_reconciler.executors.providers.process import sessions
+now = 0.0
+def step():
+    global now
+    now += sessions.LOOK_SECONDS
+    return now
+sessions.monotonic = step
+drain_time.monotonic = stop_limits.monotonic = lambda: now
+"""
+"""A clock for the drain timeout that advances only while the provider polls a stopping node."""
 
 
 @pytest.fixture
 def once(up, tmp_path):  # noqa: F811
     def start(more, *words):
         (tmp_path / "c.toml").write_text(FILE + more)
-        return up("c.toml", "--once", *words)
+        return up("c.toml", "--once", *words, program=command_line_after(STOP_CLOCK))
 
     return start
 
 
-def test_limit_stop_time_shortens_a_running_stop_but_keeps_a_minimum_grace_period(ground):
-    node = ground.start(DEAF, stop_time=DEFAULT_STOP_TIME)
+def test_limit_stop_time_shortens_a_running_stop_but_keeps_a_minimum_grace_period(
+    ground, monkeypatch
+):
+    monkeypatch.setattr(stop_limits, "DEFAULT_STOP_TIME", NEVER)
+    node = ground.start(DEAF, stop_time=NEVER)
     node.wait_said("up")
     began = time.monotonic()
 

@@ -1,11 +1,12 @@
 """Nodes that outlive their provider, and the next provider that takes them over."""
 
 import json
+import math
 import os
 import shutil
 import signal
 import threading
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -141,9 +142,10 @@ def test_a_killed_or_hung_keeper_is_detected_after_a_takeover(new, monkeypatch, 
     polite(new()).touch("go")
     for module in (reader, session):
         monkeypatch.setattr(module, "BEAT_SECONDS", 0.05)
-    node = polite(ground := new())
+    with patch.multiple(reader, MISSED_BEATS_MAX=math.inf, MISSED_BEATS_MAX_IF_BUSY=math.inf):
+        node = polite(ground := new())
 
-    os.kill(node.pids()["keeper"], number)
+        os.kill(node.pids()["keeper"], number)
 
     assert node.wait_lost().startswith("its keeper ")
     assert ground.destroy(node)

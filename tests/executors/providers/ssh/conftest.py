@@ -1,5 +1,6 @@
 """A lab of SSH hosts."""
 
-from tests.kits.ssh.fixtures import impatient, lab, own_user, start, time_for_a_loaded_machine
+from tests.kits.clocks import clock
+from tests.kits.ssh.fixtures import lab, own_user, pings, start, time_for_a_loaded_machine
 
-__all__ = ["impatient", "lab", "own_user", "start", "time_for_a_loaded_machine"]
+__all__ = ["clock", "lab", "own_user", "pings", "start", "time_for_a_loaded_machine"]

@@ -6,12 +6,14 @@ from cluster_reconciler import RequestRefused, connect
 from cluster_reconciler.actors.cli.running.hosts import host_lines
 from cluster_reconciler.actors.control.api.host_reports import HostView
 from cluster_reconciler.actors.control.client import hosts as control
+from cluster_reconciler.actors.control.client import teardown
 from cluster_reconciler.executors.fleet import HostGpu
+from tests.kits.cli.timeouts import timing_out
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.outage_kit import cut_off, hint_in, workers, write_project
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -98,7 +100,8 @@ def test_up_works_after_down_is_stuck_on_a_dead_host_and_the_old_node_is_cleaned
     command = "echo 1 > model; echo up; exec sleep 1000"
     hosts = up(user, lab, 2, {"w": workers(1, command=command, outputs=["model"])})
     mend = cut_off(lab, hosts[0])
-    said = user("down --timeout 1.5s", 1)
+    with timing_out(teardown, after=lambda: connect().status().silent_hosts):
+        said = user(f"down --timeout {NEVER_S}s", 1)
     assert (hint_in(said, "hosts gone"), "nothing is left" in said) == (
         "hosts gone -r lab h0",
         False,
@@ -106,7 +109,7 @@ def test_up_works_after_down_is_stuck_on_a_dead_host_and_the_old_node_is_cleaned
 
     # when the run is started anew, it waits for that host no longer than it is told to
     assert "nothing was started" in user("up -d --timeout 1ms", 4)
-    assert "not checked: h0 does not answer" in user("up -d --timeout 30s")
+    assert "not checked: h0 does not answer" in user(f"up -d --timeout {DEADLINE_S}s")
     await_commands(hosts, [1, 1])
 
     # then no `down` takes the host for clean, and its return ends the node
@@ -173,7 +176,9 @@ def test_hosts_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, 
     assert (hosts[1].places()[0] / "work/state").read_text() == "more\nmore\n"
     user.kill()
     user("up -d")
-    assert "waits for the end of job-0" in user("hosts drain h0 --timeout 0.6s", 4)
+    until(lambda: {node.state for node in run.status().nodes} == {"running"}, "the takeover")
+    with timing_out(control):
+        assert "waits for the end of job-0" in user(f"hosts drain h0 --timeout {NEVER_S}s", 4)
 
     # then the host is empty when the job has ended by itself
     (hosts[0].home / "end").touch()

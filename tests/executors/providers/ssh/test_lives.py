@@ -7,6 +7,7 @@ import random
 import signal
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -18,13 +19,20 @@ from cluster_reconciler.executors.machines import CommandAddress, Machine
 from cluster_reconciler.executors.node.machine import stat
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.common import outputs
-from cluster_reconciler.executors.providers.remote.agent import bulk, link, node
+from cluster_reconciler.executors.providers.remote.agent import bulk, node
 from cluster_reconciler.messages import EndCause, Fetched, NotFetched
 from tests.kits.file_trees import read, write
 from tests.kits.log_kit import logged
 from tests.kits.process.process_kit import SLEEP
 from tests.kits.ssh.lives_kit import Job, patiently
-from tests.kits.ssh.ssh_kit import assert_clean, await_commands, failure, restarts, workers
+from tests.kits.ssh.pings import SILENCE_S, STEPPED_PYTHON, host_clock
+from tests.kits.ssh.ssh_kit import (
+    assert_clean,
+    await_commands,
+    failure,
+    restarts,
+    workers,
+)
 from tests.kits.trees import as_rsync_brings, described, random_tree
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -205,19 +213,22 @@ def test_an_ssh_command_that_ended_unattended_is_reported_and_not_repeated(lab, 
     assert_clean([host])
 
 
-def test_an_ssh_fetch_resumes_after_a_network_outage(
-    lab, provider, tmp_path, impatient, monkeypatch
-):
+def test_an_ssh_fetch_resumes_after_a_network_outage(lab, provider, tmp_path, pings, monkeypatch):
     monkeypatch.setattr(outputs, "POLL_S", 0.05)
     host, pieces, read_piece = lab.isolated_host(), [], bulk.Bulk._take
+    is_cut = threading.Event()
     job = Job(provider(), ("model",))
     job.run(1, "head -c 20000000 /dev/urandom > model")
 
-    def cutting(*given):
+    def cutting(transfer, seconds):
+        if is_cut.is_set():
+            seconds -= SILENCE_S - bulk.LOOK_S  # Skip to the end of the timeout.
         before = sum(pieces)
-        pieces.append(len(piece := read_piece(*given)))
+        pieces.append(len(piece := read_piece(transfer, seconds)))
         if before < 5e6 <= sum(pieces):
             host.plug(False)
+            is_cut.set()
+            pings.time_out(host)
         return piece
 
     monkeypatch.setattr(bulk.Bulk, "_take", cutting)
@@ -226,6 +237,7 @@ def test_an_ssh_fetch_resumes_after_a_network_outage(
     ):
         job.fetch(tmp_path / "w-0")
     assert not (tmp_path / "w-0").exists()
+    is_cut.clear()
     host.plug(True)
 
     assert patiently(job.fetch, tmp_path / "w-0") == Fetched(1, 20_000_000)
@@ -320,18 +332,22 @@ def test_fetch_from_a_rented_machine_stays_retryable_until_an_unreadable_output_
 
 
 def test_an_unreachable_host_is_abandoned_after_its_command_stops_and_keeps_the_outputs(
-    lab, provider, tmp_path, impatient, monkeypatch
+    clock, lab, provider, tmp_path, pings, monkeypatch
 ):
     monkeypatch.setattr(node, "RECONNECT_S", 0.1)
-    monkeypatch.setattr(link, "PING_S", 0.2)
     host = lab.isolated_host()
-    job = Job(provider(unattended=0, lost_after=0.1), ("model",))
+    keeper_clock = host_clock(host)
+    job = Job(provider(unattended=0, lost_after=0.1, python=STEPPED_PYTHON), ("model",))
     job.start(1, f"echo weights > model; trap '' TERM; {SLEEP}").wait_joined()
     await_commands([host], [1])
 
     host.plug(False)
+    pings.time_out(host)
+    clock.advance(SILENCE_S + 1)  # The host needs this long to stop the command.
     with pytest.raises(ProviderError, match="stops by itself within"):
         job.stop(1)
+    keeper_clock.advance_until(lambda: not host.processes("sleep"), step=SILENCE_S)
+    clock.advance(2 * SILENCE_S)
     assert (patiently(job.stop, 1), host.processes("sleep")) == (None, [])
     answer = job.fetch(tmp_path / "w-0")
     assert isinstance(answer, NotFetched) and f"{host.places()[0]}/work" in answer.reason

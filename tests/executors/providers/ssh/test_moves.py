@@ -8,16 +8,18 @@ from msgspec.structs import replace
 
 from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client import hosts as control
+from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.node.gpus import ledger
 from cluster_reconciler.executors.providers.gpus.sites import Surveys
 from cluster_reconciler.executors.providers.ssh.provider import those_that_fit
 from cluster_reconciler.messages import AttemptIdentity, DesiredNodeShape
+from tests.kits.cli.timeouts import timing_out
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.process.process_kit import paths_under
 from tests.kits.ssh.outage_kit import workers, write_project
 from tests.kits.ssh.ssh_kit import await_commands
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -130,7 +132,8 @@ def test_hosts_drain_times_out_if_the_moved_service_does_not_start_again(user, l
     write_project(user.folder, lab, {"w": workers(1, command=command)})
     user("up -d")
 
-    said = user("hosts drain h0 --timeout 3s", 4)
+    with timing_out(control, after=lambda: not connect().hosts().hosts[0].nodes):
+        said = user(f"hosts drain h0 --timeout {NEVER_S}s", 4)
 
     assert "w-0 has left h0, but does not run again" in said
 
@@ -144,6 +147,7 @@ def test_up_waiting_for_a_drained_host_suggests_hosts_resume(user, lab, monkeypa
 
     assert "no room for w-0" in user("hosts drain --force h0", 4)
 
-    assert "h0 is drained; `hosts resume h0`" in user("up -d --timeout 2s", 4)
+    with timing_out(waiting, after=lambda: "h0 is drained" in str(connect().status().nodes)):
+        assert "h0 is drained; `hosts resume h0`" in user(f"up -d --timeout {NEVER_S}s", 4)
     assert "room" not in user("hosts resume h0")
     assert connect().wait(DEADLINE_S).converged

@@ -4,31 +4,42 @@ import pytest
 
 from cluster_reconciler import DrainIncomplete, EventKind, ReadyCheck
 from tests.kits.process.process_kit import SLEEP
+from tests.kits.ssh.pings import LOST_AFTER_S, SILENCE_S, STEPPED_PYTHON, host_clock
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
     await_commands,
     failure,
     first,
     restarts,
+    seconds_until_lost,
     states,
     workers,
 )
 from tests.kits.waiting import DEADLINE_S, until
 
-pytestmark = [pytest.mark.server, pytest.mark.usefixtures("impatient")]
+pytestmark = [pytest.mark.server, pytest.mark.usefixtures("pings")]
 
 
-def test_a_network_partition_marks_nodes_unreachable_and_restarts_none(lab, start):
+def time_out_agent(host, clock):
+    """Advance an unplugged host's clock until only the two processes of its keeper are left."""
+    clock.advance_until(lambda: len(host.processes("python")) == 2, step=SILENCE_S)
+
+
+def test_a_network_partition_marks_nodes_unreachable_and_restarts_none(lab, start, pings):
     hosts = [lab.isolated_host() for _ in range(5)]
-    cluster = start(workers(5), slots=3)
+    clocks = [host_clock(host) for host in hosts]
+    cluster = start(workers(5), slots=3, python=STEPPED_PYTHON, lost_after=LOST_AFTER_S)
     cluster.wait_converged(DEADLINE_S)
     await_commands(hosts, [1] * 5)
     before = [host.processes("sleep") for host in hosts]
 
     for host in hosts[:3]:
         host.plug(False)
+    pings.time_out(*hosts[:3])
+    pings.await_answers(*hosts[3:])
     until(lambda: states(cluster) == ["running"] * 2 + ["unreachable"] * 3, "it shows")
-    until(lambda: len(hosts[0].processes("python")) == 2, "only the keeper is left there")
+    for host, clock in zip(hosts[:3], clocks[:3], strict=True):
+        time_out_agent(host, clock)
     assert "h0: connection: no answer" in first(cluster, EventKind.WARNING, "h0")
     for host in hosts[:3]:
         host.plug(True)
@@ -40,14 +51,25 @@ def test_a_network_partition_marks_nodes_unreachable_and_restarts_none(lab, star
 
 
 def test_a_node_on_an_unreachable_host_is_replaced_only_after_its_command_has_stopped(
-    lab, start, tmp_path
+    clock, lab, start, pings, tmp_path
 ):
     hosts = [lab.isolated_host(), lab.isolated_host()]
+    clocks = [host_clock(host) for host in hosts]
     alone = f"trap '' TERM; flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
-    cluster = start(workers(1, alone, stop_time=0.5), lost_after=1)
+    cluster = start(
+        workers(1, alone, stop_time=0.5), python=STEPPED_PYTHON, lost_after=LOST_AFTER_S
+    )
     cluster.wait_converged(DEADLINE_S)
 
     hosts[0].plug(False)
+    pings.time_out(hosts[0])
+
+    # The cluster waits for longer than the host takes to notice the outage and stop the command.
+    assert seconds_until_lost(cluster) > SILENCE_S + LOST_AFTER_S + 0.5
+    time_out_agent(hosts[0], clocks[0])
+    await_commands(hosts, [1, 0])
+    clocks[0].advance_until(lambda: not hosts[0].processes("sleep"), step=LOST_AFTER_S)
+    clock.advance(LOST_AFTER_S + 3 * SILENCE_S)
 
     assert "h0 has not answered for" in failure(cluster)
     await_commands(hosts, [0, 1])
@@ -69,11 +91,15 @@ def test_a_host_power_cut_during_startup_causes_a_single_restart(lab, start):
     assert (restarts(cluster), len(host.places())) == (1, 1)
 
 
-def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, start):
+def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, start, pings):
     host = lab.isolated_host()
-    cluster = start(workers(1, "until rm ~/end 2>&-; do sleep 0.1; done; echo full >&2; exit 4"))
+    clock = host_clock(host)
+    command = "until rm ~/end 2>&-; do sleep 0.1; done; echo full >&2; exit 4"
+    cluster = start(workers(1, command), python=STEPPED_PYTHON, lost_after=LOST_AFTER_S)
     cluster.wait_converged(DEADLINE_S)
     host.plug(False)
+    pings.time_out(host)
+    time_out_agent(host, clock)
     until(lambda: states(cluster) == ["unreachable"], "it shows")
 
     (host.home / "end").touch()
@@ -84,15 +110,18 @@ def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, s
 
 
 def test_drain_reports_a_node_on_an_unreachable_host_and_cleans_up_when_the_host_returns(
-    lab, start
+    lab, start, pings
 ):
     hosts = [lab.isolated_host(), lab.isolated_host()]
-    cluster = start(workers(2))
+    clocks = [host_clock(host) for host in hosts]
+    cluster = start(workers(2), python=STEPPED_PYTHON, lost_after=LOST_AFTER_S)
     cluster.wait_converged(DEADLINE_S)
     hosts[0].plug(False)
 
     with pytest.raises(DrainIncomplete, match="h0/cr-w-"):
-        cluster.drain(2)
+        cluster.drain(0.5)
+    pings.time_out(hosts[0])
+    time_out_agent(hosts[0], clocks[0])
     await_commands(hosts, [1, 0])
 
     hosts[0].plug(True)

@@ -4,8 +4,15 @@ from functools import partial
 
 import pytest
 
-from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts, workers
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.ssh.pings import SILENCE_S, STEPPED_PYTHON, host_clock
+from tests.kits.ssh.ssh_kit import (
+    assert_clean,
+    await_commands,
+    restarts,
+    seconds_until_lost,
+    workers,
+)
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.server
 
@@ -70,13 +77,22 @@ def test_takeover_honors_the_previous_reconcilers_longer_timeouts_for_an_unreach
 
 
 def test_takeover_replaces_an_unreachable_node_only_after_its_command_has_stopped(
-    lab, resume, tmp_path, impatient
+    clock, lab, resume, tmp_path, pings
 ):
     hosts = [lab.host(), lab.host()]
+    clocks = [host_clock(host) for host in hosts]
+    resume = partial(resume, python=STEPPED_PYTHON, lost_after=1)
     line = f"flock -n {tmp_path}/only sleep 1000 || touch {tmp_path}/doubled"
-    leave(resume(shape := workers(1, line, stop_time=0.5), unattended=10, lost_after=1))
+    leave(resume(shape := workers(1, line, stop_time=0.5), unattended=NEVER_S))
 
-    resume(shape, ssh_config=refusing(lab), unattended=0, lost_after=1).wait_converged(DEADLINE_S)
+    cluster = resume(shape, ssh_config=refusing(lab), unattended=0)
+
+    # The node still runs with the earlier `unattended`, so the cluster waits for that long.
+    assert seconds_until_lost(cluster) > NEVER_S + 0.5
+    await_commands(hosts, [1, 0])
+    clocks[0].advance_until(lambda: not hosts[0].processes("sleep"), step=NEVER_S)
+    clock.advance(NEVER_S + 3 * SILENCE_S)
+    cluster.wait_converged(DEADLINE_S)
 
     await_commands(hosts, [0, 1])
     assert not (tmp_path / "doubled").exists()

@@ -7,13 +7,14 @@ import pytest
 
 from cluster_reconciler import Cluster, SshProvider
 from cluster_reconciler.executors import code, fingerprints
+from tests.kits.clocks import SteppedClock
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.file_trees import write
 from tests.kits.ssh.lives_kit import Job
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.ssh.slow_line import SlowLine
 from tests.kits.trees import described, random_tree
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 # ruff: noqa: F811  # `user` is a fixture
 
@@ -95,19 +96,24 @@ def test_apply_uploads_only_the_edited_file(user, lab):
 
 
 def test_a_slow_upload_outlasts_join_timeout_shows_progress_and_resumes_after_a_disconnect(
-    user, lab
+    user, lab, pings, monkeypatch
 ):
+    clock = SteppedClock()
+    clock.drive_clusters(monkeypatch)
     line = SlowLine(lab, host := lab.host(), rate=MB)
     app(user.folder)
     task = {"copy": "app", "command": "wc -c <weights >~/size", "restart": "never"}
-    write_project(user.folder, lab, {"job": task}, "[retry]\njoin_timeout = '8s'")
+    retry = f"[retry]\njoin_timeout = {NEVER_S}\noperation_timeout = {10 * NEVER_S}"
+    write_project(user.folder, lab, {"job": task}, retry)
 
     with Cluster.from_file("cluster.toml") as cluster:
-        until(lambda: " of 12 MB, " in str(cluster.status().nodes), "its progress shows")
-        until(lambda: line.sent > 5 * MB, "a part has arrived")
-        assert not (host.home / "size").exists()
-        assert cluster.status().nodes[0].until is None
-        host.hang_up()
+        with line.trickling_after(6 * MB):
+            until(lambda: " of 12 MB, " in str(cluster.status().nodes), "its progress shows")
+            clock.outlast(cluster, NEVER)
+            until(lambda: line.sent > 5 * MB, "a part has arrived")
+            assert not (host.home / "size").exists()
+            assert cluster.status().nodes[0].until is None
+            host.hang_up()
         [node] = cluster.wait_finished(DEADLINE_S).nodes
 
     assert (node.result, node.attempt) == ("succeeded", 1)
