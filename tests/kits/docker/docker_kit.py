@@ -4,6 +4,7 @@ from datetime import timedelta
 
 from cluster_reconciler import BootSpec, ClusterShape, DesiredNodeShape, RunNodeGroupSpec
 from cluster_reconciler.executors.provider import BootstrapContext, SwarmTicket
+from cluster_reconciler.executors.providers.docker.scripts.first_process import FOLDER
 from cluster_reconciler.messages import (
     AttemptIdentity,
     BootstrapSessionSpec,
@@ -13,7 +14,7 @@ from cluster_reconciler.messages import (
     LifeSpec,
     SwactorJoined,
 )
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER_S, until
 
 IDLE = "exec sleep 1000"
 
@@ -31,6 +32,27 @@ def shape(command=IDLE, *, count=1, image="", options=(), **boot):
         boot=BootSpec(start_swactor_command=command, **boot),
     )
     return ClusterShape(groups=(group,))
+
+
+def run_in(engine, node, script, **options):
+    """Run shell code in the folder of the supervisor's files, and return its output."""
+    command = ["sh", "-c", f"cd {FOLDER}; {script}"]
+    return engine.api.exec_start(engine.api.exec_create(node.name, command), **options)
+
+
+def expire_heartbeat(engine, node):
+    """Lower the container's heartbeat timeout from `NEVER_S` to a second, and wait until it stops.
+
+    Any other timeout is left as it is, so the wait fails.
+    """
+    # It repeats, because a last heartbeat may still be on its way.
+    script = f"""while :; do
+      read text limit stop_time <beat
+      [ $limit = {NEVER_S:g} ] && echo new$text 1 $stop_time 1<>beat && kill -USR1 1
+      sleep 0.1
+    done"""
+    run_in(engine, node, script, detach=True)
+    until(lambda: not engine.containers(ended=False), "the container stops")
 
 
 class Told:

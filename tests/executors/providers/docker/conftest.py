@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from cluster_reconciler import DockerProvider
+from cluster_reconciler.executors.providers.docker.supervisor import watch
 from tests.kits.docker.docker_kit import Told
 from tests.kits.docker.engines import IMAGE, own_engine
 
@@ -50,3 +51,9 @@ def make(engine, told):
 
     with ExitStack() as stack:
         yield make
+
+
+@pytest.fixture
+def fast_heartbeats(monkeypatch):
+    """Send heartbeats often enough to keep a container running in spite of `expire_heartbeat`."""
+    monkeypatch.setattr(watch, "BEAT_S", 0.25)

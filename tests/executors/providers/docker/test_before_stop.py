@@ -3,9 +3,12 @@
 import pytest
 
 from cluster_reconciler.executors.providers.docker.scripts import lives
+from cluster_reconciler.executors.providers.docker.scripts import node as node_scripts
+from cluster_reconciler.messages.boot import LEFT_TO_COMMAND
 from tests.kits.docker.docker_kit import Lives, Node, seconds
 from tests.kits.docker.engines import root_files
 from tests.kits.log_kit import logged
+from tests.kits.waiting import NEVER
 
 pytestmark = pytest.mark.server
 
@@ -40,17 +43,26 @@ def test_docker_before_stop_runs_before_sigterm_with_the_node_env_and_its_failur
 
 
 @pytest.mark.parametrize("has_lives", [False, True])
-def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(make, has_lives):
-    boot = {"before_stop": "trap '' TERM; sleep 1000; :", "stop_time": seconds(3)}
-    node = (
-        Lives(make()).live(1, SERVER, **boot) if has_lives else Node(make(), SERVER, **boot).start()
-    )
+def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(
+    make, has_lives, tmp_path, monkeypatch
+):
+    # Given a container whose clock moves only when `before_stop` steps it past its own time limit
+    scripts, limit = lives if has_lives else node_scripts, (NEVER - LEFT_TO_COMMAND).seconds
+    stepped = scripts.FIRST_PROCESS.replace("/proc/uptime", "/t/uptime")
+    monkeypatch.setattr(scripts, "FIRST_PROCESS", stepped)
+    (tmp_path / "uptime").write_text("1000.00 0\n")
+    hangs = f"trap '' TERM; echo {1000 + limit}.01 0 1<>/t/uptime; sleep 1000; :"
+    provider, boot = make(mounts=[f"{tmp_path}:/t"]), {"before_stop": hangs, "stop_time": NEVER}
+    if has_lives:
+        node = Lives(provider).live(1, SERVER, **boot)
+    else:
+        node = Node(provider, SERVER, **boot).start()
     node.prints("on")
 
     with logged("WARNING", "{message}") as warnings:
         node.stop(1) if has_lives else node.destroy()
 
-    late = "web-0: `before_stop` was killed after 1.5 s; if it needs longer, raise stop_time"
+    late = f"web-0: `before_stop` was killed after {limit} s; if it needs longer, raise stop_time"
     assert warnings == [late]
     assert "TERM" in node.lines
 

@@ -15,8 +15,9 @@ from cluster_reconciler import Cluster, DockerProvider, ProviderError, ReadyChec
 from cluster_reconciler.executors.providers.docker.engine import configuration, pull
 from cluster_reconciler.executors.providers.docker.engine.api import Engine, NoAnswer
 from cluster_reconciler.executors.providers.docker.engine.connection import Location
+from cluster_reconciler.executors.providers.docker.supervisor import watch
 from tests.kits.clocks import SteppedClock
-from tests.kits.docker.docker_kit import IDLE, Node, Told, seconds, shape
+from tests.kits.docker.docker_kit import IDLE, Node, Told, expire_heartbeat, run_in, seconds, shape
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.docker.servers import Registry, Relay, own_sshd, serving
 from tests.kits.ports import free_port
@@ -112,14 +113,15 @@ def test_a_docker_node_survives_an_engine_disconnect_without_losing_output(
 
 
 @pytest.mark.server
+@pytest.mark.usefixtures("fast_heartbeats")
 def test_a_disconnected_container_stops_after_lost_after_and_reports_why_on_reconnect(
     relay, make, engine
 ):
-    Node(make(unattended=600)).start().ready().provider.close()
-    node = Node(make(host=relay.host, lost_after=1)).start().ready()
+    Node(make(unattended=2 * NEVER)).start().ready().provider.close()
+    node = Node(make(host=relay.host, lost_after=NEVER)).start().ready()
 
     relay.state = "cut"
-    until(lambda: not engine.containers(ended=False))
+    expire_heartbeat(engine, node)
     assert node.reasons == []
     relay.state = "open"
 
@@ -127,11 +129,17 @@ def test_a_disconnected_container_stops_after_lost_after_and_reports_why_on_reco
 
 
 @pytest.mark.proof
-def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine):
-    provider = make(lost_after=3)
+@pytest.mark.usefixtures("fast_heartbeats")
+def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine, monkeypatch):
+    clock = SteppedClock()
+    monkeypatch.setattr(watch, "monotonic", clock.monotonic)
+    provider = make(lost_after=NEVER)
     paused, other = (Node(provider, attempt=n).start().ready() for n in (1, 2))
 
     engine.api.pause(paused.name)
+    beat = run_in(engine, other, "cat beat")
+    until(lambda: run_in(engine, other, "cat beat") != beat, "the neighbour gets heartbeats")
+    clock.advance_until(lambda: paused.reasons, step=NEVER_S)
 
     assert "it is paused" in paused.reason()
     paused.destroy()

@@ -17,7 +17,7 @@ from cluster_reconciler.executors.providers.docker.supervisor import upload
 from cluster_reconciler.executors.providers.docker.supervisor.upload import Uploader
 from cluster_reconciler.messages import EndCause, Lifecycle, LifeSpec, NotFetched
 from tests.kits.clocks import SteppedClock
-from tests.kits.docker.docker_kit import IDLE, Lives, Node, seconds, shape
+from tests.kits.docker.docker_kit import IDLE, Lives, Node, expire_heartbeat, run_in, seconds, shape
 from tests.kits.docker.engines import root_files
 from tests.kits.trees import as_rsync_brings, described, random_tree
 from tests.kits.waiting import DEADLINE_S, NEVER, until
@@ -95,15 +95,17 @@ def test_each_kind_of_command_failure_reports_its_cause_and_the_container_keeps_
     assert len(engine.containers(ended=False)) == 1
 
 
+@pytest.mark.usefixtures("fast_heartbeats")
 def test_a_job_that_ends_unattended_is_reported_and_fetched_from_its_stopped_container(
     make, engine, tmp_path
 ):
     job = "echo >>runs.txt; until [ -e /t/go ]; do sleep 0.02; done; echo done"
-    first = make(unattended=1, lost_after=1, mounts=[f"{tmp_path}:/t"])
-    Lives(first).live(1, job, lifecycle={"outputs": ("*.txt",)}).ready()
+    first = make(unattended=NEVER, mounts=[f"{tmp_path}:/t"])
+    abandoned = Lives(first).live(1, job, lifecycle={"outputs": ("*.txt",)}).ready()
     first.close()
     (tmp_path / "go").touch()
-    until(lambda: not engine.containers(ended=False))
+    until(lambda: run_in(engine, abandoned, "[ -s stage ] || echo idle") == b"idle\n")
+    expire_heartbeat(engine, abandoned)
 
     node = Lives(make())
     assert node.provider.list_leases(1)[0].state is LeaseState.LIVE
@@ -408,10 +410,12 @@ def test_a_docker_gang_retries_in_the_same_containers_and_its_outputs_are_fetche
     assert tree(tmp_path / "out") == {"web-0/m": "0 once", "web-1/m": "1 once"}
 
 
+@pytest.mark.usefixtures("fast_heartbeats")
 def test_a_container_command_without_a_reconciler_ends_as_orphaned(make, engine):
-    first = make(unattended=1, lost_after=1)
-    Lives(first).live(1, POLITE).prints("on").provider.close()
-    until(lambda: not engine.containers(ended=False))
+    first = make(unattended=NEVER)
+    abandoned = Lives(first).live(1, POLITE).prints("on")
+    first.close()
+    expire_heartbeat(engine, abandoned)
 
     end = Lives(make()).live(1, POLITE).end()
 

@@ -5,13 +5,16 @@ import threading
 import pytest
 
 from cluster_reconciler import ReadyCheck
+from cluster_reconciler.executors.providers.docker.supervisor import session
+from tests.kits.clocks import SteppedClock
 from tests.kits.docker.docker_kit import Node, seconds
 from tests.kits.docker.engines import root_files
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER, NEVER_S, until
 
 pytestmark = pytest.mark.server
 
 SERVE = "mkdir /www; httpd -v -f -p 127.0.0.1:8000 -h /www 2>&1"
+UNTIL_LISTENING = "until netstat -ltn | grep -q :8000; do sleep 0.02; done"
 URL = "http://localhost:8000/health"
 
 
@@ -38,14 +41,27 @@ def test_a_container_is_ready_while_its_server_is_healthy(make, engine, program)
     ("command", "fault"),
     [
         ("exec sleep 1000", "connection refused"),
-        (f"{SERVE} & sleep 0.2; killall -STOP httpd; wait", "no answer"),
+        (f"{SERVE} & {UNTIL_LISTENING}; killall -STOP httpd; wait", "no answer"),
     ],
     ids=["no server", "a server that hangs"],
 )
-def test_ready_http_timeout_in_a_container_reports_the_last_connection_error(make, command, fault):
-    ready = ReadyCheck(http=URL, timeout=seconds(1.5), check_time=seconds(0.4))
+def test_ready_http_timeout_in_a_container_reports_the_last_connection_error(
+    make, command, fault, monkeypatch
+):
+    clock, check, results = SteppedClock(), session.Session._check, []
+
+    def check_and_time_out(*arguments):
+        """Let the timeout pass during the check that follows the expected error."""
+        if results and fault in results[-1]:
+            clock.advance(NEVER_S)
+        results.append(check(*arguments))
+        return results[-1]
+
+    monkeypatch.setattr(session, "monotonic", clock.monotonic)
+    monkeypatch.setattr(session.Session, "_check", check_and_time_out)
+    ready = ReadyCheck(http=URL, timeout=NEVER, check_time=seconds(0.4))
 
     node = Node(make(network="none"), command, ready=ready).start()
 
-    assert f"was not ready within 1.5 s: `ready.http`: {fault}" in node.reason()
+    assert f"was not ready within 3600 s: `ready.http`: {fault}" in node.reason()
     until(lambda: not any(thread.name == "ready-http" for thread in threading.enumerate()))
