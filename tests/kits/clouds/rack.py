@@ -67,6 +67,7 @@ chmod 1777 tmp dev/shm
 cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fd /dev/std* dev
 mount -t proc proc proc
 mount -o bind,ro proc/sys proc/sys
+[ ! -e ../uptime ] || mount --bind ../uptime proc/uptime
 mount -t sysfs -o ro sys sys
 echo "$2" >run/boot_id
 mount --bind run/boot_id proc/sys/kernel/random/boot_id
@@ -97,6 +98,8 @@ class Rack(ExitStack):
         if SSHD is None:
             lacks("sshd (openssh-server)")
         self.folder, self.boxes = Path(folder).resolve(), []
+        self.pauses_uptime = False
+        """Whether the uptime of new boxes, which their timers read, moves only by `advance`."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._free, self._lock, self._is_closed = deque(range(2, 255)), threading.Lock(), False
         with ExitStack() as stack:
@@ -147,7 +150,7 @@ class Box:
         self.lock = threading.RLock()
         self._rack, self._number, self._on_poweroff = rack, number, on_poweroff
         self._cable, self._parts, self._watchers = f"{rack.bridge}-{number}", ExitStack(), []
-        self._holder = self._init = None
+        self._holder = self._init = self.paused_uptime = None
         self._home = "root" if user == "root" else f"home/{user}"
 
     def build(self, disk, script, env, host_key):
@@ -168,6 +171,25 @@ class Box:
         subprocess.run(inside, input=lines.encode(), check=True, timeout=DEADLINE_S)
         self._disk = Path(f"/proc/{pid}/root{self._folder}")
         self._install(script, env, host_key)
+        if self._rack.pauses_uptime:
+            (self._disk / "uptime").touch()
+            self.paused_uptime = 0
+            self.advance(1000)
+
+    def advance(self, seconds):
+        """Move the paused uptime forward by whole seconds."""
+        with self.lock:
+            self.paused_uptime += seconds
+            if self._holder is not None:
+                with (self._disk / "uptime").open("r+") as file:  # It must never be empty.
+                    file.write(f"{self.paused_uptime}.00 0.00\n")
+
+    def read(self, path):
+        """Return the text of a file in the box, or "" if it is missing or the box is off."""
+        with self.lock, suppress(OSError):
+            if self.is_on:
+                return Path(f"/proc/{self._init.pid}/root{path}").read_text()
+        return ""
 
     def _install(self, script, env, host_key):
         words = shlex.join(f"{name}={value}" for name, value in env.items())

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.executors.providers.remote.machines.timers import LOGIN_S
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import KEY_ID, SECRET
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.clouds.shutdown_timers import expire_timers
+from tests.kits.waiting import DEADLINE_S, NEVER_S
 
 pytestmark = pytest.mark.server
 
@@ -205,15 +207,16 @@ def test_a_spot_service_survives_preemption_and_down_ignores_changed_aws_variabl
 
 
 def test_abandoned_ec2_instances_terminate_themselves_even_after_a_reboot(project):
-    project.settings += "\nlost_after = '3s'"
-    project.write(f"unattended = '3s'\n{SERVICE}\ncount = 2")
+    rack = project.cloud.rack
+    rack.pauses_uptime = True
+    project.write(f"unattended = '1h'\n{SERVICE}\ncount = 2")
     project.up()
     project.until(lambda: project.said().count("| started") == 2, "the nodes run")
 
     project.kill()
     project.cloud.billing()[0].box.reboot()
 
-    until(lambda: not project.cloud.billing(), "no machine is left")
+    expire_timers(rack.boxes, lambda: not project.cloud.billing(), within=NEVER_S + 1 + LOGIN_S)
     reasons = [one.reason for one in project.cloud.instances.values()]
     assert reasons == ["Client.InstanceInitiatedShutdown"] * 2
 

@@ -5,16 +5,20 @@ import shutil
 
 import pytest
 
+from cluster_reconciler.executors.providers.remote.machines.timers import LOGIN_S
 from tests.kits.clouds.fake_vast import KEY
+from tests.kits.clouds.shutdown_timers import expire_timers
 from tests.kits.clouds.vast_container import IMAGES, MappedPort
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.variants import proofs
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S
 
 pytestmark = pytest.mark.server
 
 TORCH = 'image = "pytorch/pytorch"\ngpu = "RTX 4090:1"\nmax_price = 0.60\n'
 SERVICE = f"{TORCH}command = 'echo started; exec sleep 1000'"
+LIFETIME_S = NEVER_S + 1 + LOGIN_S
+"""The latest shutdown deadline with `unattended = '1h'` and `stop_time = '1s'`."""
 TRAIN = """import os, subprocess
 can_unshare = subprocess.run(["unshare", "--user", "true"]).returncode == 0
 print(os.environ["CUDA_HOME"], can_unshare, "CONTAINER_API_KEY" in os.environ, file=open("model", "w"))
@@ -232,13 +236,14 @@ def test_down_fetches_outputs_from_a_faulty_vast_machine_after_a_reconciler_kill
 def test_an_expired_vast_login_fails_down_while_the_shutdown_timer_keeps_retrying(project):
     # given a machine whose reconciler has died, and logins that have expired
     fake = project.fake
-    project.write(f"{SERVICE}\nstop_time = '1s'", "unattended = '3s'", "lost_after = '3s'")
+    fake.rack.pauses_uptime = True
+    project.write(f"{SERVICE}\nstop_time = '1s'", "unattended = '1h'")
     project.up()
     project.until(lambda: "| started" in project.said(), "the node runs")
     [rental] = fake.running()
     fake.expired = [KEY, rental.key]
     project.kill()
-    until(lambda: fake.calls("destroy"), "its timer is refused")
+    expire_timers([rental.box], lambda: fake.calls("destroy"), within=LIFETIME_S)
 
     # when `down` is refused, then it says what to do, and fails once its time is up
     project.log.write_text("")
@@ -250,7 +255,7 @@ def test_an_expired_vast_login_fails_down_while_the_shutdown_timer_keeps_retryin
 
     assert not rental.ended
     fake.expired = [KEY]
-    until(lambda: rental.ended, "its timer has tried again")
+    expire_timers([rental.box], lambda: rental.ended, within=LIFETIME_S)
     fake.expired = []
     assert project.run("down")[0] == 0
 
@@ -301,11 +306,11 @@ def test_up_rents_nothing_if_the_budget_margin_costs_more_than_the_total(project
 
 
 def test_machines_destroy_themselves_when_the_reconciler_never_returns(project):
+    project.fake.rack.pauses_uptime = True
     project.write(
         f"{SERVICE}\nstop_time = '1s'\n"  # This image has neither curl nor wget.
         f"[groups.bare]\nprovider = 'vast'\nimage = 'ubuntu'\ncommand = 'true'\nstop_time = '1s'",
-        "unattended = '3s'",
-        "lost_after = '3s'",
+        "unattended = '1h'",
     )
     project.up()
     project.until(lambda: "| started" in project.said(), "the node runs")
@@ -313,7 +318,7 @@ def test_machines_destroy_themselves_when_the_reconciler_never_returns(project):
 
     project.kill()
 
-    until(lambda: not project.fake.existing(), "no machine is left")
+    expire_timers(project.fake.rack.boxes, lambda: not project.fake.existing(), within=LIFETIME_S)
     assert {rental.destroyed_by for rental in project.fake.rentals.values()} == {"itself"}
 
 

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, EventKind, Group, MachinesProvider, ProviderError
-from cluster_reconciler.executors.node.keeper.timer import ORDERS
+from cluster_reconciler.executors.node.keeper.timer import NO_LIMIT, ORDERS
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.remote.agent.links import Links
 from cluster_reconciler.executors.providers.remote.machines import logins, timers
@@ -19,10 +19,12 @@ from cluster_reconciler.executors.providers.remote.machines.timers import Timers
 from cluster_reconciler.executors.renting import Alone
 from cluster_reconciler.messages import AttemptIdentity
 from cluster_reconciler.messages.money import UNTIL_SPENT, Budget
+from tests.kits.clocks import SteppedClock
 from tests.kits.clouds import timer_kit
 from tests.kits.clouds.rack import Rack
+from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers, seconds_left
 from tests.kits.clouds.timer_kit import Cloud, hand_over
-from tests.kits.ssh.ssh_kit import first, restarts
+from tests.kits.ssh.ssh_kit import first, restarts, states
 from tests.kits.waiting import DEADLINE_S, until
 
 HOUR = 3600
@@ -34,24 +36,15 @@ def shape(command=UNTIL_TOLD, budget=None, **keys):
     return ClusterShape(run_id=1, groups=[group], budget=budget)
 
 
-def uptime():
-    """A box has the same."""
-    return float(Path("/proc/uptime").read_text().split()[0])
+def await_left(box, seconds, tolerance=15):
+    until(lambda: abs((seconds_left(box) or 0) - seconds) < tolerance, f"{seconds} s are left")
 
 
-def deadline(box):
-    """As an uptime."""
-    until(lambda: box.run(f"cat {ORDERS}", check=False), "its timer runs")
-    return int(box.run(f"cat {ORDERS}").split()[0])
-
-
-def await_left(box, seconds):
-    until(lambda: abs(deadline(box) - uptime() - seconds) < 15, f"{seconds} s are left")
-
-
-def outlives_its_deadline(box, by=2):
-    end = deadline(box) + by
-    until(lambda: uptime() > end or not box.is_on, "its deadline has passed")
+def outlives_its_deadline(box):
+    box.advance(seconds_left(box) - 1)
+    until(lambda: seconds_left(box) > 2, "its timer is renewed")
+    box.advance(2)
+    await_timer_check(box)
     return box.is_on
 
 
@@ -64,6 +57,7 @@ def cloud(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     with Rack(tmp_path / "rack") as rack:
+        rack.pauses_uptime = True
         yield Cloud(rack)
 
 
@@ -160,27 +154,27 @@ def test_timer_renewal_works_on_a_full_disk_until_the_reconciler_is_killed(cloud
     box.run("cat /dev/zero >~/all", check=False)
     cluster.close(drain=False)
 
-    words = hand_over(tmp_path / "next", cloud, shape(), tmp_path / "run.json", unattended=3)
+    words = hand_over(tmp_path / "next", cloud, shape(), tmp_path / "run.json", unattended=2 * HOUR)
     with subprocess.Popen(words, cwd=Path(__file__).parents[5]) as reconciler:
         try:
-            await_left(box, 4)
+            await_left(box, 2 * HOUR)
             assert outlives_its_deadline(box)
             assert runs(box)
         finally:
             reconciler.kill()
 
-    until(lambda: cloud.self_destroyed == [box], "it destroys itself")
+    expire_timers([box], lambda: cloud.self_destroyed == [box], within=2 * HOUR + 1)
 
 
 @pytest.mark.server
 def test_a_machine_that_nobody_logs_in_to_destroys_itself(cloud, start):
     cloud.lets_in = False
-    cluster = start(shape(stop_time=0), unattended=0.1, lost_after=0.1)
+    cluster = start(shape(stop_time=0), unattended=HOUR)
     until(lambda: cloud.machines, "it is rented")
 
     cluster.close(drain=False)
 
-    until(lambda: cloud.self_destroyed == cloud.boxes, "it destroys itself")
+    expire_timers(cloud.boxes, lambda: cloud.self_destroyed == cloud.boxes, within=HOUR + 300)
 
 
 @pytest.mark.server
@@ -192,34 +186,46 @@ def test_the_shutdown_timer_is_renewed_during_setup_and_after_a_reboot(cloud, st
     box.reboot()
 
     await_left(box, HOUR)
-    later = deadline(box) + 2
-    until(lambda: deadline(box) > later, "it is renewed")
+    box.advance(HOUR // 2)
+    await_left(box, HOUR)
     assert cloud.boxes == [box]
 
 
 @pytest.mark.server
-def test_shutdown_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start):
-    cluster = start(shape(budget=Budget(total=2000.0)), unattended=HOUR)
+def test_shutdown_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start, monkeypatch):
+    monkeypatch.setattr(timers, "SHORTEN_S", DEADLINE_S)
+    budget = Budget(total=200.0 * HOUR)
+    cluster = start(shape(budget=budget), unattended=300 * HOUR)
     cluster.wait_converged(DEADLINE_S)
-    await_left(cloud.boxes[0], 2000)
+    await_left(cloud.boxes[0], 200 * HOUR, tolerance=HOUR)
 
-    cluster.update_desired(two := shape(budget=Budget(total=2000.0), count=2))
+    cluster.update_desired(two := shape(budget=budget, count=2))
     until(lambda: len(cloud.boxes) == 2, "another is rented")
-    assert max(map(deadline, cloud.boxes)) <= uptime() + 1000
+    assert seconds_left(cloud.boxes[0]) <= 100 * HOUR
+    assert until(lambda: seconds_left(cloud.boxes[1]), "its timer runs") <= 100 * HOUR
 
-    cluster.update_desired(replace(two, budget=Budget(total=10**6)))
+    cluster.update_desired(replace(two, budget=Budget(total=1000.0 * HOUR)))
     for box in cloud.boxes:
-        await_left(box, HOUR)
+        await_left(box, 300 * HOUR)
 
 
 @pytest.mark.server
 def test_at_the_budget_limit_outputs_are_fetched_before_the_shutdown_timer_fires(
-    cloud, start, tmp_path
+    cloud, start, tmp_path, monkeypatch
 ):
-    budget = Budget(total=9.0, margin=timedelta(seconds=4))
+    clock = SteppedClock()
+    clock.drive_clusters(monkeypatch)
+    budget = Budget(total=9.0 * HOUR, margin=timedelta(hours=4))
     keys = {"restart": "never", "outputs": ["port"], "outputs_to": str(tmp_path / "out")}
+    command = f"echo $CLUSTER_RECONCILER_PORT_8000 >port; echo written; {UNTIL_TOLD}"
+    cluster = start(shape(command, budget, **keys), unattended=100 * HOUR)
+    first(cluster, EventKind.OUTPUT, "written")
+    until(lambda: states(cluster) == ["running"], "the job runs")
+    (box,) = cloud.boxes
+    await_left(box, 9 * HOUR, tolerance=HOUR)
 
-    start(shape(f"echo $CLUSTER_RECONCILER_PORT_8000 >port; {UNTIL_TOLD}", budget, **keys))
+    box.advance(5 * HOUR)
+    clock.advance(5 * HOUR)
 
     until(lambda: cloud.destroyed or cloud.self_destroyed, "the budget is spent")
     assert (cloud.self_destroyed, (tmp_path / "out/w-0/port").read_text()) == ([], "41022\n")
@@ -232,15 +238,17 @@ def test_an_unattended_job_with_a_time_limit_keeps_its_machine_until_after_the_j
     cluster = start(shape(restart="never", time_limit=HOUR), unattended=2)
     until(lambda: cloud.boxes and runs(cloud.boxes[0]), "it runs")
     (box,) = cloud.boxes
+    until(lambda: str(NO_LIMIT) in box.read(ORDERS), "the job may postpone the timer")
 
     cluster.close(drain=False)
 
     assert outlives_its_deadline(box)
     assert runs(box)
     box.run("touch /run/end")
-    ended_at = uptime()
-    until(lambda: cloud.self_destroyed == [box], "it destroys itself")
-    assert uptime() - ended_at >= 2
+    until(lambda: not runs(box), "the job ends")
+    await_timer_check(box)
+    assert seconds_left(box) >= 2
+    expire_timers([box], lambda: cloud.self_destroyed == [box], within=10)
 
 
 @pytest.mark.server
@@ -278,19 +286,29 @@ def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_pat
 def test_a_machine_is_stopped_when_its_fetch_fails_and_restarted_for_another_fetch(
     cloud, start, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(logins, "TRY_S", 3.0)
-    monkeypatch.setattr(logins, "RESUME_AGAIN_S", 0.2)
+    clock, must_stop = SteppedClock(), logins.Resumptions.must_stop
+
+    def after_a_delay(self, record, **keys):
+        """Let time pass only between the fetches that fail."""
+        if blocker.is_file() and not self.is_paused(record):
+            clock.advance(logins.GAP_MAX_S)
+        return must_stop(self, record, **keys)
+
+    clock.pause()
+    monkeypatch.setattr(logins, "monotonic", clock.monotonic)
+    monkeypatch.setattr(logins.Resumptions, "must_stop", after_a_delay)
     cloud.keep_disks()
     blocker = tmp_path / "out"
     keys = {"restart": "on-failure", "outputs": ["model"], "outputs_to": f"{blocker}/a"}
     wanted = shape("echo 1 >>model", time_limit=HOUR, fetch_timeout=1, **keys)
     blocker.touch()
 
-    cluster = start(wanted, finishes_jobs=True)
+    cluster = start(wanted, finishes_jobs=True, lost_after=HOUR)
 
     assert "nothing has arrived from it" in first(cluster, EventKind.WARNING, "stopped machine")
     until(lambda: not cloud.boxes[0].is_on, "it is stopped")
     blocker.unlink()
+    clock.advance(logins.TRY_S + 1)
     until(lambda: cloud.destroyed, "it is started, fetched from and destroyed")
     assert ((blocker / "a/w-0/model").read_text(), len(cloud.boxes)) == ("1\n", 1)
 
