@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.kits.schedulers.kubernetes_cluster import IMAGE
+from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.waiting import DEADLINE_S, until
 
 PROGRAM = (sys.executable, "-m", "cluster_reconciler")
@@ -36,6 +37,17 @@ class Project:
     def template(self, name="pod.yaml", **spec):
         (self.folder / name).write_text(json.dumps({"spec": spec}))
         return f"pod_template = '{name}'"
+
+    def stepped_clock(self, containers=(), **spec):
+        """Return a clock for the pods, and the provider's keys that make them use it.
+
+        The arguments are added to the pod template.
+        """
+        clock = MachineClock(self.cluster)
+        node = {"name": "node", "volumeMounts": [{"name": "clock", "mountPath": clock.folder}]}
+        volume = {"name": "clock", "hostPath": {"path": clock.folder}}
+        template = self.template(containers=[node, *containers], volumes=[volume], **spec)
+        return clock, f"{clock.setting}\n{template}"
 
     @contextmanager
     def editing_kubeconfig(self):

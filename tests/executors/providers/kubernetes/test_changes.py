@@ -3,6 +3,7 @@
 import pytest
 
 from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
+from tests.kits.waiting import NEVER_S, until
 
 pytestmark = pytest.mark.server
 
@@ -30,22 +31,25 @@ def test_restart_creates_a_new_pod_for_a_job_after_its_start_timeout(project):
 
 
 def test_apply_updates_the_fetch_timeout_of_a_running_pod(project):
+    clock, keys = project.stepped_clock()
+
     def write(timeout):
         job = f"{JOB}\ncommand = 'touch out; echo started; exec sleep 1000'\noutputs = ['out']"
-        project.write(
-            "unattended = '4s'", "lost_after = '4s'", w=f"{job}\nfetch_timeout = '{timeout}'"
-        )
+        project.write("unattended = '1h'", keys, w=f"{job}\nfetch_timeout = '{timeout}'")
 
-    write("1s")
+    write("1h")
     project.up()
     project.says("| started")
 
-    write("6s")
+    write("2h")
     project.run("apply", "--yes")
+    [(name, pod)] = project.cluster.pods().items()
+    saved_timeout = "exec", name, "--", "cat", pod["spec"]["containers"][0]["command"][-1]
+    until(lambda: "10800" in project.cluster.admin(*saved_timeout), "the change reaches the pod")
     project.kill()
 
-    project.cluster.until(lambda: "no reconciler was there" in str(statuses(project)))
-    assert "no reconciler was there for 10 s" in str(statuses(project))
+    clock.advance_until(lambda: "no reconciler was there" in str(statuses(project)), step=NEVER_S)
+    assert "no reconciler was there for 10800 s" in str(statuses(project))
     assert project.said().count("| started") == 1
 
 

@@ -31,7 +31,7 @@ from tests.kits.conformance.shares import OF_A_KIND, OF_A_MACHINE, others
 from tests.kits.ports import free_port
 from tests.kits.schedulers.kubernetes_cluster import BARE_IMAGE, IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, PROGRAM, SERVICE, project_on
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = pytest.mark.server
 
@@ -197,7 +197,8 @@ def test_a_takeover_gets_the_checkpoint_of_a_container_that_was_killed_meanwhile
 
 
 def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(project):
-    project.write("unattended = '3s'", "lost_after = '3s'", w=HUNGRY + "fetch_timeout = '5s'")
+    clock, keys = project.stepped_clock()
+    project.write("unattended = '1h'", keys, w=HUNGRY + "fetch_timeout = '2h'")
     project.up()
     project.says("| ate")
 
@@ -206,9 +207,10 @@ def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(projec
 
     until_restarted(project.cluster)
     phase = "get", "pods", "-ojsonpath={.items[*].status.phase}"
-    project.cluster.until(lambda: project.cluster.admin(*phase) == "Succeeded")
+    clock.advance_until(lambda: project.cluster.admin(*phase) == "Succeeded", step=NEVER_S)
     [pod] = project.cluster.pods().values()
     assert "no reconciler was there" in states.machine_of(pod, (), "python3").cause
+    assert "no reconciler was there for 10800 s" in str(pod["status"])
 
 
 def test_a_short_outage_of_the_api_server_restarts_nothing(project):
@@ -433,8 +435,8 @@ def test_deletion_of_a_runs_only_pod_is_detected_and_the_pod_is_replaced(project
 
 def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
     sidecar = {"name": "helper", "image": BARE_IMAGE}
-    template = project.template(containers=[sidecar], terminationGracePeriodSeconds=1)
-    project.write("unattended = '3s'", f"lost_after = '3s'\n{template}", w=SERVICE)
+    clock, keys = project.stepped_clock(containers=[sidecar], terminationGracePeriodSeconds=1)
+    project.write("unattended = '1h'", keys, w=SERVICE)
     project.up()
     project.says("| started")
 
@@ -443,7 +445,8 @@ def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
     def has_ended():
         return [pod["status"]["phase"] for pod in project.cluster.pods().values()] == ["Failed"]
 
-    project.cluster.until(has_ended)
+    clock.advance_until(has_ended, step=NEVER_S)
+    assert "no reconciler was there for 3600 s" in str(project.cluster.pods())
     shutil.rmtree(Path(os.environ["XDG_STATE_HOME"], "cluster-reconciler", "runs"))
     assert "w-0" in project.run("gc", "cluster.toml", "--yes")
     assert not project.cluster.pods()

@@ -9,7 +9,7 @@ from tests.kits.schedulers.kubernetes_cluster import IMAGE
 from tests.kits.schedulers.kubernetes_kit import JOB, SERVICE, project_on
 from tests.kits.schedulers.kueue import FINALIZER, group_template, kueue
 from tests.kits.variants import proofs
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.waiting import DEADLINE_S, NEVER_S
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 proof = pytest.mark.proof
@@ -362,17 +362,28 @@ def test_the_cause_of_a_pods_eviction_is_reported(project, kind, reason, cause):
 
 
 def test_outputs_of_an_unattended_job_stay_in_the_pod_until_wait_fetches_them(project):
-    job = f"{JOB}\noutputs = ['out']\nfetch_timeout = '1s'\n"
-    job += f"command = '{UNTIL_GO}; sleep 12; echo result >>out; echo ended'"
-    project.write("unattended = 'finish'", "lost_after = '3s'", w=job)
+    clock, keys = project.stepped_clock()
+
+    def outlast_timeouts():
+        # The timeouts of the agent, the keeper and the first process start one after another.
+        [name] = project.cluster.pods()
+        for _ in range(3):
+            clock.advance(2 * NEVER_S)
+            project.cluster.admin("exec", name, "--", "true")
+
+    job = f"{JOB}\noutputs = ['out']\nfetch_timeout = '1h'\n"
+    job += f"command = '{UNTIL_GO}; echo result >>out; echo ended'"
+    project.write("unattended = 'finish'", f"lost_after = '1h'\n{keys}", w=job)
     project.up()
     project.says("| started")
     said = [project.run("validate"), project.said(), project.run("status")]
     project.kill()
 
+    outlast_timeouts()
     go(project.cluster)
 
     project.cluster.until(lambda: "ended" in log_of(project.cluster))
+    outlast_timeouts()
     said.append(project.run("status", code=1))
     for text in said:
         assert "wait in" in text and "until they are fetched" in text

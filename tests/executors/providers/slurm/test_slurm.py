@@ -12,11 +12,13 @@ import pytest
 
 from cluster_reconciler import SlurmProvider, connect
 from cluster_reconciler.actors.web.history import spans_of
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.request import excluding
+from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.schedulers.slurm_kit import SERVICE, project
 from tests.kits.ssh.lives_kit import Job
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 __all__ = ["project"]
 
@@ -398,13 +400,16 @@ def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
         "echo pid; until [ -e ~/go ]; do sleep 0.1; done; echo ran | tee -a ~/runs > result.txt"
     )
     job = JOB.replace("echo done > result.txt", command)
-    project.write(job, f'{project.through_login()}lost_after = "5s"', 'unattended = "8s"')
+    clock = MachineClock(slurm)
+    project.write(job, project.through_login() + clock.setting, 'unattended = "1h"')
     project.run("up", "-d")
     project.until_ready()
 
     project.kill()
     (slurm.home / "go").touch()
-    slurm.until(lambda: not slurm.jobs())
+    [record] = slurm.home.rglob(LIFE_FILE)
+    until(lambda: '"exit"' in record.read_text(), "the keeper records the command's exit")
+    clock.advance_until(lambda: not slurm.jobs(), step=NEVER_S)
     project.run("up")
 
     assert (project.folder / "outputs/w-0/result.txt").read_text() == "ran\n"

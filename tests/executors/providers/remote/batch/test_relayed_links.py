@@ -12,11 +12,14 @@ from cluster_reconciler.executors.node.keeper.presence import MACHINE_ENDS
 from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.messages import Lifecycle
+from tests.kits.clocks import keeper_clock
 from tests.kits.process.process_kit import SLEEP, command_line
 from tests.kits.schedulers.held_kit import Held, first_process
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.ssh_kit import first, restarts, states
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
+
+__all__ = ["keeper_clock"]
 
 pytestmark = pytest.mark.process
 
@@ -79,36 +82,47 @@ def test_closing_the_provider_ends_the_machines_first_process(held):
     assert held.processes["m0"].wait(DEADLINE_S) == UNATTENDED
 
 
-def die_with_a_node(folder, lifecycle):
+def die_with_a_node(folder, python, lifecycle, work="true"):
     program = f"""if True:
         import os
+        from datetime import timedelta
         from cluster_reconciler import EventKind
         from cluster_reconciler.messages import Lifecycle
         from tests.kits.schedulers.held_kit import Held
         held = Held("{folder}", starts_machines=False)
-        cluster = held.start("echo; {SLEEP}", unattended=0.05, lifecycle={lifecycle})
+        cluster = held.start(
+            "{work}; echo; {SLEEP}", unattended={NEVER_S}, python="{python}",
+            lifecycle={lifecycle},
+        )
         next(event for event in cluster.events(past=True) if event.kind is EventKind.OUTPUT)
         os.kill(os.getpid(), 9)
     """
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
 
 
-def test_the_machine_of_a_dead_reconciler_ends_after_unattended(held):
-    machine = first_process(held, str(held.folder / "m0"))
+def test_the_machine_of_a_dead_reconciler_ends_after_unattended(held, keeper_clock):
+    python = keeper_clock.python()
+    machine = first_process(held, str(held.folder / "m0"), python=python)
 
-    die_with_a_node(held.folder, None)
+    die_with_a_node(held.folder, python, None)
+    keeper_clock.advance_until(lambda: machine.poll() is not None, step=NEVER_S)
 
-    assert machine.wait(DEADLINE_S) == UNATTENDED
-    assert machine.stderr.read() == b"no reconciler was there for 0.05 s\n"
+    assert machine.returncode == UNATTENDED
+    assert machine.stderr.read() == b"no reconciler was there for 3600 s\n"
 
 
-def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(held):
-    name = str(held.folder / "m0")
-    machine = first_process(held, name)
+def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(held, keeper_clock):
+    name, python = str(held.folder / "m0"), keeper_clock.python()
+    machine = first_process(held, name, python=python)
+    keys = f'outputs=("a",), outputs_to="{name}", fetch_timeout=timedelta(days=7)'
 
-    die_with_a_node(held.folder, f'Lifecycle("never", outputs=("a",), outputs_to="{name}")')
+    die_with_a_node(held.folder, python, f'Lifecycle("never", {keys})', work="touch a")
+    # The steps are so small that all of them together stay below `fetch_timeout`.
+    keeper_clock.advance_until(
+        lambda: marked([name], "HELD")[name] == [machine.pid], step=NEVER_S / 4
+    )
+    keeper_clock.advance(2 * NEVER_S)
 
-    until(lambda: marked([name], "HELD")[name] == [machine.pid], "the keeper has ended")
     with pytest.raises(subprocess.TimeoutExpired):
         machine.wait(0.2)
 
