@@ -183,10 +183,10 @@ class Slurm(Box):
     def restore_host(self, name):
         """It boots with an empty /tmp, and without its jobs."""
         self._failed.remove(name)
-        self._set_states(name, "DRAIN", "DOWN")
+        # A host that is only down returns to service when it registers.  RESUME after that would
+        # mark it as not responding until Slurm's next ping, 100 s later.
+        self._set_states(name, "DRAIN", "DOWN", "UNDRAIN")
         self._start_node(name)
-        self.until(lambda: ":6818 " in self.run("ss", "-N", name, "-ltn"))
-        self._set_states(name, "RESUME")
         self._until_idle([name])
 
     def _set_states(self, name, *states):
