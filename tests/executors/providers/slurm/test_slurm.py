@@ -288,7 +288,6 @@ def test_a_cancelled_command_gets_time_to_stop_and_its_outputs_are_saved(project
 
 
 @proof
-@pytest.mark.timeout(200)
 def test_outputs_are_fetched_before_the_wall_time(project, slurm):
     command = "trap 'echo saved > result.txt; exit 1' TERM; sleep 600 & wait"
     project.write(
@@ -317,7 +316,6 @@ def test_a_suspended_slurm_job_is_kept_until_resumed(project, slurm):
 
 
 @proof
-@pytest.mark.timeout(200)
 def test_a_slurm_controller_outage_restarts_no_node_and_new_nodes_wait(project, slurm):
     project.write(SERVICE)
     project.run("up", "-d")
@@ -340,7 +338,6 @@ def test_a_slurm_controller_outage_restarts_no_node_and_new_nodes_wait(project, 
 
 
 @proof
-@pytest.mark.timeout(200)
 def test_two_hundred_queued_slurm_nodes_need_at_most_two_ssh_logins(project, slurm):
     project.write(f"count = 200\nsbatch = '--hold'\n{SERVICE}", project.through_login())
     logins = (slurm.folder / "sshd.log").read_text().count("Accepted")
