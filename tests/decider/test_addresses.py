@@ -46,7 +46,7 @@ def test_a_long_branching_chain_of_address_references_is_not_a_cycle():
 
 
 @pytest.mark.parametrize("text", [" 1 Main St", "Main St 1-3", "", "home", "//x-1", "s-0:http"])
-def test_an_address_prefix_followed_by_other_text_references_no_node(text):
+def test_an_env_value_with_the_address_prefix_but_no_valid_node_name_creates_no_dependency(text):
     assert d.expand_shape(shape(group("s"), group("w", S=text))).references == {}
 
 
@@ -91,7 +91,7 @@ def test_a_node_running_with_an_outdated_address_prevents_convergence():
     d.check_converged(observed, DESIRED)
 
 
-def test_a_lost_node_needs_a_repair_slot_only_while_its_address_dependency_runs():
+def test_a_lost_node_counts_against_the_repair_limit_only_while_the_node_whose_address_it_uses_runs():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
     assert gate_of(action(READY, lost), lost, lost.record.desired) == ("w", None)
     assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
@@ -108,13 +108,13 @@ def test_a_changed_node_is_replaced_at_once_even_while_waiting_for_an_address():
     assert action(DOWN, old) == d.BeginDelete("w-0", 2)
 
 
-def test_a_node_started_with_an_address_as_literal_text_is_not_replaced_when_it_moves():
+def test_a_node_started_with_an_unresolved_address_reference_is_kept_when_the_referenced_node_moves():
     node = replace(RUNNING, addresses=(("OTHER", "a"),))
 
     assert action(MOVED, node) is None
 
 
-def test_an_adopted_node_is_attached_with_its_addresses_before_a_pending_restart():
+def test_takeover_reconnects_to_a_node_with_its_resolved_addresses_before_doing_a_requested_restart():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

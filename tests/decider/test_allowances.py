@@ -101,7 +101,7 @@ def test_stop_time_extends_the_cleanup_deadlines_and_shows_in_the_status(step, s
     assert wait_of(cluster)[1] == node(cluster).pending.deadline == at(120 + more)
 
 
-def test_a_command_that_was_cancelled_is_not_waited_for_again():
+def test_the_deadline_for_destroying_a_machine_omits_the_stop_time_once_its_command_was_cancelled():
     cluster = cluster_of()
     cluster.tell(Drain())
     [cancel] = cluster.drive()

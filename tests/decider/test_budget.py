@@ -185,7 +185,7 @@ def test_a_throttled_create_is_retried_without_counting_as_a_failure():
     assert not world.told("retry")
 
 
-def test_a_create_deferred_during_a_drain_does_not_delay_the_cleanup():
+def test_a_drain_removes_a_node_at_once_when_the_provider_postpones_creating_its_machine():
     cluster = SteppingCluster(shape(group("g", 1)))
     [create] = cluster.drive()
     cluster.tell(msg.Drain())
@@ -260,7 +260,9 @@ def test_a_spent_budget_does_not_abandon_outputs_on_a_machine_that_keeps_its_dis
 
 
 @pytest.mark.parametrize(("fetch_s", "more_s"), [(1200, 1200), (10**6, 2.5 * 3600)])
-def test_the_default_budget_margin_grows_with_the_estimated_fetch_time(fetch_s, more_s):
+def test_a_longer_estimated_output_download_makes_a_run_stop_earlier_before_its_budget_runs_out(
+    fetch_s, more_s
+):
     world = Rented(job(outputs=("model.pt",)), budget=Budget(total=10))
     before = world.status().spend.stops_in
 
@@ -283,7 +285,7 @@ def after_a_weekend(how, *others):
 
 @pytest.mark.parametrize("how", ["frozen", "asleep"])
 @pytest.mark.parametrize(("so_far", "is_spent"), [(1.6, False), (5.0, True), (None, True)])
-def test_after_a_suspension_the_budget_is_judged_only_once_the_machine_reports_its_cost(
+def test_a_reconciler_waking_from_sleep_awaits_the_machines_cost_report_before_deeming_the_budget_spent(
     how, so_far, is_spent
 ):
     world = after_a_weekend(how)
@@ -346,7 +348,7 @@ def test_lowering_the_budget_below_the_spend_still_leaves_time_to_fetch_outputs(
     assert not world.live
 
 
-def test_a_tiny_spent_budget_does_not_shorten_the_default_margin():
+def test_lowering_the_budget_to_almost_zero_still_leaves_five_minutes_to_fetch_outputs():
     world = Rented(job(outputs=("model.pt",)), given=never_fetches)
     world.run(HOUR)
 
@@ -356,7 +358,7 @@ def test_a_tiny_spent_budget_does_not_shorten_the_default_margin():
     assert (len(world.live), world.seconds_left()) == (1, 300)
 
 
-def test_a_budget_too_small_for_a_machines_margin_stops_the_run():
+def test_a_run_stops_at_once_if_its_budget_cannot_pay_for_the_time_reserved_for_shutdown():
     world = Rented(group("g", 1), budget=Budget(total=1, margin=2 * HOUR))
 
     assert world.status().spend.is_spent
@@ -376,7 +378,7 @@ def test_machine_shutdown_timers_reserve_budget_for_nodes_not_yet_rented(per_hou
     assert world.seconds_left() == (hours if per_hour else 1) * 3600
 
 
-def test_machine_shutdown_timers_have_no_budget_limit_without_a_total():
+def test_an_hourly_budget_alone_does_not_limit_how_long_a_rented_machine_may_run():
     assert Rented(group("g", 1), budget=Budget(per_hour=1)).seconds_left() is None
 
 
@@ -484,7 +486,9 @@ def test_invariant_checks_report_each_budget_violation(said, check):
 
 
 @pytest.mark.parametrize(("hours", "is_kept"), [(23, True), (25, False)])
-def test_an_outage_keeps_a_billed_machine_for_its_outputs_for_a_day_at_most(hours, is_kept):
+def test_a_paid_machine_with_unfetched_outputs_is_kept_through_a_provider_outage_of_at_most_a_day(
+    hours, is_kept
+):
     world = Rented(job(outputs=("a",), fetch_timeout=10))
     away = ProviderError("its API is away", retry_after=hours * HOUR, is_away=True)
     world.provider.script.fetch("g-0").fail(away, times=None)
@@ -507,7 +511,9 @@ def test_an_outage_keeps_a_billed_machine_for_its_outputs_for_a_day_at_most(hour
         (Budget(total=41.0, margin=10 * HOUR), ("free", {}), 1.0),
     ],
 )
-def test_a_price_limit_leaves_room_for_the_other_machines_and_for_an_absence(budget, other, share):
+def test_a_machines_price_limit_reserves_budget_for_other_machines_and_for_time_without_a_reconciler(
+    budget, other, share
+):
     provider, options = other
     own = msg.RunNodeGroupSpec(1, "own", count=2, provider="cloud")
     wanted = replace(own.shape, options=options)
@@ -517,7 +523,7 @@ def test_a_price_limit_leaves_room_for_the_other_machines_and_for_an_absence(bud
     assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
 
 
-def test_a_total_alone_sets_no_price_limit_for_a_machine_without_a_timer():
+def test_a_total_budget_alone_leaves_the_hourly_price_unlimited_for_a_machine_lacking_a_shutdown_timer():
     rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
     run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
 

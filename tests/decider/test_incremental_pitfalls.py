@@ -35,7 +35,7 @@ from tests.kits.driver.stale_faults import STALE_FAULTS
 # -- moments --------------------------------------------------------------------------------------
 
 
-def test_an_overdue_deadline_stays_in_every_plan_until_it_takes_effect():
+def test_a_passed_deadline_remains_the_planners_wake_up_time_until_the_timeout_is_applied_to_its_node():
     life = Life(*many(creating(), 2), next_attempt=3)
     second = life.nodes["g-1"]
     life.put(but(second, pending=replace(second.pending, deadline=at(500))))
@@ -132,7 +132,7 @@ def test_a_new_generation_does_not_replan_nodes_with_unchanged_specs(monkeypatch
     assert decided == []
 
 
-def test_a_changed_or_removed_spec_is_replanned_without_touching_the_node():
+def test_the_incremental_planner_deletes_nodes_whose_spec_changed_or_vanished_with_no_node_event():
     life = Life(*many(w.creating(), 2), next_attempt=3)
     life.plan()
 
@@ -234,7 +234,7 @@ def held_back():
     return life
 
 
-def test_a_held_back_node_proceeds_only_when_an_in_flight_slot_is_free():
+def test_a_node_blocked_by_the_concurrency_limit_proceeds_only_when_a_running_provider_call_ends():
     life = held_back()
 
     # the node is lost, but its create is still pending
@@ -246,7 +246,7 @@ def test_a_held_back_node_proceeds_only_when_an_in_flight_slot_is_free():
     assert life.plan().held_back == ("g-2",)
 
 
-def test_a_held_back_node_that_is_lost_leaves_the_queue_and_is_deleted():
+def test_a_node_lost_while_blocked_by_the_concurrency_limit_stops_waiting_and_is_deleted():
     life = held_back()
 
     life.put(lost(life.nodes["g-1"]))
@@ -266,7 +266,7 @@ def test_a_changed_in_flight_limit_applies_to_the_next_plan():
     assert plans == [["g-1", "g-2"], ["g-1"], []]
 
 
-def test_a_held_back_cancel_becomes_a_destroy_at_its_deadline():
+def test_a_startup_cancellation_blocked_by_the_concurrency_limit_becomes_a_destroy_at_its_deadline():
     first = but(deleting(bootstrapping()), cancel_deadline=at(900))
     second = but(first, cancel_deadline=at(60), cancel_failures=1, next_operation_sequence=9)
     life = Life(named(first, 0), named(second, 1), count=0, in_flight=1, next_attempt=3)
@@ -336,7 +336,7 @@ def test_stale_entries_are_purged_from_the_deadline_heap(monkeypatch):
     assert life.plan(100).requeue_at == at(120)
 
 
-def test_stale_entries_are_purged_from_the_held_back_queue():
+def test_the_queue_of_nodes_blocked_by_the_concurrency_limit_stays_small_despite_many_node_updates():
     life = Life(*many(new(), 2), in_flight=1, next_attempt=3)
     life.dispatch(life.plan())
     for count in range(200):

@@ -100,7 +100,9 @@ def test_evicted_services_are_all_replaced_at_once(services):
 
 
 @pytest.mark.parametrize("make", [service, job, gang])
-def test_an_unfit_machine_is_replaced_without_using_a_retry_or_restoring_outputs(make):
+def test_a_machine_too_faulty_to_start_a_command_is_replaced_without_using_a_retry_or_restoring_outputs(
+    make,
+):
     world = World(make(count=2, retries=0, outputs=("model",)))
     [life] = (one for one in world.provider.lives.running if one.identity.node == "g-0")
 
@@ -112,7 +114,7 @@ def test_an_unfit_machine_is_replaced_without_using_a_retry_or_restoring_outputs
     assert not world.running["g-0"].life.resumes
 
 
-def test_a_cleanup_that_is_unblocked_does_not_wait_out_its_backoff():
+def test_a_failed_machine_destroy_is_retried_at_once_when_its_obstacle_is_reported_gone():
     world = World(group("g", 1))
     unblocked = NodeObserved("g-0", 1, CleanupUnblocked())
     world.cluster.tell(unblocked)

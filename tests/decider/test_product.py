@@ -65,7 +65,9 @@ def test_each_node_state_combination_matches_the_expected_decision_table_row():
 
 
 @pytest.mark.parametrize("restart", [None, 99, 100, 101])
-def test_a_destroyed_node_is_reaped_or_restarted_when_due(restart):
+def test_a_destroyed_node_is_removed_if_unwanted_and_otherwise_restarted_once_its_backoff_ends(
+    restart,
+):
     node = but(w.destroyed(), consecutive_failures=1, restart_at=restart and at(restart))
 
     assert row_of(node, None, NOW).name == "reap"

@@ -84,7 +84,7 @@ def test_all_public_decider_structs_are_frozen():
     assert [struct for struct in structs if not struct.__struct_config__.frozen] == []
 
 
-def test_inserts_and_restarts_take_attempt_ids_and_reaps_take_none():
+def test_planning_assigns_new_attempt_ids_to_added_and_restarted_nodes_but_not_to_removed_nodes():
     # given b-0 destroyed and desired, c-0 destroyed and not desired, a-0 and d-0 missing
     desired = shape(group("a"), group("b"), group("d"))
     specs = desired.expand()
@@ -115,7 +115,7 @@ def test_exhausted_attempt_ids_block_new_attempts_but_not_deletions():
     assert not reconcile(state, shape(), T0).allocator_exhausted
 
 
-def test_the_next_pass_is_due_at_the_earliest_deadline_and_never_when_converged():
+def test_the_next_reconcile_pass_is_due_at_the_earliest_node_deadline_and_none_is_due_once_converged():
     backing_off = w.answered(creating(), w.failed())
 
     assert plan_for(creating(), backing_off, w.bootstrapping(), ready()).requeue_at == at(1)
@@ -204,7 +204,7 @@ def test_an_operation_counts_against_the_limit_of_its_attempts_provider():
     assert acting(reconcile(state, wanted, T0)) == (["g-0", "g-2"], ["g-1"])
 
 
-def test_under_a_limit_nodes_with_the_fewest_failures_and_operations_go_first():
+def test_under_a_concurrency_limit_nodes_with_the_fewest_failures_and_provider_calls_go_first():
     nodes = [w.with_failures(new(), 2), leased(), new(), w.with_failures(new(), 1)]
     order = []
     for _ in range(4):
@@ -216,7 +216,9 @@ def test_under_a_limit_nodes_with_the_fewest_failures_and_operations_go_first():
 
 
 @pytest.mark.parametrize("hung", [64, 128])
-def test_hung_creates_do_not_keep_the_last_node_waiting(hung):
+def test_nodes_whose_creates_keep_timing_out_do_not_starve_another_node_under_the_concurrency_limit(
+    hung,
+):
     # given creates that hang and expire for every node but the last one in order of ids
     desired = expand_shape(shape(group(count=hung + 1)))
     last = max(desired.nodes)

@@ -43,7 +43,9 @@ def of_three(first):
     ("count", "share", "at_once"),
     [(1, 1 / 3, 1), (2, 1 / 3, 1), (6, 1 / 3, 2), (6, 0, 1), (6, 1, 6), (100, 0.29, 29)],
 )
-def test_repair_share_limits_how_many_lost_nodes_are_replaced_at_once(count, share, at_once):
+def test_the_repair_share_setting_limits_how_many_lost_nodes_are_replaced_at_once(
+    count, share, at_once
+):
     life = Life(*many(LOST, count), next_attempt=count + 1)
     life.desired = wanted(life, count, share)
 
@@ -53,7 +55,7 @@ def test_repair_share_limits_how_many_lost_nodes_are_replaced_at_once(count, sha
     assert len(plan.held_back) == count - at_once
 
 
-def test_a_repair_holds_its_slot_from_cleanup_until_the_new_node_is_ready():
+def test_replacing_a_lost_node_counts_against_the_concurrent_repair_limit_until_the_new_node_is_ready():
     life = of_three(REPAIRED)
     assert begun(life.plan()) == []
     life.put(named(GONE, 0))
@@ -83,7 +85,9 @@ def _identity(node):
     ],
     ids=["cleanup fails", "cleanup takes long", "create fails", "start fails"],
 )
-def test_a_failing_repair_releases_its_slot_to_the_next_lost_node(node, answer, seconds):
+def test_a_failure_while_replacing_a_lost_node_lets_the_replacement_of_the_next_lost_node_begin(
+    node, answer, seconds
+):
     life = of_three(node)
     assert "g-1" not in begun(life.plan(seconds))
 
@@ -92,13 +96,13 @@ def test_a_failing_repair_releases_its_slot_to_the_next_lost_node(node, answer, 
     assert "g-1" in begun(life.plan(seconds))
 
 
-def test_a_repair_keeps_its_slot_for_the_first_minute_of_an_unconfirmed_destroy():
+def test_an_unconfirmed_destroy_of_a_lost_node_blocks_the_next_nodes_replacement_for_the_first_minute():
     still_there = answered(dispatched(REPAIRED), m.LeaseDestroyed(confirmed=False), at(59))
 
     assert begun(of_three(still_there).plan(59)) == []
 
 
-def test_repair_share_does_not_limit_updates_removals_or_failed_startups():
+def test_the_repair_share_setting_does_not_limit_updates_removals_or_failed_startups():
     # a new command, fewer nodes, and attempts that were never ready
     life = Life(*many(LOST, 6), next_attempt=7)
     life.desired = wanted(life, 6, 0, command="another")
@@ -156,14 +160,14 @@ def test_removing_a_group_deletes_lost_nodes_that_were_waiting_for_repair():
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_repair_share_is_counted_per_group():
+def test_the_limit_on_concurrent_repairs_of_lost_nodes_applies_to_each_group_separately():
     life = Life(*many(LOST, 3), next_attempt=4)
     life.desired = expand_shape(w.shape(w.group("large", 9), w.group(count=3), generation=2))
 
     assert begun(life.plan()) == ["g-0"]
 
 
-def test_repairs_count_against_the_provider_limit_which_is_not_reported_as_a_repair_wait():
+def test_a_new_node_queued_behind_repairs_by_the_provider_limit_is_not_reported_as_awaiting_repair():
     repairing = but(w.creating(), under_repair=True)
     life = Life(*many(repairing, 2), named(w.new(), 2), in_flight=2, next_attempt=4)
 
@@ -171,7 +175,7 @@ def test_repairs_count_against_the_provider_limit_which_is_not_reported_as_a_rep
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_a_group_stops_waiting_for_repairs_once_every_lost_node_has_a_slot():
+def test_a_group_is_no_longer_reported_as_awaiting_repairs_once_the_limit_admits_all_its_lost_nodes():
     life = of_three(REPAIRED)
     life.plan()
 

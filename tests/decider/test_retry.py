@@ -105,7 +105,7 @@ def spreads(span, policy=FULL):
 
 
 @pytest.mark.parametrize(("asked", "most"), [(20, 20), (3600, 60)])
-def test_a_retry_after_is_followed_by_a_bounded_random_wait(asked, most):
+def test_a_bounded_random_delay_is_added_to_the_retry_delay_that_a_provider_asks_for(asked, most):
     error = EffectError("full", retry_after=asked * SECOND)
 
     due = answered(creating(), error, T0, FULL).retry.next_effect_at
@@ -114,7 +114,7 @@ def test_a_retry_after_is_followed_by_a_bounded_random_wait(asked, most):
     assert at(asked) < due < at(asked + most)
 
 
-def test_the_random_extra_delay_differs_by_node_and_scales_with_jitter():
+def test_the_random_extra_retry_delay_differs_per_node_and_is_proportional_to_the_jitter_setting():
     found = spreads(60 * SECOND)
 
     assert len(set(found)) == 100
@@ -129,7 +129,7 @@ def test_the_random_extra_delay_differs_by_node_and_scales_with_jitter():
 
 @pytest.mark.parametrize("failures", [1, 2, 50])
 @pytest.mark.parametrize("field", ["initial_delay", "max_delay"])
-def test_no_wait_is_shorter_than_the_least_delay(field, failures):
+def test_a_retry_waits_at_least_ten_milliseconds_even_if_the_policys_delay_is_zero(field, failures):
     policy = RetryPolicy(jitter=1.0, **{field: timedelta(0)})
 
     assert wait(policy, failures) == timedelta(milliseconds=10)
@@ -176,5 +176,5 @@ def test_an_invalid_retry_policy_value_is_refused_with_its_field_name(wrong, sai
         RetryPolicy(**wrong)
 
 
-def test_a_jitter_may_be_a_whole_number():
+def test_the_retry_policy_treats_an_integer_jitter_like_the_equal_float():
     assert [RetryPolicy(jitter=n) for n in (0, 1)] == [RetryPolicy(jitter=n) for n in (0.0, 1.0)]

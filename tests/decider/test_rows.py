@@ -131,7 +131,7 @@ def test_a_node_that_matches_no_decision_table_row_raises_an_error_naming_it(mon
         row_of(w.reachable(), SPEC, at(0))
 
 
-def test_a_create_that_succeeds_during_cleanup_is_destroyed_by_its_own_handle():
+def test_a_machine_created_while_its_node_is_deleted_is_destroyed_with_the_handle_the_create_returned():
     handle = m.DestroyHandle(w.MEMORY, "handle-9")
 
     node = answered(deleting(creating()), m.LeaseCreated(replace(w.LEASE, destroy_handle=handle)))

@@ -51,7 +51,9 @@ ENDINGS = {
 
 @both
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_the_head_stops_when_its_last_worker_has_stopped(kind, ending):
+def test_a_head_node_is_stopped_only_after_all_workers_that_use_its_address_have_stopped(
+    kind, ending
+):
     world = World(kind("head"), kind("w", 2, env=HEAD))
     takes(world, 3, "w-0")
     takes(world, 7, "w-1")
@@ -62,7 +64,7 @@ def test_the_head_stops_when_its_last_worker_has_stopped(kind, ending):
 
 
 @both
-def test_status_shows_which_workers_the_head_waits_for_and_until_when(kind):
+def test_status_shows_which_workers_the_head_node_waits_for_and_until_when(kind):
     world = World(kind("head"), kind("w", 2, env=HEAD))
     takes(world, 5, "w-0", "w-1")
 
@@ -74,7 +76,7 @@ def test_status_shows_which_workers_the_head_waits_for_and_until_when(kind):
     world.run(10)
 
 
-def test_stopping_only_the_head_does_not_wait_for_running_workers():
+def test_stopping_only_the_head_node_does_not_wait_for_running_workers():
     world = World(plain("head"), plain("w", env=HEAD))
 
     world.order("stop", "head")
@@ -91,7 +93,7 @@ def test_a_dependency_chain_stops_in_reverse_order_with_a_full_stop_time_each():
     assert stops(world) == {"web-0": 0, "api-0": 9, "head-0": 18}
 
 
-def test_the_head_waits_for_workers_that_stop_in_batches_under_the_provider_limit():
+def test_the_head_node_waits_for_workers_that_stop_in_batches_under_the_provider_limit():
     limits = {"memory": ProviderLimits(2)}
     world = Rented(plain("head"), plain("w", 5, env=HEAD), limits=limits)
     takes(world, 9, *(f"w-{n}" for n in range(5)))
@@ -141,7 +143,9 @@ def test_nodes_with_a_circular_address_dependency_stop_at_the_same_time():
 
 
 @both
-def test_an_unresponsive_worker_delays_the_head_only_for_its_stop_time(kind):
+def test_an_unresponsive_worker_delays_stopping_the_head_node_only_until_the_workers_stop_timeout(
+    kind,
+):
     world = World(kind("head"), kind("w", env=HEAD))
     takes(world, 100, "w-0")
 
@@ -159,7 +163,7 @@ def test_a_worker_whose_stop_fails_does_not_delay_the_head():
     assert stops(world) == {"w-0": 0, "head-0": 0}
 
 
-def test_a_worker_stuck_in_another_call_delays_the_head_only_for_its_stop_time():
+def test_a_worker_stuck_in_its_start_call_delays_stopping_the_head_node_only_until_its_stop_timeout():
     world = World(plain("head"))
     world.slow(world.provider.script.start("w-0"), 100)
     world.change(plain("head"), plain("w", env=HEAD))
@@ -169,7 +173,7 @@ def test_a_worker_stuck_in_another_call_delays_the_head_only_for_its_stop_time()
     assert stops(world) == {"head-0": 14, "w-0": 100}
 
 
-def test_the_head_stops_without_waiting_for_a_workers_output_fetch():
+def test_the_head_node_stops_without_waiting_for_a_workers_output_fetch():
     world = World(plain("head"), job("w", env=HEAD, outputs=("model.pt",)))
     takes(world, 2, "w-0")
     world.slow(world.provider.script.fetch("w-0"), 100)
@@ -179,7 +183,7 @@ def test_the_head_stops_without_waiting_for_a_workers_output_fetch():
     assert stops(world) == {"w-0": 0, "head-0": 2}
 
 
-def test_a_second_drain_with_a_time_limit_shortens_the_heads_wait():
+def test_a_second_drain_with_a_time_limit_shortens_how_long_the_head_node_waits_for_workers_to_stop():
     world = World(plain("head"), plain("w", env=HEAD, stop_time=600))
     takes(world, 100, "w-0")
     world.cluster.tell(Drain())
@@ -190,7 +194,7 @@ def test_a_second_drain_with_a_time_limit_shortens_the_heads_wait():
     assert stops(world) == {"head-0": 20}
 
 
-def test_a_spent_budget_stops_workers_first_and_the_head_within_the_margin():
+def test_a_spent_budget_stops_workers_first_and_the_head_node_within_the_time_reserved_for_shutdown():
     budget = Budget(total=2.0, margin=timedelta(seconds=60))
     world = Rented(plain("head"), plain("w", env=HEAD, stop_time=600), budget=budget)
     takes(world, 100, "w-0")
@@ -210,7 +214,7 @@ def test_a_spent_budget_stops_workers_first_and_the_head_within_the_margin():
         (-1, BootSpec(), 0),
     ],
 )
-def test_the_wait_for_workers_leaves_the_head_time_to_stop_within_the_drain_timeout(
+def test_the_wait_for_workers_leaves_the_head_node_time_to_stop_within_the_drain_timeout(
     limit, boot, wait
 ):
     assert longest_wait(timedelta(seconds=limit), [boot]) == timedelta(seconds=wait)

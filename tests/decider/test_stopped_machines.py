@@ -60,7 +60,7 @@ def test_a_success_on_a_powered_off_machine_is_recorded_when_it_starts_again(res
 
 
 @pytest.mark.parametrize("code", [1, None])
-def test_a_failed_or_missing_exit_on_a_powered_off_machine_fails_the_job(code):
+def test_a_job_fails_if_its_powered_off_machine_shows_no_successful_exit_after_booting_again(code):
     world = World(job(restart="never", outputs=MODEL))
     machine = Machine(world, code)
 
@@ -82,7 +82,7 @@ def test_a_gang_waits_for_the_result_of_a_member_on_a_powered_off_machine():
     assert world.commands("g-1") == [(2, "run")]
 
 
-def test_earlier_failed_stops_do_not_end_the_wait_for_a_powered_off_machine():
+def test_a_jobs_success_is_read_from_a_powered_off_machine_that_boots_again_despite_failed_stop_calls():
     world = World(job(outputs=MODEL))
     machine = Machine(world)
     machine.fault = ProviderError("it does not answer")
@@ -199,7 +199,9 @@ def test_a_failure_is_reported_only_after_the_powered_off_machine_has_been_read(
 
 
 @pytest.mark.parametrize(("code", "starts"), [(3, 1), (None, 2)])
-def test_a_failure_read_from_a_kept_disk_earns_no_free_retry_after_a_checkpoint(code, starts):
+def test_a_checkpointed_job_on_a_powered_off_machine_gets_an_extra_retry_only_if_it_was_interrupted(
+    code, starts
+):
     world = keeping(job(retries=0, outputs=MODEL, checkpoints=MODEL))
     machine = Machine(world, code)
     world.cluster.observe("g-0", 1, Saved(1, "/copy"))

@@ -92,7 +92,9 @@ NOT_CLEAN = "g-0 is not cleaned up, or was marked before"
         (new(), dispatch(), None),
     ],
 )
-def test_an_action_is_refused_when_it_does_not_fit_the_node(node, action, reason):
+def test_a_planned_action_that_is_invalid_in_the_nodes_current_state_is_refused_with_the_reason(
+    node, action, reason
+):
     assert refusal(w.state_of(node), action) == reason
 
 
@@ -109,14 +111,16 @@ def test_an_action_is_refused_when_it_does_not_fit_the_node(node, action, reason
         ),
     ],
 )
-def test_an_insert_needs_the_next_free_attempt_id(free, planned, reason):
+def test_the_action_that_adds_a_node_is_accepted_only_with_the_next_free_attempt_id(
+    free, planned, reason
+):
     assert refusal(w.state_of(next_attempt=free), Insert(planned, SPEC)) == reason
 
 
 # -- what an action changes -----------------------------------------------------------------------
 
 
-def test_an_insert_starts_an_attempt():
+def test_the_insert_action_creates_a_new_active_node_with_its_attempt_id_and_start_time():
     node = applied(None, Insert(2, SPEC), at(3))
 
     assert node == but(new(attempt=2), started_at=at(3))
@@ -124,7 +128,7 @@ def test_an_insert_starts_an_attempt():
     assert stage == (NodeStage.NEW, NodeIntent.ACTIVE, 1)
 
 
-def test_a_dispatch_records_the_operation():
+def test_the_dispatch_action_records_the_provider_call_as_the_nodes_pending_operation():
     pending = PendingOperation(OperationId(1, 1), OperationKind.CREATE_LEASE, at(125))
 
     assert applied(new(), dispatch(), at(5)) == but(
@@ -133,7 +137,9 @@ def test_a_dispatch_records_the_operation():
 
 
 @pytest.mark.parametrize("node", [w.unsure_create(), w.unsure_start()], ids=["create", "start"])
-def test_a_lookup_during_cleanup_is_recorded_as_adopt_only_and_changes_no_stage(node):
+def test_a_lookup_for_a_node_being_deleted_is_marked_as_creating_nothing_and_keeps_the_nodes_stage(
+    node,
+):
     looking = w.dispatched(deleting(node), at(1), None)
 
     assert looking.pending.adopt_only
@@ -145,7 +151,9 @@ def test_a_lookup_during_cleanup_is_recorded_as_adopt_only_and_changes_no_stage(
     [w.starting(), ready(), w.unsure_create(), w.answered(w.creating(), w.failed())],
     ids=["start pending", "ready", "unknown outcome", "backing off"],
 )
-def test_begin_delete_clears_the_backoff_unless_an_operation_is_ambiguous(before):
+def test_starting_to_delete_a_node_clears_its_backoff_unless_a_provider_calls_outcome_is_unknown(
+    before,
+):
     unsure = before.retry.ambiguous_operation is not None
 
     assert applied(before, BEGIN, at(3)) == but(
@@ -159,14 +167,14 @@ def test_begin_delete_clears_the_backoff_unless_an_operation_is_ambiguous(before
     )
 
 
-def test_mark_destroyed_ends_the_attempt():
+def test_the_mark_destroyed_action_records_the_time_of_destruction_and_clears_the_nodes_backoff():
     before = but(w.cleaned_up(), next_effect_at=at(1))
 
     expected = but(before, stage=NodeStage.DESTROYED, destroyed_at=at(9), next_effect_at=None)
     assert applied(before, MARK, at(9)) == expected
 
 
-def test_a_restart_keeps_only_the_failure_count_and_the_last_error():
+def test_the_restart_action_resets_a_nodes_state_except_for_its_failure_count_and_last_error():
     before = destroyed(deleting(w.with_failures(w.lost(new()), 4)))
 
     retry = RetryState(4, last_error="the node is lost: gone", last_error_attempt=1)
@@ -174,5 +182,5 @@ def test_a_restart_keeps_only_the_failure_count_and_the_last_error():
     assert applied(before, Restart(G0, 1, 2, w.OTHER_SPEC), at(9)) == expected
 
 
-def test_a_reap_removes_the_node():
+def test_the_reap_action_removes_a_destroyed_node_from_the_cluster_state():
     assert apply(destroyed(), REAP, at(0), w.POLICY) is None

@@ -96,7 +96,7 @@ def test_the_incremental_reconciler_lists_an_overdue_node_until_it_changes(node,
 # -- the deadline of an operation -----------------------------------------------------------------
 
 
-def test_an_expired_create_has_an_unknown_outcome_and_its_late_result_is_ignored():
+def test_a_timed_out_machine_creation_has_an_unknown_outcome_and_its_late_result_is_ignored():
     node = w.creating()
 
     expired = expire(node, at(120), POLICY)
@@ -109,21 +109,21 @@ def test_an_expired_create_has_an_unknown_outcome_and_its_late_result_is_ignored
     assert observe(expired, late, at(121), POLICY) is expired
 
 
-def test_a_result_that_comes_before_the_expiry_is_noticed_counts():
+def test_a_late_provider_result_is_accepted_if_it_arrives_before_the_timeout_is_processed():
     node = answered(w.creating(), w.LEASED, at(121))
 
     assert node.record.lease is not None
     assert expire(node, at(121), POLICY) is node
 
 
-def test_a_withdrawn_operation_leaves_no_unknown_outcome():
+def test_a_start_call_that_times_out_while_still_queued_counts_as_not_run_and_does_not_fail_the_node():
     node = expire(w.starting(), at(120), POLICY, not_run=True)
 
     assert (node.retry.ambiguous_operation, node.record.failed_at) == (None, None)
     assert "was withdrawn: an earlier call" in node.retry.last_error
 
 
-def test_an_expired_destroy_is_an_ordinary_failure():
+def test_a_timed_out_machine_destroy_counts_as_a_definite_failure_and_is_retried_after_a_backoff():
     node = expire(w.destroying(), at(120), POLICY)
 
     assert (node.retry.ambiguous_operation, node.retry.next_effect_at) == (None, at(121))
@@ -137,7 +137,9 @@ def test_an_expired_destroy_is_an_ordinary_failure():
     [EndpointLookup(), LeaseAbsent(conclusive=False), w.failed("busy"), w.AMBIGUOUS],
     ids=lambda answer: type(answer).__name__,
 )
-def test_an_unsuccessful_lookup_after_the_endpoint_timeout_fails_the_attempt(answer):
+def test_a_node_fails_when_an_address_lookup_is_still_unsuccessful_after_the_endpoint_timeout(
+    answer,
+):
     node = dispatched(w.leased(), at(590))
     assert answered(node, answer, at(599.999)).record.failed_at is None
 
@@ -148,7 +150,7 @@ def test_an_unsuccessful_lookup_after_the_endpoint_timeout_fails_the_attempt(ans
     assert over.retry.consecutive_failures == 1
 
 
-def test_after_the_endpoint_timeout_an_expired_lookup_fails_but_a_found_endpoint_counts():
+def test_past_the_endpoint_timeout_a_timed_out_lookup_fails_the_node_but_a_found_address_is_accepted():
     node = dispatched(w.leased(), at(590))
 
     assert expire(node, at(710), POLICY).record.stage is NodeStage.FAILED
@@ -159,7 +161,7 @@ def test_after_the_endpoint_timeout_an_expired_lookup_fails_but_a_found_endpoint
 # -- the deadline for the join --------------------------------------------------------------------
 
 
-def test_the_join_deadline_begins_with_the_first_start_and_again_with_its_success():
+def test_a_nodes_join_timeout_runs_from_its_first_start_call_and_is_reset_when_a_start_call_succeeds():
     node = dispatched(w.reachable(), at(10))
     assert node.progress == join_wait(610)
 
@@ -181,7 +183,7 @@ def test_an_unsuccessful_start_after_the_join_timeout_fails_the_attempt(answer):
     assert not_run.record.failed_at is None
 
 
-def test_a_later_stage_and_the_join_renew_the_deadline_but_output_does_not():
+def test_a_nodes_startup_deadline_is_renewed_by_a_later_stage_and_by_joining_but_not_by_mere_output():
     node = fold(bootstrapping(), w.seen(BootstrapStage.BOOT_CHECKING), at(10))
     for news in (
         w.seen(BootstrapStage.BOOT_CHECKING, 5),
@@ -231,7 +233,7 @@ def test_simultaneous_operation_and_join_timeouts_count_as_a_single_failure():
         assert over.record.failed_reason.startswith(JOIN_OVER)
 
 
-def test_a_hand_over_is_tried_again_until_the_join_deadline():
+def test_a_nodes_failing_final_startup_call_is_retried_until_the_join_timeout_fails_the_node():
     node = answered(w.handing_over(), w.failed("busy"), at(5))
     assert reconcile_node(node, SPEC, at(5.5)).requeue_at == at(6)
 
@@ -245,7 +247,9 @@ def test_a_hand_over_is_tried_again_until_the_join_deadline():
 
 
 @pytest.mark.parametrize(("begun", "wakes"), [(100, 220), (479, 599), (480, 600), (500, 600)])
-def test_the_next_pass_is_due_at_the_earlier_of_the_hand_over_and_join_deadlines(begun, wakes):
+def test_a_node_in_its_final_startup_call_is_rechecked_at_the_earlier_of_the_call_and_join_deadlines(
+    begun, wakes
+):
     assert reconcile_node(w.joined(), SPEC, at(begun)).requeue_at == at(600)
 
     node = dispatched(w.joined(), at(begun))
@@ -258,7 +262,9 @@ def test_the_next_pass_is_due_at_the_earlier_of_the_hand_over_and_join_deadlines
     [(w.looking_up, ENDPOINT_OVER), (w.starting, NO_JOIN)],
     ids=["look-up", "start"],
 )
-def test_without_a_session_a_progress_deadline_is_enforced_only_at_the_next_result(make, reason):
+def test_a_not_yet_started_node_past_its_startup_deadline_fails_only_when_its_next_provider_call_fails(
+    make, reason
+):
     node = answered(make(), replace(BUSY, disposition=Disposition.AMBIGUOUS), at(5))
     assert node.progress.deadline == at(600)
 
@@ -274,7 +280,9 @@ def test_without_a_session_a_progress_deadline_is_enforced_only_at_the_next_resu
     [w.cancelling(), dispatched(w.deleting(w.unsure_start()), at(1))],
     ids=["cancel", "search"],
 )
-def test_a_cancel_that_fails_for_a_minute_is_followed_by_the_destroy(node):
+def test_a_machine_is_destroyed_anyway_after_cancelling_its_nodes_startup_has_failed_for_a_minute(
+    node,
+):
     node = answered(node, BUSY, at(5))
     assert reconcile_node(node, None, at(59.999)) == NodeDecision(None, at(60))
 
@@ -290,7 +298,9 @@ def test_a_cancel_that_fails_for_a_minute_is_followed_by_the_destroy(node):
 
 
 @pytest.mark.parametrize("seconds", [60, 61])
-def test_a_cancel_that_fails_after_the_cancel_deadline_gets_the_normal_backoff(seconds):
+def test_a_startup_cancellation_that_fails_after_its_deadline_delays_the_next_call_by_the_usual_backoff(
+    seconds,
+):
     node = w.cancelling()
     assert node.cancel_deadline == at(60)
     assert answered(node, w.failed(), at(seconds)).retry.next_effect_at == at(seconds + 1)
@@ -305,7 +315,7 @@ def test_node_deadlines_do_not_overflow_at_the_maximum_datetime():
     assert w.lost(node, END_OF_TIME).retry.restart_at == END_OF_TIME
 
 
-def test_the_least_delay_holds_when_every_delay_is_zero():
+def test_timeouts_and_retry_delays_last_ten_milliseconds_when_the_policy_sets_them_all_to_zero():
     delays = ("initial_delay", "max_delay", "endpoint_probe_interval", "operation_timeout")
     policy = RetryPolicy(**dict.fromkeys(delays, timedelta(0)))
 

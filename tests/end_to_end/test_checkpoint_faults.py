@@ -93,7 +93,9 @@ def test_a_checkpoint_truncated_by_a_full_disk_is_not_copied(new):
     assert "may be incomplete" in job.run("down")[1] + job.said()
 
 
-def test_a_slow_copy_does_not_hold_the_disk_space_of_a_deleted_checkpoint(new):
+def test_a_slow_checkpoint_download_does_not_hold_the_disk_space_of_a_checkpoint_that_the_job_deleted(
+    new,
+):
     host = (job := new()).lab.small_host(100)
     line = SlowLine(job.lab, host, 10**6)
     job.write(
@@ -220,7 +222,7 @@ def test_a_checkpoint_with_thousands_of_files_links_and_a_sparse_file_is_copied(
     assert (copy / "huge").stat().st_size == 50 * 2**30
 
 
-def test_apply_changes_the_checkpoint_settings_without_restarting_the_job(new):
+def test_apply_command_changes_the_checkpoint_settings_without_restarting_the_job(new):
     (job := new()).lab.host()
     script = "echo begins; echo 1 >ckpt/a; echo 1 >b; after 1; echo 2 >b; after end; echo 1 >model"
 

@@ -103,7 +103,9 @@ def copies(project):
 
 
 @pytest.mark.server
-def test_the_last_two_copies_are_kept_and_share_unchanged_files_across_a_takeover(project):
+def test_the_last_two_downloaded_checkpoints_are_kept_and_hard_link_unchanged_files_across_a_takeover(
+    project,
+):
     start_saving(project, steps=3)
     project.until(lambda: saved_step(project) == 1, "it is saved")
     inode = (copies(project)[-1] / "ckpt/base").stat().st_ino
@@ -129,7 +131,9 @@ def test_status_shows_the_latest_checkpoint_copy_and_its_age(project):
 
 
 @pytest.mark.server
-def test_up_failed_resumes_from_the_last_complete_copy_after_down_interrupts_a_save(project):
+def test_a_job_shut_down_mid_save_resumes_from_its_last_complete_checkpoint_with_the_failed_flag(
+    project,
+):
     # given
     start_saving(project, steps=2)
     continue_after_copy(project, 1)

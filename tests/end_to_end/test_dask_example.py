@@ -142,7 +142,9 @@ def test_a_dask_job_gives_the_right_result_when_a_worker_on_an_ssh_host_is_kille
         pytest.param("not", marks=pytest.mark.proof),
     ],
 )
-def test_scaling_down_computes_nothing_twice(example, port, tmp_path, up, retire):
+def test_scaling_down_dask_workers_recomputes_no_task_if_a_before_stop_hook_retires_them(
+    example, port, tmp_path, up, retire
+):
     # Given three busy workers
     file, executions = tmp_path / "dask.toml", tmp_path / "job" / "executions"
     if retire == "not":

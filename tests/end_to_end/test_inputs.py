@@ -93,7 +93,7 @@ def test_a_takeover_keeps_a_service_with_edited_inputs_and_stores_no_env_file_va
     user("down")
 
 
-def test_apply_replaces_a_service_whose_input_has_a_new_source(user):
+def test_apply_command_replaces_a_service_whose_input_has_a_new_source(user):
     user.write(count=1, command=READS_INPUT, more=f'{KEYS}inputs.set = "code/data"')
     user("up -d")
 
@@ -143,7 +143,7 @@ def test_a_setup_is_stopped_after_setup_time(user):
     assert "setup_time" in user("run --setup 'sleep 300' --setup-time 200ms -- true", 5)
 
 
-def test_a_setup_goes_on_through_a_change_of_setup_time_and_a_takeover(user):
+def test_a_running_setup_command_survives_a_takeover_with_a_changed_setup_time_setting(user):
     user.write(count=1, more='setup = "exec sleep 300"')
     user("up -d --timeout 100ms", 4)
     pids = user.commands(1)

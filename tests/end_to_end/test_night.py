@@ -193,7 +193,9 @@ def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_h
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
-def test_applying_unattended_finish_lets_a_running_job_outlive_its_reconciler(night, kind):
+def test_applying_the_unattended_finish_setting_lets_a_running_job_outlive_its_reconciler(
+    night, kind
+):
     night.write(top="")
     up = night.up()
     assert not night.info()["finishes_jobs"]
@@ -212,7 +214,7 @@ def test_applying_unattended_finish_lets_a_running_job_outlive_its_reconciler(ni
 
 
 @pytest.mark.parametrize("kind", ["process"])
-def test_removing_unattended_finish_makes_a_job_stop_with_its_reconciler(night):
+def test_removing_the_unattended_finish_setting_makes_a_job_stop_with_its_reconciler(night):
     night.write()
     up = night.up()
 
@@ -230,7 +232,7 @@ def test_removing_unattended_finish_makes_a_job_stop_with_its_reconciler(night):
 
 
 @pytest.mark.parametrize("kind", ["process"])
-def test_wait_does_not_take_over_with_an_edited_file(night):
+def test_wait_command_refuses_to_take_over_a_run_whose_cluster_file_was_edited(night):
     night.write()
     night.up().kill()
     night.let_it_end()

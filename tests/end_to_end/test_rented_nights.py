@@ -237,7 +237,9 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
 @pytest.mark.parametrize(
     ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
 )
-def test_a_long_stop_does_not_use_up_the_budget_and_the_queued_job_still_runs(cloud, how):
+def test_a_machine_powered_off_for_a_long_time_leaves_enough_budget_for_the_queued_job_to_run(
+    cloud, how
+):
     cloud.set_price(36.0)
     top = "budget = { total = 0.80, margin = '5s' }"
     box = start(cloud, f"{RETRIES}count = 2\nparallel = 1", top, JOB.replace("until", SECOND))
@@ -289,7 +291,7 @@ def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_apply_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
+def test_apply_command_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
     box, project = start(cloud), cloud.project
     cloud.write("unattended = 'finish'", JOB + RETRIES)
 
@@ -417,7 +419,9 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 
 @ON_VAST
-def test_a_budget_that_ends_during_a_fetch_stops_the_machine_until_down(cloud):
+def test_a_budget_spent_mid_download_powers_the_machine_off_and_the_down_command_gets_the_outputs(
+    cloud,
+):
     cloud.set_price(36.0)
     top = "budget = { total = 0.30, margin = '10s' }"
     box, project = start(cloud, LARGE_OUTPUTS, top, LARGE_JOB), cloud.project
@@ -462,7 +466,9 @@ def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("how", ["up", *proofs("frozen")])
-def test_without_finish_an_unattended_machine_destroys_itself_as_announced(cloud, how):
+def test_with_an_unattended_timeout_a_machine_that_loses_its_reconciler_destroys_itself_as_up_warned(
+    cloud, how
+):
     project = cloud.project
     cloud.write("unattended = '3s'", f"{JOB}restart = 'never'\ntime_limit = '8h'\n{OUTPUTS}")
     said = project.run("up", "-d")[1]

@@ -132,7 +132,7 @@ def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_rema
 
 
 @pytest.mark.server
-def test_down_fetches_the_outputs_of_a_running_task_before_its_machine_goes(project):
+def test_down_command_fetches_the_outputs_of_a_running_task_before_its_machine_goes(project):
     first_task(project)
     assert project.run("exec", "worker-0", "--", "cat", "model") == (0, "worker-0\n")
 

@@ -48,7 +48,9 @@ def taken_over(user, _keys):
         pytest.param(taken_over, 'restart_on = "same-machine"', id="the same, with lives"),
     ],
 )
-def test_the_scheduler_gets_its_signal_when_the_workers_have_ended(user, end, keys):
+def test_a_scheduler_node_gets_its_stop_signal_only_after_the_workers_that_use_it_have_exited(
+    user, end, keys
+):
     write(user, keys)
     user("up -d")
     user.commands(3)

@@ -65,18 +65,22 @@ def test_a_plug_in_named_like_a_built_in_kind_is_used_if_only_it_accepts_the_set
     assert notice.is_notice and "providers.lab.queue" in notice.text
 
 
-def test_the_built_in_kind_wins_with_a_notice_if_a_plug_in_also_accepts_the_settings(site):
+def test_a_built_in_provider_wins_with_a_notice_over_a_same_named_plug_in_if_both_accept_the_settings(
+    site,
+):
     loading = loading_of(on_kind("slurm"))
 
     assert loading.loaded.providers["lab"].kind == "slurm"
     assert any('kind = "site_kinds:make"' in each.text for each in loading.cautions)
 
 
-def test_no_plug_in_takes_the_place_of_a_kind_that_was_always_built_in(site):
+def test_a_plug_in_named_docker_never_replaces_the_built_in_docker_provider(site):
     assert loading_of(on_kind("docker", 'queue = "long"')).loaded is None
 
 
-def test_a_group_in_python_may_have_the_keys_of_the_plug_in(site):
+def test_a_python_group_accepts_the_settings_of_a_plug_in_that_is_named_like_a_built_in_provider(
+    site,
+):
     with warnings.catch_warnings(action="ignore"):
         group = Group("w", provider="ec2", image="debian-12", command="work")
 
@@ -84,7 +88,7 @@ def test_a_group_in_python_may_have_the_keys_of_the_plug_in(site):
 
 
 @pytest.mark.parametrize("kind", [*BUILT_IN, "plug-in:slurm"])
-def test_a_stored_provider_keeps_its_kind(kind):
+def test_a_provider_entry_has_the_same_provider_type_after_being_stored_and_loaded(kind):
     assert ProviderEntry.restored(ProviderEntry, ProviderEntry(kind).stored()).kind == kind
 
 

@@ -75,7 +75,9 @@ def test_gc_removes_remote_nodes_only_once_the_state_of_their_run_is_lost(user, 
     until(lambda: not site.machines())
 
 
-def test_down_needs_neither_the_shape_file_nor_the_original_docker_host(user, site, monkeypatch):
+def test_down_command_needs_neither_the_shape_file_nor_the_original_docker_host(
+    user, site, monkeypatch
+):
     (user.folder / "cluster.toml").unlink()
     monkeypatch.setenv("DOCKER_HOST", f"unix://{user.folder}/none")
 

@@ -76,7 +76,7 @@ def test_a_checkpoint_counts_as_incomplete_if_the_command_ended_during_a_save(
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
-def test_a_retrys_startup_files_do_not_make_an_old_partial_checkpoint_count_as_new(
+def test_files_written_just_after_a_job_restarts_do_not_make_its_old_partial_checkpoint_count_as_new(
     tmp_path, monkeypatch
 ):
     write(tmp_path / "begun", at=time.time() - 60)

@@ -104,7 +104,9 @@ def test_snapshot_fingerprint_matches_its_content_when_a_file_changes_during_cap
     assert read(work) == read(app) and code.fingerprint(work) == code.fingerprint_in(saved)
 
 
-def test_a_frozen_tree_ignores_later_edits_and_deletes_its_copies_when_released(app, tmp_path):
+def test_a_temporary_code_snapshot_ignores_later_edits_and_deletes_its_files_when_garbage_collected(
+    app, tmp_path
+):
     before, (name, tree) = read(app), code.frozen_tree_in(app)
     write(app, {"a.py": "one more"})
     assert read(work := built(tree, tmp_path / "node")) == before

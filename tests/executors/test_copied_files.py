@@ -28,7 +28,7 @@ def repository(folder, ignored, tracked, others=()):
     return folder
 
 
-def test_copy_includes_git_tracked_files_even_if_gitignored(tmp_path):
+def test_copying_code_includes_git_tracked_files_even_if_gitignored(tmp_path):
     tracked = ["build/keep/a", "env/pyvenv.cfg", "utils/logging.py"]
     others = "build/junk", "build/keep/junk", "env/lib", "utils/log.txt", "__pycache__/a.pyc"
     app = repository(tmp_path / "app", "log*\nbuild/", tracked, others)
@@ -39,7 +39,7 @@ def test_copy_includes_git_tracked_files_even_if_gitignored(tmp_path):
     assert differences_from_git(app) == differences_from_git(app, ["build"]) == NONE
 
 
-def test_copy_includes_a_nested_repositorys_tracked_files_and_reports_differences_from_git(
+def test_copying_code_includes_a_nested_repositorys_tracked_files_and_reports_differences_from_git(
     tmp_path,
 ):
     app = repository(tmp_path / "app", "*.dat", [])
@@ -63,20 +63,22 @@ def test_an_explicitly_copied_folder_is_included_even_if_gitignored(tmp_path):
     assert (files_in(app / "dist"), differences_from_git(app / "dist")) == (["a"], NONE)
 
 
-def test_copy_follows_gitignore_alone_when_git_is_not_installed(tmp_path, monkeypatch):
+def test_copying_code_follows_gitignore_alone_when_git_is_not_installed(tmp_path, monkeypatch):
     app = repository(tmp_path / "app", "log*", ["logging.py"])
     monkeypatch.setenv("PATH", str(tmp_path))
     assert (files_in(app), differences_from_git(app)) == ([".gitignore"], NONE)
 
 
-def test_copy_falls_back_to_gitignore_and_reports_a_corrupt_git_index(tmp_path):
+def test_copying_code_falls_back_to_gitignore_and_reports_a_corrupt_git_index(tmp_path):
     app = repository(tmp_path / "app", "log*", ["logging.py"])
     (app / ".git/index").write_text("damaged")
     assert files_in(app) == [".gitignore"]
     assert "index" in differences_from_git(app).refusals[0]
 
 
-def test_copy_ignores_the_git_fsmonitor_hook_and_the_git_index_file_variable(tmp_path, monkeypatch):
+def test_copying_code_ignores_the_git_fsmonitor_hook_and_the_git_index_file_variable(
+    tmp_path, monkeypatch
+):
     app = repository(tmp_path / "app", "log*", ["logging.py"])
     os.chmod(write(tmp_path, {"hook": f"#!/bin/sh\n: >{tmp_path}/ran"}) / "hook", 0o755)
     run("git", "-C", app, "config", "core.fsmonitor", tmp_path / "hook")

@@ -158,7 +158,9 @@ def test_process_exit_flushes_the_log_but_does_not_hang_on_a_blocked_sink(sink, 
     assert sorted(done.stderr.split()) == told
 
 
-def test_backlog_retries_a_failed_thread_start_with_the_next_item(monkeypatch):
+def test_a_log_queue_whose_thread_fails_to_start_retries_at_the_next_item_and_delivers_both_items(
+    monkeypatch,
+):
     taken = []
     backlog = Backlog("test", taken.extend, 10)
 

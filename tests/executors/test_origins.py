@@ -55,7 +55,9 @@ def test_outputs_fetched_by_a_custom_provider_get_an_origin_record(tmp_path):
     assert (found.ids, found.command, found.exit_code) == ((node.origin,), "echo 1 > o", 0)
 
 
-def test_inputs_follow_an_output_folder_moved_aside_by_another_run(tmp_path):
+def test_a_job_gets_its_own_runs_outputs_as_inputs_even_after_another_run_archived_that_folder(
+    tmp_path,
+):
     # given a start that was given a folder, which another run has then taken
     folder = str(tmp_path / "n-0")
     life = LifeSpec(1, inputs=(folder,), resumes=folder, origins={folder: "ours"})

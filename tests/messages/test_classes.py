@@ -218,7 +218,7 @@ def test_every_struct_is_frozen_documented_and_untracked_by_the_garbage_collecto
     assert struct.__doc__, "a public type has a docstring"
 
 
-def test_the_members_of_every_union_have_different_tags():
+def test_the_structs_in_each_message_union_type_have_distinct_serialization_tags():
     messages = {"Endpoint", "NodeManagerCommand", "OperationOutcome", "NodeObservation"}
     assert messages | {"DriverMessage", "NodeAction"} <= set(UNIONS)
 

@@ -81,7 +81,9 @@ def test_the_failure_cause_is_derived_from_the_text_of_an_older_event(text):
 
 
 @pytest.mark.parametrize("code", ["other", "of_a_later_release"])
-def test_an_explicit_wait_kind_or_step_code_overrides_the_text(code):
+def test_decoding_keeps_explicit_wait_kind_and_step_fields_instead_of_deriving_them_from_the_text(
+    code,
+):
     node = decoded(NodeView, NODE | {"waits_for": "its gang", "wait_kind": code})
     event = decoded(RunEvent, EVENT | {"kind": "stage", "text": "its start begins", "step": code})
     assert (node.wait_kind, event.step) == (code, code)

@@ -46,7 +46,9 @@ def test_the_repository_root_contains_only_allowlisted_entries(committed_files):
 
 
 @pytest.mark.process
-def test_no_regular_expression_repeats_a_group_possessively(repository, committed_files):
+def test_no_regular_expression_in_the_source_code_applies_a_possessive_quantifier_to_a_group(
+    repository, committed_files
+):
     """Python 3.11.2, which Debian 12 has, matches those wrongly.  An atomic group does the same."""
     sources = (p for p in committed_files if p.suffix == ".py" and p.parts[0] not in NOT_INSTALLED)
     possessive = re.compile(r"(?<![\\(])\)[*+?]\+")

@@ -35,7 +35,9 @@ def names_with(outcome, output):
     return {line.split()[1].partition("::test_")[2] for line in lines}
 
 
-def test_a_test_fails_if_it_starts_a_process_or_server_without_the_marker(run_tests):
+def test_a_test_fails_if_it_starts_a_process_or_server_without_the_matching_pytest_marker(
+    run_tests,
+):
     source = """
 def test_unmarked(): subprocess.run("true")
 def test_pure(): pass

@@ -8,7 +8,7 @@ from tests.proofs.checkpoints import WAYS, prove
 pytestmark = pytest.mark.server
 
 
-def test_no_copy_contains_a_partly_written_checkpoint(tmp_path, monkeypatch):
+def test_checkpoints_downloaded_from_a_running_job_are_never_partly_written(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
     found = prove(tmp_path, 2, SEED)

@@ -81,7 +81,7 @@ def test_the_cluster_recovers_from_every_fault_injected_at_an_operation(operatio
     assert sorted(text for text in wrong if text) == sorted(idle)
 
 
-def test_the_cases_cover_every_applicable_pair_of_fault_and_operation():
+def test_fault_injection_cases_cover_every_applicable_pair_of_fault_and_provider_operation():
     enumerated = {
         (*operation, cases[0].plants[0].fault.name)
         for operation, (places, _) in POINTS.items()
@@ -99,7 +99,7 @@ def test_the_cases_cover_every_applicable_pair_of_fault_and_operation():
     assert len({fault.name for fault in FAULTS}) == len(FAULTS)
 
 
-def test_a_case_with_two_faults_can_be_looked_up_by_name():
+def test_a_fault_injection_case_with_two_faults_can_be_looked_up_by_name_and_injects_both():
     name = "one-node/1/reply-lost+3/shape-to-zero-after"
     assert case_named(name).name == name
     assert case_named(name).live().struck == 2
@@ -113,12 +113,16 @@ def test_a_case_with_two_faults_can_be_looked_up_by_name():
         ("one-node/1/reply-found", "no fault is called 'reply-found'"),
     ],
 )
-def test_an_unknown_case_name_raises_an_error_that_names_the_wrong_part(name, said):
+def test_an_unknown_fault_injection_case_name_raises_an_error_that_says_which_part_is_invalid(
+    name, said
+):
     with pytest.raises(ValueError, match=f"^{said}$"):
         case_named(name)
 
 
-def test_a_failed_case_is_printed_with_the_command_that_replays_it(monkeypatch, capsys):
+def test_a_failed_fault_injection_case_is_printed_with_the_command_that_replays_it(
+    monkeypatch, capsys
+):
     name = "one-node/2/pass-lost"
     found = case_named(name)
     found.live()

@@ -28,7 +28,7 @@ def broken_booking(monkeypatch):
 
 
 @pytest.mark.usefixtures("broken_booking")
-def test_the_safety_tick_reruns_a_reconcile_pass_whose_message_was_lost():
+def test_the_periodic_check_reruns_a_reconcile_pass_whose_message_was_lost():
     # given a cluster whose first pass got lost: it is queued for ever, and nothing queues another
     c = SteppingCluster(shape(), retry=NO_JITTER, start=T0, safety_tick=TICK)
     assert (c.drive(), c.queued, c.passes) == ([], True, 0)
@@ -38,7 +38,7 @@ def test_the_safety_tick_reruns_a_reconcile_pass_whose_message_was_lost():
     assert not c.queued
 
 
-def test_two_simultaneous_safety_ticks_cause_only_one_reconcile_pass():
+def test_two_simultaneous_periodic_checks_cause_only_one_reconcile_pass():
     c = SteppingCluster(shape(), retry=NO_JITTER, start=T0)
     c.drive()
     before = c.passes

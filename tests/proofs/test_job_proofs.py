@@ -120,7 +120,9 @@ def test_the_simulation_detects_an_injected_budget_bug(plant, monkeypatch):
     assert any(re.search(said, one.failure.text) for one in outcomes if one.failure)
 
 
-def test_the_search_detects_a_machine_destroyed_before_its_outputs_are_fetched(monkeypatch):
+def test_the_state_space_search_detects_a_machine_destroyed_before_its_outputs_are_fetched(
+    monkeypatch,
+):
     setting = one_with_lives("job", faults=0)
     assert searched(setting)[1].left == 0
     skip_the_fetch(monkeypatch.setattr)
@@ -134,7 +136,9 @@ def test_the_search_detects_a_machine_destroyed_before_its_outputs_are_fetched(m
     ("plant", "said"),
     [(forget_results, "repeats a success"), (take_any_session, "is said to have succeeded")],
 )
-def test_the_search_finds_a_repeated_or_false_success(plant, said, monkeypatch):
+def test_the_state_space_search_detects_injected_bugs_that_rerun_succeeded_jobs_and_invent_successes(
+    plant, said, monkeypatch
+):
     plant(monkeypatch.setattr)
 
     with pytest.raises(Broken, match=said):

@@ -48,7 +48,7 @@ def test_a_takeover_never_starts_a_node_without_the_addresses_that_it_refers_to(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", list(FAULTS)[:2])
-def test_the_search_detects_an_injected_takeover_bug(monkeypatch, fault):
+def test_the_state_space_search_detects_a_bug_injected_into_reconciler_takeover(monkeypatch, fault):
     monkeypatch.setattr(*FAULTS[fault])
 
     with pytest.raises(Broken, match=r"two machines|nobody knows of|ready and alive"):

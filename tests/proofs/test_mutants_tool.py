@@ -175,7 +175,7 @@ def test_each_mutant_is_classified_as_killed_survived_timed_out_or_untested(tmp_
     assert {after: found[after] for after in expected} == expected
 
 
-def test_the_report_flags_a_surviving_mutant_that_has_no_recorded_reason():
+def test_the_mutation_testing_report_flags_a_surviving_mutant_that_has_no_recorded_justification():
     known = known_survivors(
         "| file | function | before and after | reason |\n|---|---|---|---|\n"
         "| m.py | f | `a | b` | `a` | both are the same |\n"

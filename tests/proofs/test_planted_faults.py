@@ -116,7 +116,9 @@ def test_the_simulation_detects_an_injected_bug(fault, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", SEARCH)
-def test_the_search_detects_an_injected_bug_and_prints_the_steps_to_it(fault, monkeypatch):
+def test_the_state_space_search_detects_an_injected_bug_and_lists_the_steps_that_trigger_it(
+    fault, monkeypatch
+):
     plant(fault, monkeypatch.setattr)
     search = Search(one_node(faults=2), states_max=20_000)
 
@@ -129,7 +131,9 @@ def test_the_search_detects_an_injected_bug_and_prints_the_steps_to_it(fault, mo
 
 
 @pytest.mark.parametrize(("fault", "case", "said"), DISPATCH_POINTS)
-def test_a_fault_at_a_dispatch_point_exposes_an_injected_bug(fault, case, said, monkeypatch):
+def test_a_fault_injection_case_passes_on_correct_code_and_fails_once_a_bug_is_injected(
+    fault, case, said, monkeypatch
+):
     found = case_named(case)
     found.live()
     plant(fault, monkeypatch.setattr)
@@ -146,7 +150,7 @@ def test_the_hypothesis_state_machine_detects_an_injected_bug(fault, monkeypatch
         run_examples(200, phases=(Phase.generate,))
 
 
-def test_every_injectable_bug_is_assigned_to_a_proof():
+def test_every_injectable_bug_but_one_known_exception_is_assigned_to_a_checker_that_must_detect_it():
     found = {*SIMULATION, *SEARCH, *MACHINE, *(fault for fault, _, _ in DISPATCH_POINTS)}
     assert found == FAULTS.keys() - {"a lost create is no reason to look"}
 

@@ -77,7 +77,9 @@ def test_the_pool_simulation_detects_an_injected_bug_with_invariant_checks_off(p
         (forget_results, "spare", 1, "repeats a success"),
     ],
 )
-def test_the_search_detects_an_injected_pool_bug(plant, name, kills, said, monkeypatch):
+def test_the_state_space_search_detects_a_bug_injected_into_machine_reuse(
+    plant, name, kills, said, monkeypatch
+):
     plant(monkeypatch.setattr)
     monkeypatch.setattr(guard, "check_plan", lambda *_: None)
     monkeypatch.setattr(Rig, "_check_awake", lambda _: None)

@@ -16,7 +16,9 @@ def proofs(monkeypatch):
 
 
 @pytest.mark.process
-def test_a_failure_is_shown_and_the_next_proof_runs(proofs, capsys):
+def test_the_proof_runner_prints_the_output_of_a_failed_proof_and_still_runs_the_next_proof(
+    proofs, capsys
+):
     assert command.main([]) == 1
     said = capsys.readouterr().out
     assert "fails ... FAILED" in said
@@ -32,7 +34,9 @@ def test_proofs_can_be_selected_by_name_and_listed_in_their_quick_form(proofs, c
     assert capsys.readouterr().out.endswith("passes\n            python -m platform --quick\n")
 
 
-def test_a_full_run_uses_a_random_or_given_seed_and_a_quick_run_uses_seed_zero(monkeypatch, capsys):
+def test_the_proof_runner_uses_a_random_seed_unless_given_one_and_seed_zero_with_the_quick_flag(
+    monkeypatch, capsys
+):
     runs = []
     monkeypatch.setattr(command, "run", lambda line, _output, seed: runs.append((line, seed)))
     monkeypatch.setattr(command.secrets, "randbits", lambda _bits: 77)
@@ -52,7 +56,7 @@ def test_a_full_run_uses_a_random_or_given_seed_and_a_quick_run_uses_seed_zero(m
 
 
 @pytest.mark.slow
-def test_the_module_of_every_command_can_be_imported():
+def test_every_module_that_the_proof_runner_executes_can_be_imported():
     """Most proofs run rarely, so nothing else notices when code that they use has moved."""
     texts = (text for proof in command.PROOFS.values() for text in (proof.runs, proof.quick))
     modules = {line.split()[0] for text in texts for line in text.splitlines()} - {"pytest"}

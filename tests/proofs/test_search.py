@@ -31,7 +31,7 @@ def test_two_nodes_that_are_lost_together_are_repaired_one_after_the_other():
     assert found.ways_home == found.states
 
 
-def test_a_search_that_hits_its_state_limit_still_checks_that_every_state_can_converge():
+def test_a_state_space_search_stopped_at_its_limit_still_checks_that_each_visited_state_can_converge():
     _, found = searched(one_node(), states_max=300)
 
     assert found.left > 0
@@ -39,7 +39,9 @@ def test_a_search_that_hits_its_state_limit_still_checks_that_every_state_can_co
 
 
 @pytest.mark.slow
-def test_a_failed_search_prints_its_steps_and_a_command_that_replays_them(monkeypatch, capsys):
+def test_a_failed_state_space_search_prints_its_steps_and_a_command_that_replays_them(
+    monkeypatch, capsys
+):
     plant("provisioners forget lost creates", monkeypatch.setattr)
 
     assert main(["one", "--faults", "2"]) == 1
@@ -49,13 +51,13 @@ def test_a_failed_search_prints_its_steps_and_a_command_that_replays_them(monkey
     assert capsys.readouterr().out.splitlines()[:8] == first[2:10]
 
 
-def test_an_incomplete_search_reports_which_limit_it_reached(capsys):
+def test_an_incomplete_state_space_search_reports_which_limit_it_reached(capsys):
     assert main(["one", "--states", "200"]) == 0
     assert "NOT closed: --states was reached" in capsys.readouterr().out
 
 
 @pytest.mark.process
-def test_a_search_is_the_same_whatever_the_hash_seed(repository):
+def test_the_state_space_search_visits_the_same_states_whatever_the_python_hash_seed(repository):
     program = (
         "from tests.proofs.search.place import one_node; from tests.proofs.search.search import Search\n"
         "search = Search(one_node(1), states_max=5000); found = search.run()\n"

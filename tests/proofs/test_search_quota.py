@@ -35,7 +35,7 @@ DAY_S = 86400
         ("an absent model", {"gpu": "H100"}, USER_S),
     ],
 )
-def test_a_day_of_waiting_takes_less_than_a_tenth_of_the_quota(
+def test_a_day_of_waiting_for_a_vast_offer_uses_less_than_a_tenth_of_the_search_quota(
     tmp_path, monkeypatch, waits_for, options, every
 ):
     clock, node, answers = SimpleNamespace(ahead=0.0), spec(**options), set()

@@ -79,7 +79,7 @@ def test_an_interrupted_simulation_prints_its_totals_so_far(repository):
     assert running.returncode == 130
 
 
-def test_the_keep_option_replays_only_the_selected_moves_and_faults(capsys):
+def test_the_simulations_keep_flag_replays_only_the_listed_actions_and_faults(capsys):
     life = draw(3)
     kept = [move.name for move in life.moves[::2]]
     faults = list(run(life, Mode.SAFETY).fired)[::2]
@@ -91,7 +91,7 @@ def test_the_keep_option_replays_only_the_selected_moves_and_faults(capsys):
     assert f"lives: 1 in safety; {part.moves} moves, {part.messages} messages handled" in told
 
 
-def test_the_totals_list_faults_and_moves_that_never_occurred_in_many_runs():
+def test_simulation_statistics_list_the_faults_and_actions_that_never_occurred_in_many_runs():
     totals = Totals()
     assert totals.missing() == []
     totals.lives.update(dict.fromkeys(Mode, ENOUGH))
@@ -118,7 +118,7 @@ def test_a_failing_simulation_is_shrunk_and_printed_with_a_command_that_replays_
     assert len(command[-1].split(",")) <= 8
 
 
-def test_the_oracle_fails_if_nodes_are_still_desired_after_a_drain():
+def test_the_simulations_checker_fails_if_the_desired_state_still_has_nodes_after_a_drain():
     world = SimulatedWorld(draw(3))
     oracle = Oracle(world)
     world.settle()

@@ -69,14 +69,14 @@ def measured(*nodes, measures=USUAL, **options):
     ), said
 
 
-def test_bench_derives_each_figure_from_the_matching_measurement():
+def test_bench_command_computes_each_reported_value_from_the_matching_raw_measurement():
     found, _ = measured(20)
     assert {value.figure: value.value for value in found} == pytest.approx(FOUND)
     # `plan_growth` compares with a thousand nodes.
     assert {figure.name for figure in FIGURES if figure.measure in USUAL} == {*FOUND, "plan_growth"}
 
 
-def test_bench_runs_only_the_requested_measures_and_traces_only_the_smallest_cluster():
+def test_bench_command_runs_only_the_requested_measures_and_traces_only_the_smallest_cluster():
     found, said = measured(30, 20)
     assert {value.nodes for value in found if value.measure is Measure.TRACE} == {20}
     assert {line.partition(":")[0] for line in said} == {"20 nodes", "30 nodes"}
@@ -84,7 +84,9 @@ def test_bench_runs_only_the_requested_measures_and_traces_only_the_smallest_clu
     assert [value.figure for value in alone] == ["plan", "full_pass_to_plan"]
 
 
-def test_bench_reports_planning_growth_relative_to_a_thousand_nodes(monkeypatch):
+def test_bench_command_reports_a_larger_clusters_planning_cost_as_a_ratio_to_that_of_1000_nodes(
+    monkeypatch,
+):
     def growth(*nodes):
         costs = iter((1.0, 2.0, 3.0))
         monkeypatch.setattr(run, "pass_cost", lambda *_, **_often: {"plan": next(costs)})
@@ -95,20 +97,20 @@ def test_bench_reports_planning_growth_relative_to_a_thousand_nodes(monkeypatch)
     assert growth(3_000) == []
 
 
-def test_bench_profiles_an_event_only_on_the_largest_cluster():
+def test_bench_command_profiles_event_handling_only_for_the_largest_requested_node_count():
     found, said = measured(30, 20, measures={Measure.PLAN}, profile=True)
     assert found[-1:] == COSTS["event_profile"]
     assert [one.nodes for one in found if isinstance(one, Value)] == [20, 20, 30, 30]
     assert [line for line in said if "profile" in line] == ["30 nodes: the profile of one event"]
 
 
-def test_a_bench_value_keeps_the_released_aim_fields_and_sets_them_to_none():
+def test_a_benchmark_result_still_has_the_legacy_aim_and_met_fields_with_the_value_none():
     found = value_of("full_pass", 10_000, 0.25)
     assert (found.aim, found.aim_is, found.met) == (None, None, None)
 
 
 @pytest.mark.process
-def test_bench_measures_real_work_when_python_runs_with_assertions_disabled():
+def test_bench_command_measures_real_work_when_python_runs_with_assertions_disabled():
     done = subprocess.run(
         [sys.executable, "-O", "-m", "cluster_reconciler.actors", "bench", "--nodes", "300",
          "--quick", "--only", "pass", "event", "--json"],

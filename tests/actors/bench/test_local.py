@@ -27,7 +27,7 @@ def test_bench_local_reports_all_its_figures_and_leaves_no_process_or_file(comma
     assert (running.processes(), list(folder.iterdir())) == ([], [])
 
 
-def test_bench_does_not_run_the_local_measure_by_default():
+def test_bench_command_skips_the_benchmark_of_local_nodes_by_default():
     assert "local" not in make_parser().parse_args(["bench"]).only
 
 

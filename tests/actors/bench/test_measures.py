@@ -65,7 +65,9 @@ def test_the_convergence_benchmark_handles_the_expected_number_of_messages(
     assert work.messages == messages
 
 
-def test_the_pass_benchmark_visits_every_node_and_does_not_change_the_state(ready):
+def test_the_reconcile_pass_benchmark_visits_every_node_and_leaves_the_cluster_state_unchanged(
+    ready,
+):
     before = dict(ready.state.nodes)
     cost = pass_cost(ready, turns=2, planned=3)
     assert min(cost.values()) > 0
@@ -115,7 +117,9 @@ def test_the_repair_benchmark_stays_within_the_requested_repair_rate(ready):
     assert 0 < cost["repairs_share"] <= cost["repairs_share_all"]
 
 
-def test_the_event_benchmark_finds_a_median_event_cheaper_than_a_repair(ready):
+def test_benchmark_measures_less_time_for_handling_a_median_event_than_for_replacing_a_lost_node(
+    ready,
+):
     event = event_cost(ready, events=4)
 
     assert 0 < event["event_p50"] <= event["event_p99"]
@@ -133,7 +137,7 @@ def test_the_convergence_benchmark_with_actors_gives_a_positive_time():
     assert converge_with_actors(shape_of(3)) > 0
 
 
-def test_the_memory_benchmark_finds_the_planner_smaller_than_the_state(ready):
+def test_benchmark_measures_less_memory_for_the_planner_than_for_the_cluster_state(ready):
     memory = memory_cost(ready)
 
     assert 0 < memory["memory_planner"] < memory["memory_planner_busy"] < memory["memory_state"]
@@ -204,7 +208,7 @@ def test_no_garbage_is_collected_while_tracing_is_measured():
     assert seen == []
 
 
-def test_no_garbage_is_collected_while_peers_are_measured():
+def test_garbage_collection_is_disabled_while_benchmarking_against_another_library():
     noted = []
 
     def side(name):
@@ -222,7 +226,9 @@ def test_no_garbage_is_collected_while_peers_are_measured():
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_the_speed_of_a_replay_includes_reading_the_file(monkeypatch, tmp_path, quick):
+def test_the_trace_replay_benchmark_includes_the_time_spent_reading_the_trace_file(
+    monkeypatch, tmp_path, quick
+):
     run = Recording(tmp_path / "trace.jsonl")
     run.settle(run.begin())
 
@@ -257,7 +263,7 @@ def test_the_pass_benchmark_plans_the_requested_number_of_nodes_per_round(monkey
     assert sorted(planned) == sorted(cluster.state.nodes)
 
 
-def test_bench_uses_fewer_repeats_for_large_clusters():
+def test_bench_command_uses_fewer_repeats_for_large_clusters():
     assert [repeats_with(nodes, quick=False) for nodes in (10_000, 10_001)] == [THOROUGH, LARGE]
     assert repeats_with(100_000, quick=True) == QUICK
 
@@ -291,12 +297,12 @@ def test_size_of_counts_a_shared_object_once():
     assert size_of(text, seen) == 0
 
 
-def test_the_cost_per_message_uses_the_fastest_run_of_each_segment():
+def test_benchmark_time_per_message_is_computed_from_the_fastest_repetition_of_each_timed_segment():
     runs = [[Stretch(100, 10), Stretch(900, 5)], [Stretch(700, 10), Stretch(50, 5)]]
     assert of_a_message(runs) == (100 + 50) / 15
 
 
-def test_percentile_and_spread_pick_the_expected_samples():
+def test_percentile_returns_the_nearest_rank_value_and_spread_returns_evenly_spaced_items():
     times = [float(number) for number in range(200, 0, -1)]
     assert [percentile(times, percent) for percent in (50, 99, 100)] == [100.0, 198.0, 200.0]
     assert percentile([7.0], 99) == 7.0

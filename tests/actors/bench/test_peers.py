@@ -73,7 +73,7 @@ def known_version(monkeypatch):
     monkeypatch.setattr(metadata, "version", lambda n: "1.2.3" if n == THERE else real(n))
 
 
-def test_the_peer_benchmark_alternates_both_sides_and_reports_medians():
+def test_benchmark_against_another_library_alternates_which_runs_first_and_reports_median_times():
     script = Script(theirs=[7.0, 90.0, 5.0], ours=[4.0, 1.0, 2.0])
     rest = 7.0 / 2.0, 0.7, 0.2, 0.7 / 0.2, 0.4, 0.7 / 0.4
     assert script.measure() == [Compared(THERE, "1.2.3", 50, 7.0, 2.0, *rest, None, None)]
@@ -82,7 +82,7 @@ def test_the_peer_benchmark_alternates_both_sides_and_reports_medians():
     assert script.said == [f"{turn} {what}" for turn in turns for what in ("converges", "ends")]
 
 
-def test_peer_ratios_are_computed_from_median_times():
+def test_benchmark_speed_ratios_against_another_library_are_computed_from_median_times():
     theirs, ours = Times(), Times()
     theirs.converge, theirs.steady = [9.0, 6.0, 0.1], [0.3]
     ours.converge, ours.steady, ours.full_pass = [0.5], [0.0001], [0.01, 0.01, 5.0]
@@ -91,7 +91,7 @@ def test_peer_ratios_are_computed_from_median_times():
     assert found.full_pass_ratio == 0.3 / 0.01
 
 
-def test_a_peer_that_is_missing_or_unusable_is_reported_and_the_others_are_measured():
+def test_comparison_benchmark_reports_missing_and_unusable_libraries_and_measures_the_rest():
     def cannot_begin(nodes):
         raise ImportError(f"no name 'Reconciler', asked for {nodes}")
 
@@ -105,21 +105,21 @@ def test_a_peer_that_is_missing_or_unusable_is_reported_and_the_others_are_measu
     assert len(script.heard) == 3
 
 
-def test_a_peer_that_fails_its_trial_run_is_closed_and_reported_as_unusable():
+def test_comparison_benchmark_closes_a_library_that_fails_its_trial_run_and_reports_it_as_unusable():
     script = Script(trial=None)
     reason = "1.2.3 is unusable: RuntimeError('it has changed')"
     assert script.measure() == [Missing(THERE, "m>=1", reason)]
     assert script.said == ["theirs 3 converges", "theirs 3 ends"]
 
 
-def test_an_exception_in_our_benchmark_is_not_reported_as_a_missing_peer():
+def test_comparison_benchmark_raises_an_error_in_our_own_code_instead_of_blaming_the_other_library():
     script = Script(ours=[None])
     with pytest.raises(RuntimeError, match="it has changed"):
         script.measure()
     assert script.said[-1] == "ours 50 ends"
 
 
-def test_our_cluster_in_the_peer_benchmark_converges_and_runs_a_real_full_pass():
+def test_our_side_of_the_library_comparison_benchmark_converges_and_really_replans_all_nodes():
     ours = OurCluster(20)
     assert ours.converge() > 0
     driver = ours.loop.driver
@@ -161,7 +161,7 @@ def test_ctrl_c_at_any_point_of_the_dask_benchmark_closes_its_event_loop(after):
 
 @pytest.mark.process
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
-def test_measuring_an_installed_peer_leaves_threads_and_log_levels_unchanged(peer):
+def test_benchmarking_another_library_leaves_the_thread_count_and_its_log_level_unchanged(peer):
     pytest.importorskip(peer.name)
     before = threading.active_count(), logging.getLogger(peer.name).level
     found = measure_peer(peer, 20, lambda _text: None)

@@ -31,7 +31,9 @@ def write(name, run_id=7, generation=None, count=2):
 @pytest.mark.parametrize("run_id", [7, 8])
 @pytest.mark.parametrize("generation", [2, 3, 4])
 @pytest.mark.parametrize("count", [2, 3])
-def test_validate_against_refuses_the_same_shapes_as_the_driver(run_id, generation, count):
+def test_validating_a_file_against_its_predecessor_refuses_the_same_changes_as_a_running_cluster(
+    run_id, generation, count
+):
     old, new = write("old.yaml", generation=3), write("new.yaml", run_id, generation, count)
     try:
         accepted_offer(new.shape, expand_shape(old.shape), None)
@@ -41,7 +43,7 @@ def test_validate_against_refuses_the_same_shapes_as_the_driver(run_id, generati
     assert bool(succession_faults(old, new)) == refused
 
 
-def test_validate_against_reports_the_errors_of_each_file_separately(capsys):
+def test_validate_with_the_against_flag_reports_the_errors_of_each_file_separately(capsys):
     write("old.yaml", generation=3)
     write("lower.yaml", generation=2)
     write("same.yaml", generation=3)

@@ -82,7 +82,7 @@ def test_the_bench_table_has_a_row_per_figure():
     assert rows(rough)[-1] == ["these figures are rough: --quick"]
 
 
-def test_bench_prints_peer_comparisons_in_a_separate_table():
+def test_bench_command_prints_comparisons_with_other_libraries_in_a_separate_table():
     assert rows(BenchReport(MACHINE, False, (), PEERS, (MISSING,)))[1:] == [
         ["PEER", "NODES", "CONVERGE", "OURS", "RATIO", "STEADY", "OURS", "RATIO",
          "OURS, FULL", "RATIO"],
@@ -94,7 +94,7 @@ def test_bench_prints_peer_comparisons_in_a_separate_table():
     ]  # fmt: skip
 
 
-def test_bench_prints_the_profile_in_a_separate_table():
+def test_bench_command_prints_the_profile_in_a_separate_table():
     lines = (
         ProfileLine("handle", "actors/driver/driver.py:117", 3.0, 12.34, 150.1),
         ProfileLine("<method 'get' of 'dict' objects>", "", 21.0, 1.5, 1.5),
@@ -114,7 +114,7 @@ def test_bench_json_contains_the_complete_report():
 # -- the verb -------------------------------------------------------------------------------------
 
 
-def test_bench_measures_each_distinct_node_count_once(capsys):
+def test_bench_command_measures_each_distinct_node_count_once(capsys):
     words = "bench --nodes 30 20 30 --only plan memory --quick --json"
     assert main(words.split()) == 0
     out, errors = capsys.readouterr()
@@ -134,7 +134,9 @@ def test_bench_measures_each_distinct_node_count_once(capsys):
     ]  # fmt: skip
 
 
-def test_peers_are_compared_with_at_most_ten_thousand_nodes(monkeypatch, capsys):
+def test_bench_command_caps_comparisons_with_other_libraries_at_ten_thousand_nodes(
+    monkeypatch, capsys
+):
     asked = []
     monkeypatch.setattr(bench, "compare", lambda nodes, _: asked.append(nodes) or [*PEERS, MISSING])
     monkeypatch.setattr(bench, "measure", lambda _wanted, _progress: iter(()))
@@ -146,7 +148,7 @@ def test_peers_are_compared_with_at_most_ten_thousand_nodes(monkeypatch, capsys)
         assert (report.peers, report.missing_peers) == (PEERS, (MISSING,))
 
 
-def test_bench_arguments_match_the_measures():
+def test_bench_argument_parser_has_the_same_benchmark_names_and_node_counts_as_the_benchmark_code():
     # `arguments` repeats them, so that other verbs need not import the measures.
     measures = tuple(dict.fromkeys(figure.measure for figure in FIGURES))
     assert (measures, run.NODES) == (

@@ -82,7 +82,9 @@ def test_commands_in_a_moved_project_with_a_controller_run_ask_to_move_it_back(f
     assert "move the project back" in capfd.readouterr().err
 
 
-def test_gc_spares_a_controllers_machines_until_gc_forget(file, capfd):
+def test_a_run_on_a_remote_controller_is_protected_from_gc_until_the_forget_flag_names_that_host(
+    file, capfd
+):
     started(file)
     assert is_kept_elsewhere(7)
 
@@ -104,7 +106,9 @@ def test_the_python_api_refuses_to_start_or_connect_to_a_controller_run(file):
         connect()
 
 
-def test_the_controller_mirror_holds_project_files_but_no_secrets_or_outputs(file, tmp_path):
+def test_the_upload_to_a_remote_controller_has_the_project_files_but_no_secrets_or_outputs(
+    file, tmp_path
+):
     Controlled(
         "lab1", file="/other.toml", secret_files={f"{tmp_path}/its.env": ""}, is_open=True
     ).save()
@@ -134,7 +138,9 @@ def test_the_controller_mirror_holds_project_files_but_no_secrets_or_outputs(fil
     assert project.run.outputs == (f"{tmp_path}/outputs",)
 
 
-def test_a_starting_controller_run_stays_recorded_and_blocks_a_second_controller(file):
+def test_a_run_starting_on_one_controller_host_stays_recorded_and_cannot_start_on_a_second_host(
+    file,
+):
     run = Controlled("lab1", file=str(file), names=("train",))
 
     with run.starting(""):
@@ -148,14 +154,14 @@ def test_a_starting_controller_run_stays_recorded_and_blocks_a_second_controller
     assert [one.is_open for one in controlled_runs()] == [False]
 
 
-def test_a_local_file_named_only_by_the_controller_is_not_read(file):
+def test_a_local_cluster_file_is_not_read_merely_because_the_remote_controller_names_its_path(file):
     file.write_text(FAR)
     run = Controlled("lab1", file="/started.toml")
 
     assert commands._applied_since(str(file), run, Options(verb="restart")) is None
 
 
-def test_link_streams_do_not_block_each_other_and_fail_when_the_connection_breaks():
+def test_streams_sharing_a_controller_connection_do_not_block_each_other_and_fail_when_it_breaks():
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
         near, far = (

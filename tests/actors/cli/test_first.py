@@ -23,7 +23,7 @@ def _here(tmp_path, monkeypatch):
         (['python -c "print(1)" \\ \x7f\n'], 'python -c "print(1)" \\ \x7f\n'),
     ],
 )
-def test_init_writes_a_valid_file_that_runs_the_command_in_the_current_folder(
+def test_init_command_writes_a_valid_file_that_runs_the_command_in_the_current_folder(
     capsys, words, command
 ):
     assert main(["init", *words]) == 0
@@ -35,7 +35,7 @@ def test_init_writes_a_valid_file_that_runs_the_command_in_the_current_folder(
     assert "cluster.toml: valid" in capsys.readouterr().out
 
 
-def test_init_does_not_overwrite_an_existing_file(capsys):
+def test_init_command_does_not_overwrite_an_existing_file(capsys):
     Path("cluster.toml").write_text("mine")
     assert main(["init"]) == 2
     assert Path("cluster.toml").read_text() == "mine"

@@ -17,7 +17,7 @@ def test_a_subcommand_known_from_other_tools_suggests_the_equivalent(verb, hint,
 
 @pytest.mark.process
 @pytest.mark.parametrize(("head", "group"), [("", "w"), ('name = "training"', "w+")])
-def test_up_says_once_where_the_logs_of_a_failed_node_are(up, tmp_path, head, group):  # noqa: F811
+def test_up_command_says_once_where_the_logs_of_a_failed_node_are(up, tmp_path, head, group):  # noqa: F811
     text = f'{head}\nretry.initial_delay = "10ms"\n[groups."{group}"]\ncommand = "echo oh; exit 3"'
     (tmp_path / "c.toml").write_text(text)
 

@@ -190,7 +190,9 @@ def test_the_json_output_tests_account_for_every_subcommand():
 
 
 @pytest.mark.process
-def test_trace_follow_prints_the_same_json_as_trace_and_exits_0_on_ctrl_c(here, command, tmp_path):
+def test_following_a_trace_prints_the_same_json_as_trace_and_exits_0_on_ctrl_c(
+    here, command, tmp_path
+):
     text = (here / "run.jsonl").read_text()
     half = text.index("\n", len(text) // 2) + 1
     log = tmp_path / "run.jsonl"

@@ -45,7 +45,7 @@ def report(*words):
     return found
 
 
-def test_offers_lists_matching_machines_their_cost_and_how_long_the_budget_lasts():
+def test_offers_command_lists_matching_machines_their_cost_and_how_long_the_budget_lasts():
     write("budget = { per_hour = 2, total = 9 }", 'groups.web.command = "true"', w="count = 2")
 
     said = run_verb("offers")
@@ -64,7 +64,7 @@ def test_offers_lists_matching_machines_their_cost_and_how_long_the_budget_lasts
     assert "leave out traffic" in said.err
 
 
-def test_offers_accepts_a_file_group_names_and_a_limit():
+def test_offers_command_accepts_a_file_group_names_and_a_limit():
     write(a="", b="count = 2")
     Path("cluster.toml").rename("other.toml")
 
@@ -87,13 +87,15 @@ def test_offers_accepts_a_file_group_names_and_a_limit():
         ({"a": "count = 0"}, 0),
     ],
 )
-def test_the_offers_total_counts_only_machines_that_run_at_the_same_time(groups, per_hour):
+def test_offers_command_sums_the_hourly_price_only_of_machines_that_run_at_the_same_time(
+    groups, per_hour
+):
     write(**groups)
 
     assert offers_for(load_shape("cluster.toml")).per_hour == per_hour
 
 
-def test_offers_lists_the_cheapest_first_but_prices_the_machines_it_would_rent():
+def test_offers_command_lists_the_cheapest_first_but_prices_the_machines_it_would_rent():
     write(mood="types", w="count = 3")
 
     [group] = offers_for(load_shape("cluster.toml")).groups
@@ -103,7 +105,7 @@ def test_offers_lists_the_cheapest_first_but_prices_the_machines_it_would_rent()
     assert offers_for(load_shape("cluster.toml"), limit=1).groups[0].offers[0].id == "large"
 
 
-def test_offers_warns_when_a_gang_needs_more_machines_than_are_available():
+def test_offers_command_warns_when_a_gang_needs_more_machines_than_are_available():
     write(w="count = 4\ntogether = true")
 
     said = run_verb("offers")
@@ -112,7 +114,7 @@ def test_offers_warns_when_a_gang_needs_more_machines_than_are_available():
     assert "in all: $2.70 an hour" in said.out and "nothing limits the bill" in said.out
 
 
-def test_offers_shows_other_groups_and_exits_1_when_a_group_has_no_match():
+def test_offers_command_shows_other_groups_and_exits_1_when_a_group_has_no_match():
     write(a="max_price = 0.1", b="max_price = 0.45")
 
     said = run_verb("offers")
@@ -123,13 +125,15 @@ def test_offers_shows_other_groups_and_exits_1_when_a_group_has_no_match():
 
 
 @pytest.mark.parametrize(("mood", "text"), [("busy", "for $0.40"), ("closed", "; try again")])
-def test_offers_retries_after_a_rate_limit_only_if_time_remains(mood, text):
+def test_offers_command_retries_a_rate_limited_search_only_if_time_remains_before_its_timeout(
+    mood, text
+):
     write(mood=mood, w="")
 
     assert text in run_verb("offers").out
 
 
-def test_offers_says_nothing_to_rent_for_local_nodes():
+def test_offers_command_says_nothing_to_rent_for_local_nodes():
     Path("cluster.toml").write_text('groups.w.command = "true"')
 
     said = run_verb("offers")
@@ -157,7 +161,7 @@ def test_offers_and_doctor_time_out_when_a_provider_hangs(verb):
     assert said.code == 1 and "within 0.3 s" in said.out and "--timeout" in said.out
 
 
-def test_doctor_passes_a_file_that_can_run():
+def test_doctor_command_passes_a_file_that_can_run():
     write("budget.total = 4", w='env.KEY = "env:SHOP_TOKEN"')
 
     said = run_verb("doctor")
@@ -183,7 +187,7 @@ def problems():
     return [f"{one.level} {one.topic}: {one.text}" for one in every if one.level != "ok"]
 
 
-def test_doctor_reports_each_unreadable_or_empty_secret_once(monkeypatch):
+def test_doctor_command_reports_each_unreadable_or_empty_secret_once(monkeypatch):
     write(w='env = { A = "file:none", B = "env:EMPTY" }')
     monkeypatch.delenv("SHOP_TOKEN")
     monkeypatch.setenv("EMPTY", "")
@@ -196,7 +200,7 @@ def test_doctor_reports_each_unreadable_or_empty_secret_once(monkeypatch):
 
 
 @pytest.mark.parametrize("mood", ["refuses", "raises"])
-def test_doctor_shows_no_secret(mood):
+def test_doctor_command_shows_no_secret(mood):
     write(mood=mood, w="")
 
     for said in run_verb("doctor"), run_verb("doctor", "--json"):
@@ -204,7 +208,7 @@ def test_doctor_shows_no_secret(mood):
         assert "open-sesame" not in said.out + said.err
 
 
-def test_doctor_asks_all_providers_at_the_same_time():
+def test_doctor_command_asks_all_providers_at_the_same_time():
     write(f'providers.other = {{ {SHOP}, mood = "meets" }}', mood="meets", w="")
 
     assert problems() == []
@@ -221,14 +225,14 @@ def test_doctor_asks_all_providers_at_the_same_time():
         ({"a": "max_price = 0.1"}, "error offers: a: "),
     ],
 )
-def test_doctor_reports_groups_that_exceed_the_hourly_budget(groups, problem):
+def test_doctor_command_reports_groups_that_exceed_the_hourly_budget(groups, problem):
     write("budget.per_hour = 0.9", **groups)
 
     assert [text[: len(problem)] for text in problems()] == [problem] * bool(problem)
 
 
 @pytest.mark.parametrize("kind", ["Shop", "Silent"])
-def test_doctor_refuses_unknown_prices_under_a_budget(kind):
+def test_doctor_command_refuses_unknown_prices_under_a_budget(kind):
     table = f'kind = "tests.kits.cli.selling_plug_in:{kind}"' + ', mood = "unpriced"' * (
         kind == "Shop"
     )
@@ -242,7 +246,9 @@ def test_doctor_refuses_unknown_prices_under_a_budget(kind):
     assert problem.startswith("error") and ("cost" in problem or "price" in problem)
 
 
-def test_doctor_says_how_to_install_an_extra_and_passes_on_other_warnings(monkeypatch):
+def test_doctor_command_shows_how_to_install_a_missing_package_and_repeats_cluster_file_warnings(
+    monkeypatch,
+):
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
     Path("cluster.toml").write_text('[groups.w]\nprovider = "docker"\nimage = "a"\nenv.A = "$B_1"')
 
@@ -253,7 +259,7 @@ def test_doctor_says_how_to_install_an_extra_and_passes_on_other_warnings(monkey
     assert "-m pip install not_installed" in run_verb("doctor").out
 
 
-def test_doctor_suggests_uv_when_pip_is_not_installed(monkeypatch):
+def test_doctor_command_suggests_uv_when_pip_is_not_installed(monkeypatch):
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
     monkeypatch.setitem(sys.modules, "pip", None)
     Path("cluster.toml").write_text('[groups.w]\nprovider = "docker"\nimage = "a"')
@@ -263,7 +269,7 @@ def test_doctor_suggests_uv_when_pip_is_not_installed(monkeypatch):
     assert f"uv pip install --python {shlex.quote(sys.executable)} not_installed" in advice
 
 
-def test_doctor_checks_the_local_state_folder_and_containment_without_writing(
+def test_doctor_command_checks_the_local_state_folder_and_containment_without_writing(
     monkeypatch, tmp_path
 ):
     file = (

@@ -40,7 +40,7 @@ def printed(line, stream="stderr"):
 
 
 @pytest.mark.process
-def test_the_note_about_a_killed_background_process_stays_off_stdout(user):
+def test_the_message_that_a_jobs_background_process_was_killed_is_printed_on_stderr_only(user):
     note = "[keeper] killed what still ran"
 
     both_streams = user("run -q --name answer -- sh -c 'sleep 100 & echo 42'")
@@ -53,7 +53,9 @@ def test_the_note_about_a_killed_background_process_stays_off_stdout(user):
 
 
 @pytest.mark.parametrize("command", ["run -q true", "run -v true", "up --logs"])
-def test_notes_go_to_stderr_and_lines_of_the_job_go_to_stdout(command, capsys):
+def test_cli_prints_the_node_supervisors_messages_on_stderr_and_the_jobs_own_lines_on_stdout(
+    command, capsys
+):
     screen = screen_for(command, Output(colour=False))
 
     for line in (*NOTES, *JOB_LINES):
@@ -65,7 +67,9 @@ def test_notes_go_to_stderr_and_lines_of_the_job_go_to_stdout(command, capsys):
     assert stderr.splitlines() == [f"job-0 | {line}" for line in NOTES]
 
 
-def test_a_line_of_the_job_that_looks_like_a_keeper_note_stays_on_stdout(capsys):
+def test_a_jobs_output_line_that_resembles_a_node_supervisor_message_is_still_printed_on_stdout(
+    capsys,
+):
     screen = screen_for("run -q true", Output(colour=False))
 
     screen.event(printed("[keeper] 3 saves", "stdout"))
@@ -77,7 +81,7 @@ def test_a_line_of_the_job_that_looks_like_a_keeper_note_stays_on_stdout(capsys)
     assert stderr == "job-0 | [keeper] 70 bytes are left out\n"
 
 
-def test_json_output_keeps_a_note_as_an_event_on_stdout(capsys):
+def test_with_the_json_flag_a_node_supervisors_message_is_printed_on_stdout(capsys):
     screen = screen_for("up --logs --json", Output(colour=False))
 
     screen.event(printed(NOTES[0]))
@@ -86,7 +90,7 @@ def test_json_output_keeps_a_note_as_an_event_on_stdout(capsys):
     assert NOTES[0] in capsys.readouterr().out
 
 
-def test_run_reports_lines_dropped_for_a_slow_reader_on_stderr(capsys, monkeypatch):
+def test_run_command_reports_lines_dropped_for_a_slow_reader_on_stderr(capsys, monkeypatch):
     is_blocked, may_continue = threading.Event(), threading.Event()
 
     class SlowOutput(Output):

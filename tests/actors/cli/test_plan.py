@@ -54,13 +54,15 @@ def planned(capsys):
         ("run_id: 7\n", ["--exit-code"], 2),
     ],
 )
-def test_plan_exit_code_matches_the_exit_code_in_its_json(planned, new, options, expected):
+def test_plan_command_exits_with_the_same_code_that_its_json_output_reports(
+    planned, new, options, expected
+):
     assert planned(new, *options)[0] == expected
     code, document = planned(new, *options, "--json")
     assert (code, json.loads(document)["exit_code"]) == (expected, expected)
 
 
-def test_plan_masks_a_secret_but_shows_the_rest_of_the_command(planned):
+def test_plan_command_masks_a_secret_but_shows_the_rest_of_the_command(planned):
     new = OLD.replace(SECRET, f"{SECRET}er").replace("run", "go", 2).replace("env:A", "env:B")
     for options in ([], ["--json"]):
         _, out = planned(new.replace("go_id", "run_id"), *options)
@@ -69,7 +71,7 @@ def test_plan_masks_a_secret_but_shows_the_rest_of_the_command(planned):
         assert "env:B" in out
 
 
-def test_plan_keeps_all_nodes_when_repair_share_changes(planned):
+def test_plan_command_keeps_all_nodes_when_the_repair_share_setting_changes(planned):
     new = OLD.replace("count: 2", "count: 2\n  repair_share: 0.5")
     code, out = planned(
         new, "--exit-code", old=OLD.replace("count: 2", "count: 2\n  repair_share: 1")
@@ -78,7 +80,7 @@ def test_plan_keeps_all_nodes_when_repair_share_changes(planned):
     assert (code, out) == (3, expected)
 
 
-def test_plan_reports_no_change_when_log_sources_are_reordered(planned):
+def test_plan_command_reports_no_change_when_log_sources_are_reordered(planned):
     old = f"{OLD}    stdout_sources: [a.log, b.log]\n"
     new = old.replace("a.log, b.log", "b.log, a.log")
     assert planned(new, "--exit-code", old=old) == (
@@ -87,7 +89,9 @@ def test_plan_reports_no_change_when_log_sources_are_reordered(planned):
     )
 
 
-def test_plan_destroys_replaced_nodes_in_a_wave_before_recreating_them(planned):
+def test_plan_command_lists_the_destruction_of_replaced_nodes_one_phase_before_their_recreation(
+    planned,
+):
     new = OLD.replace("role: r", "role: s").replace("count: 2", "count: 3")
     waves = json.loads(planned(new, "--json")[1])["waves"]
     assert [[(step["action"], step["nodes"]) for step in wave["steps"]] for wave in waves] == [
@@ -96,7 +100,7 @@ def test_plan_destroys_replaced_nodes_in_a_wave_before_recreating_them(planned):
     ]
 
 
-def test_plan_names_a_changed_key_as_the_new_file_spells_it(planned):
+def test_plan_command_names_a_changed_key_as_the_new_file_spells_it(planned):
     in_short = "run_id: 7\ngroups: {w: {role: r, count: 2, command: go, env: {T: 'env:C', U: u}}}\n"
     _, out = planned(in_short, old=OLD)
     assert "    command: " in out
@@ -105,7 +109,7 @@ def test_plan_names_a_changed_key_as_the_new_file_spells_it(planned):
     assert '    boot.env.T: "env:C" -> "env:A"' in out
 
 
-def test_plan_says_when_each_changed_setting_takes_effect(planned):
+def test_plan_command_says_when_each_changed_setting_takes_effect(planned):
     new = f"{OLD}limits: {{process: {{in_flight: 3}}}}\nretry: {{max_delay: 61s}}\n"
     _, document = planned(f"{new}swarm: {{grace: 9s}}\n", "--json")
     names = "path", "old", "new", "takes_effect"
@@ -131,7 +135,7 @@ def test_plan_says_when_each_changed_setting_takes_effect(planned):
         ),
     ],
 )
-def test_plan_shows_the_run_name_and_refuses_to_change_it(planned, old, new, expected):
+def test_plan_command_shows_the_run_name_and_refuses_to_change_it(planned, old, new, expected):
     _, told = planned(OLD.replace("run_id: 7", new), old=OLD.replace("run_id: 7", old))
     assert expected in told
 
@@ -140,7 +144,7 @@ def test_plan_shows_the_run_name_and_refuses_to_change_it(planned, old, new, exp
     ("options", "no_color", "coloured"),
     [([], "", True), (["--no-color"], "", False), ([], "1", False)],
 )
-def test_plan_uses_colours_on_a_terminal_unless_disabled(
+def test_plan_command_uses_colours_on_a_terminal_unless_disabled(
     planned, monkeypatch, options, no_color, coloured
 ):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -150,7 +154,9 @@ def test_plan_uses_colours_on_a_terminal_unless_disabled(
     assert ("w-2: added" in out, "\x1b[" in out) == (True, coloured)
 
 
-def test_plan_shows_max_unavailable_as_the_update_pace_and_not_as_a_replacement(planned):
+def test_plan_command_keeps_nodes_when_max_unavailable_is_set_and_shows_how_many_update_at_a_time(
+    planned,
+):
     limited = OLD + "  max_unavailable: 1\n"
 
     assert "w-0..w-1: kept" in planned(limited)[1]

@@ -39,7 +39,7 @@ def test_plan_with_a_trace_lists_kept_nodes_that_are_waiting_for_repair():
     ]
 
 
-def test_replay_state_lists_nodes_that_are_waiting_for_repair():
+def test_replay_command_with_the_state_flag_shows_which_lost_nodes_wait_to_be_replaced():
     assert replay("log", "--state").out.count(TURN) == 2
     assert [n["waits_for"] for n in report("log", "--state").state["nodes"][1:]] == [TURN] * 2
 
@@ -60,7 +60,7 @@ def test_replay_state_lists_nodes_that_are_waiting_for_repair():
         ("new.yaml --from old.yaml --trace /dev/null", "expected a trace"),
     ],
 )
-def test_plan_exits_2_for_a_mismatched_or_unreadable_trace(words, found, monkeypatch):
+def test_plan_command_exits_2_for_a_mismatched_or_unreadable_trace(words, found, monkeypatch):
     monkeypatch.setattr(reader, "LINE_BYTES_MAX", 2**20)
     whole = Path("log").read_bytes()
     Path("ended").write_bytes(whole + ENDED)

@@ -39,7 +39,9 @@ def test_subcommands_name_the_host_of_a_remote_reconciler_and_down_still_works(u
     assert "nothing is left" in user("down")
 
 
-def test_a_pid_of_another_host_gets_no_signal(on_login1, monkeypatch):
+def test_stopping_a_reconciler_that_runs_on_another_host_is_refused_without_signalling_a_local_pid(
+    on_login1, monkeypatch
+):
     monkeypatch.setattr(os, "kill", lambda *_: pytest.fail("a signal was sent"))
 
     with pytest.raises(RequestRefused, match="log in to login1"):

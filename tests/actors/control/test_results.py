@@ -58,7 +58,7 @@ def column(table, name):
     return [row[name] for row in table.rows]
 
 
-def test_results_has_a_column_for_each_matrix_value_and_summary_field():
+def test_results_table_has_a_column_for_each_matrix_variable_and_each_field_of_the_jobs_summary_files():
     first = job(0, '{"loss": 0.123456789, "val": {"ok": true}, "curve": [1, 2]}', lr="1e-3")
     second = replace(job(1, '{"loss": NaN}', state="failed", lr="1e-4"), cost=0.25)
 
@@ -69,7 +69,7 @@ def test_results_has_a_column_for_each_matrix_value_and_summary_field():
     ]
 
 
-def test_results_renames_columns_whose_names_collide():
+def test_results_command_renames_columns_whose_names_collide():
     numbers = '{"lr": 1, "summary.lr": 2, "cost": 3, "a.b": 4, "a": {"b": 5}, "wd": 0.001}'
     one = replace(job(0, numbers), values={"lr": "x", "node": "y", "wd": "1e-3"})
 
@@ -98,7 +98,9 @@ def test_results_renames_columns_whose_names_collide():
     ],
     ids=lambda value: str(value)[:20] * (not callable(value)),
 )
-def test_results_notes_an_unusable_summary_and_still_shows_other_jobs(content, note):
+def test_results_table_flags_a_job_with_an_unusable_summary_file_and_still_shows_the_other_jobs(
+    content, note
+):
     jobs = job(0, None if callable(content) else content), job(1, '{"loss": 1}')
     if callable(content):
         content("outputs/t-0/m.json")
@@ -109,7 +111,7 @@ def test_results_notes_an_unusable_summary_and_still_shows_other_jobs(content, n
     assert column(table, "loss") == [None, 1]
 
 
-def test_results_shows_at_most_200_summary_columns_and_notes_the_limit():
+def test_results_table_shows_at_most_200_columns_from_job_summary_files_and_mentions_the_limit():
     many = json.dumps({f"n{index}": index for index in range(300)})
 
     table = table_of(job(0, '{"loss": 1}'), job(1, many))
@@ -122,7 +124,9 @@ def test_results_shows_at_most_200_summary_columns_and_notes_the_limit():
     ("descending", "losses", "rates"),
     [(False, [2, 3, 4, 1, 5, 0], [1, 0, 3, 2, 4, 5]), (True, [3, 2, 4, 1, 5, 0], [2, 3, 0, 1, 4, 5])],
 )  # fmt: skip
-def test_results_sorts_numbers_before_other_values_in_both_directions(descending, losses, rates):
+def test_results_command_sorts_numbers_before_other_values_in_both_directions(
+    descending, losses, rates
+):
     found = "null", "NaN", "-2", "1e3", '"n/a"', "-" + "9" * 5000
     given = "1e-3", "2e-4", "10", "9", "auto", "auto"
     table = table_of(*(job(n, f'{{"loss": {found[n]}}}', lr=given[n]) for n in range(6)))
@@ -141,7 +145,7 @@ def grid(*losses):
     ))  # fmt: skip
 
 
-def test_results_breaks_ties_with_later_sort_keys():
+def test_results_command_breaks_ties_with_later_sort_keys():
     table = grid(2, 1, 1, 3)
 
     assert column(table.sorted_by("seed", "loss"), "node") == ["t-2", "t-0", "t-1", "t-3"]
@@ -149,7 +153,7 @@ def test_results_breaks_ties_with_later_sort_keys():
     assert table.sorted_by("node", "loss") == table
 
 
-def test_results_averages_only_succeeded_jobs_and_propagates_nan():
+def test_results_command_averages_only_succeeded_jobs_and_propagates_nan():
     table = grid(1, 2, 4, None, 1, math.nan, None, None).mean_over("seed").without_nan()
 
     assert (table.settings, "seed" in table.columns) == (("lr",), False)
@@ -161,7 +165,7 @@ def test_results_averages_only_succeeded_jobs_and_propagates_nan():
     ]
 
 
-def test_results_puts_selected_columns_between_the_state_and_the_note():
+def test_results_table_puts_user_selected_columns_between_the_state_column_and_the_note_column():
     table = grid(1, 2).narrowed("val_*", "duration", "lr", "val_a")
 
     assert as_csv(table).split("\n")[:2] == [
@@ -192,7 +196,7 @@ def test_a_matrix_run_suggests_a_results_command_that_can_average_and_sort(user)
     assert "there is no column x*" in user("results s --columns loss,x*", 2)
 
 
-def test_results_escapes_formulas_and_control_characters_per_output_format():
+def test_results_command_escapes_formulas_and_control_characters_per_output_format():
     numbers = {"=a": " =1+1", "b": "\x1b[2J\n\ud800", "c": -0.5, "d": -math.inf}
     table = table_of(job(0, json.dumps(numbers), flag="--fast", shift="-1e-3"))
 
@@ -206,7 +210,9 @@ def test_results_escapes_formulas_and_control_characters_per_output_format():
     assert (row["=a"], row["d"]) == (" =1+1", "-Infinity")
 
 
-def test_results_reads_a_summary_once_and_never_shows_that_of_another_run(monkeypatch):
+def test_results_table_reads_a_jobs_summary_file_once_and_never_shows_another_runs_file_instead(
+    monkeypatch,
+):
     reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summaries._numbers_in
     monkeypatch.setattr(summaries, "_numbers_in", lambda text: reads.append(text) or read(text))
     assert table_of(ours, reader=reader) == table_of(ours, reader=reader)
@@ -221,7 +227,7 @@ def test_results_reads_a_summary_once_and_never_shows_that_of_another_run(monkey
     assert (table.numbers, column(table, "note")) == ((), ["its outputs are gone"])
 
 
-def test_results_ignores_a_summary_from_an_earlier_try_or_run():
+def test_results_table_ignores_a_summary_file_written_before_the_jobs_latest_start():
     again, old = job(0, '{"loss": 1}', state="running"), job(1, '{"loss": 2}')
     os.utime("outputs/t-1/m.json", (0, (NOW - timedelta(minutes=1)).timestamp()))
 
@@ -231,14 +237,14 @@ def test_results_ignores_a_summary_from_an_earlier_try_or_run():
     assert column(table, "note") == [None, "m.json is older than the job's last start"]
 
 
-def test_results_needs_a_summary_from_only_one_gang_member():
+def test_results_table_reports_a_gangs_summary_file_as_missing_only_if_every_member_lacks_it():
     gang, members = replace(GROUP, together=True), (job(0), job(1, '{"loss": 1}'))
 
     assert column(table_of(*members, group=gang), "note") == [None, None]
     assert column(table_of(members[0], group=gang), "note") == ["m.json is missing"]
 
 
-def test_the_summary_key_adds_an_output_without_a_restart_or_a_new_store_version():
+def test_the_summary_setting_adds_its_file_to_the_outputs_without_a_restart_or_a_newer_state_format():
     keys = {"command": "go", "restart": "never", "outputs": "model"}
     before, after = Group("w", **keys), Group("w", summary=Path("m.json"), **keys)
 
@@ -267,7 +273,7 @@ def test_an_invalid_summary_key_is_reported_with_the_cause(keys, cause):
 
 
 @pytest.mark.process
-def test_results_fills_in_during_a_run_and_remains_available_afterwards(user):
+def test_the_results_table_fills_in_during_a_run_and_remains_available_afterwards(user):
     # given three jobs: one writes no summary, and one waits
     command = """i=$CLUSTER_RECONCILER_INDEX; [ $i = 1 ] && exit
 until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}" > m.json"""
@@ -294,7 +300,9 @@ until [ $i = 0 -o -e {here}/go ]; do sleep 0.05; done; echo "{{\\"loss\\": -$i}}
 
 
 @pytest.mark.process
-def test_job_costs_sum_to_the_spend_and_survive_a_takeover_and_a_rerun(shop, user):
+def test_per_job_costs_add_up_to_the_runs_total_cost_even_after_a_reconciler_restart_and_a_rerun(
+    shop, user
+):
     # given a job that has succeeded on its second machine, and one that goes on
     line = "if [ $CLUSTER_RECONCILER_INDEX = 0 ]; then ! mkdir FOLDER/tried; else "
     line += "until [ -e FOLDER/go ]; do sleep 0.05; done; fi"

@@ -87,7 +87,9 @@ def test_the_journal_drops_output_lines_repeated_after_a_takeover(tmp_path, monk
     assert texts == ["100", "[lines that were not kept: 3]", "104"]
 
 
-def test_the_journal_assigns_output_after_a_restart_to_the_new_start(tmp_path):
+def test_stored_output_lines_from_before_and_after_a_command_restart_get_different_start_numbers(
+    tmp_path,
+):
     # given a restart between two lines, whose event is still on its way
     at = datetime.fromtimestamp(1.5, UTC)
     restart = RunEvent(at, "restarted", "w-0", 1, "restarting", same_machine=True)

@@ -74,7 +74,7 @@ def test_apply_without_a_terminal_shows_the_plan_and_needs_yes(user):
     assert "add --yes" in user("apply", 2) and "needs a new start" in user.out
 
 
-def test_apply_refuses_a_plan_made_before_the_run_was_scaled(user):
+def test_apply_command_refuses_a_plan_made_before_the_run_was_scaled(user):
     user("up -d")
     run = connect()
     user.write(count=3)
@@ -86,7 +86,7 @@ def test_apply_refuses_a_plan_made_before_the_run_was_scaled(user):
         run.apply(plan)
 
 
-def test_apply_asks_for_confirmation_before_undoing_a_manual_scale(user, monkeypatch):
+def test_apply_command_asks_for_confirmation_before_undoing_a_manual_scale(user, monkeypatch):
     user("up -d")
     user.write(count=3, top='name = "job"\nunattended = "2h"')
     connect().scale({"w": 1})
@@ -98,7 +98,7 @@ def test_apply_asks_for_confirmation_before_undoing_a_manual_scale(user, monkeyp
     assert "3 of 3" in user("apply")
 
 
-def test_apply_reports_a_stalled_rolling_update_and_keeps_the_other_nodes(user):
+def test_apply_command_reports_a_stalled_rolling_update_and_keeps_the_other_nodes(user):
     user.write(count=3)
     user("up -d")
 
@@ -120,7 +120,9 @@ def test_a_failing_node_makes_detached_up_exit_4_and_shows_in_status_and_logs(us
     assert "waiting for w-0" in user("wait --timeout 0", 4)
 
 
-def test_a_watched_edit_preserves_a_manual_scale_and_down_ends_the_foreground_up(user):
+def test_editing_a_watched_file_keeps_a_manually_scaled_count_and_down_ends_the_watching_process(
+    user,
+):
     with subprocess.Popen([*PROGRAM, "up", "--watch", "-q"]) as up:
         try:
             until(lambda: [run.state for run in list_runs()] == ["running"])

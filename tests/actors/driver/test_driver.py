@@ -24,7 +24,7 @@ from tests.kits.driver.driver_kit import Stepped, texts
 from tests.kits.driver.planning_kit import plan_by
 
 
-def test_the_pass_that_reaps_the_last_node_reports_convergence():
+def test_the_reconcile_pass_that_removes_the_last_node_after_scaling_to_zero_reports_convergence():
     # No pass follows a Reap, so this is the last chance to report it.
     c = Stepped()
     c.ready()
@@ -79,7 +79,9 @@ def test_a_malformed_message_neither_kills_the_driver_nor_changes_its_state(garb
 
 
 @pytest.mark.parametrize("both", [(), (LEASED, m.EffectError("but no"))])
-def test_a_result_with_neither_or_both_of_outcome_and_error_is_ambiguous(both):
+def test_an_operations_outcome_is_unknown_unless_its_result_has_exactly_one_of_value_and_error(
+    both,
+):
     c = Stepped()
     c.drive()
     c.tell(m.ExecutorResult("g-0", op(1, 1), *both))
@@ -87,7 +89,9 @@ def test_a_result_with_neither_or_both_of_outcome_and_error_is_ambiguous(both):
     assert (c.node().retry.ambiguous_operation, c.node().record.lease) == (op(1, 1), None)
 
 
-def test_a_pass_that_raises_is_shown_in_the_status_until_the_next_one_succeeds(monkeypatch):
+def test_an_exception_in_a_reconcile_pass_shows_as_a_status_warning_until_a_later_pass_succeeds(
+    monkeypatch,
+):
     c = Stepped()
     with monkeypatch.context() as patched:
         plan_by(patched, lambda *_: 1 / 0)
@@ -123,7 +127,7 @@ ACTIONS = [
 ]
 
 
-def test_the_driver_refuses_unknown_messages_and_an_action_message_only_queues_a_pass():
+def test_the_driver_ignores_unknown_messages_and_replans_instead_of_applying_an_action_sent_to_it():
     c = Stepped()
     c.ready()
     before = c.state
@@ -198,7 +202,7 @@ def test_the_driver_does_not_apply_a_cancelled_request():
     assert c.desired == shape()
 
 
-def test_driver_options_restrict_providers_and_enable_plan_checking():
+def test_driver_options_restrict_the_allowed_providers_and_enable_comparing_incremental_and_full_plans():
     compared = []
     for options in ({}, {"providers": ["memory"], "check_plans": True}):
         driver = Driver(shape(), d.RetryPolicy(), **options)
@@ -209,7 +213,7 @@ def test_driver_options_restrict_providers_and_enable_plan_checking():
         driver.offer(shape(replace(group(), provider="cloud"), generation=2), T0)
 
 
-def test_a_pass_that_is_lost_is_queued_again_at_the_second_safety_tick():
+def test_a_reconcile_pass_whose_message_was_lost_is_queued_again_at_the_second_periodic_check():
     c = Stepped(check_invariants=False)
     c._actor.actor_inbox.get()
     dispatched = []
@@ -219,7 +223,9 @@ def test_a_pass_that_is_lost_is_queued_again_at_the_second_safety_tick():
     assert (dispatched, c._driver.planning.compared) == ([0, 1], 1)
 
 
-def test_after_an_insert_with_a_wrong_attempt_id_the_pass_makes_no_new_attempt(monkeypatch):
+def test_a_reconcile_pass_adds_no_further_node_after_a_planned_node_has_the_wrong_attempt_id(
+    monkeypatch,
+):
     def crossed(state, desired, now):
         plan = d.reconcile(state, desired, now)
         if len(plan.actions) != 3:
@@ -265,7 +271,7 @@ def test_used_up_attempt_ids_are_reported_once_and_nodes_can_still_be_deleted():
     assert c.node().deleting_since == at(0)
 
 
-def test_without_a_safety_tick_a_ready_cluster_runs_no_pass():
+def test_a_converged_cluster_runs_no_reconcile_pass_when_the_periodic_check_is_off():
     c = Stepped()
     c.ready()
     passes = c.passes
@@ -291,7 +297,7 @@ def test_the_status_says_what_a_node_waits_for_and_until_when():
     assert waits(c)[1][0] == "the node to join the swarm"
 
 
-def test_a_node_held_by_a_provider_limit_waits_until_the_running_creates_deadline():
+def test_status_of_a_node_blocked_by_the_concurrency_limit_shows_the_deadline_of_the_blocking_call():
     c = Stepped(replace(shape(group(count=2)), limits={"memory": m.ProviderLimits(1)}))
     c.drive()
     assert waits(c) == [

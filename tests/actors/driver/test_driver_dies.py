@@ -89,7 +89,9 @@ def test_the_death_of_the_driver_ends_every_wait_with_an_error():
     assert [t.name for t in threading.enumerate() if "driver" in t.name] == []
 
 
-def test_a_pass_that_fails_is_repeated_at_the_safety_tick(monkeypatch):
+def test_a_reconcile_pass_that_raises_is_retried_at_each_periodic_check_until_the_cluster_converges(
+    monkeypatch,
+):
     sound, left = Driver._plan_and_apply, iter([True] * 3)
 
     def plan_and_apply(driver):

@@ -56,7 +56,7 @@ def test_an_executor_whose_optional_methods_raise_blocks_no_node():
     assert (retired, "g-0", 1) in [(event.text, event.node, event.attempt) for event in c.events]
 
 
-def test_an_operation_that_was_withdrawn_is_not_ambiguous():
+def test_a_timed_out_provider_call_that_never_began_is_recorded_as_definitely_not_run():
     executor = Withdrawing()
     c = Stepped(executor=executor)
     c.drive()
@@ -81,7 +81,7 @@ def test_a_join_timeout_does_not_expire_an_operation_before_its_own_deadline():
     assert (executor.expired, c.node().record.failed_at) == ([], at(110))
 
 
-def test_a_start_that_was_withdrawn_does_not_end_the_attempt():
+def test_a_node_start_that_times_out_before_reaching_the_provider_is_retried_on_the_same_machine():
     executor = Withdrawing()
     c = Stepped(retry=JOIN_IN_60_S, executor=executor)
     start = c.leased()

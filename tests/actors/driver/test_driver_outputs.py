@@ -40,7 +40,7 @@ def creating():
     return driver
 
 
-def test_a_pass_returns_the_events_the_effects_and_the_next_deadline():
+def test_a_reconcile_pass_returns_its_events_the_provider_calls_to_make_and_the_next_wake_up_time():
     driver = Driver(shape(), NO_JITTER)
     assert driver.handle(m.Trigger(), T0) == [Tell(m.RunPass())]
     assert driver.handle(m.Trigger(), T0) == []  # One pass is queued already.
@@ -68,7 +68,9 @@ def test_an_effect_whose_submission_fails_is_scheduled_for_retry():
 
 
 @pytest.mark.parametrize("never_runs", [False, True])
-def test_an_overdue_operation_fails_only_after_the_executor_answers_the_expiry(never_runs):
+def test_an_overdue_provider_call_fails_only_after_the_executor_reports_whether_the_call_began(
+    never_runs,
+):
     driver, late = creating(), at(120)
     assert driver.handle(m.DeadlineDue(), late) == [Tell(m.DeadlineDue(judged=True))]
     expire = Expire("g-0", op(1, 1))
@@ -81,7 +83,7 @@ def test_an_overdue_operation_fails_only_after_the_executor_answers_the_expiry(n
     assert ambiguous == (None if never_runs else op(1, 1))
 
 
-def test_a_node_that_is_deleted_withdraws_its_operation_and_is_retired_at_the_end():
+def test_deleting_a_node_cancels_its_queued_provider_call_and_then_releases_its_executor():
     driver, reply = creating(), Future()
     [wanted, queued, answer] = driver.handle(Asked(m.UpdateDesired(NOBODY), reply), T0)
     assert (wanted.kind, queued) == (EventKind.GENERATION, Tell(m.RunPass()))
@@ -104,7 +106,9 @@ def test_a_node_that_is_deleted_withdraws_its_operation_and_is_retired_at_the_en
     ]
 
 
-def test_a_pass_that_raises_returns_a_warning_and_a_defect(monkeypatch):
+def test_the_driver_returns_a_warning_event_and_the_exception_when_a_reconcile_pass_raises(
+    monkeypatch,
+):
     error = ZeroDivisionError("a defect")
 
     def fail(*_):
@@ -129,7 +133,7 @@ class Host:
         self.done.append((generation, converged))
 
 
-def test_a_failing_driver_output_does_not_prevent_the_remaining_outputs():
+def test_the_drivers_remaining_side_effects_are_carried_out_after_one_of_them_raises():
     driver, host = Driver(shape(), NO_JITTER), Host()
     driver.handle(m.RunPass(), T0)
     with pytest.raises(OSError, match="disk is full"):

@@ -7,7 +7,7 @@ from cluster_reconciler.messages import OperationKind
 from tests.kits.driver.driver_kit import World
 
 
-def test_an_effect_that_is_submitted_twice_is_one_call_and_one_result():
+def test_submitting_the_same_create_operation_repeatedly_creates_only_one_machine():
     world = World()
     [create] = world.cluster.drive()
     world.executors.submit(create)
@@ -19,7 +19,7 @@ def test_an_effect_that_is_submitted_twice_is_one_call_and_one_result():
     assert (world.cluster.state, world.made()) == (before, 1)
 
 
-def test_attempts_run_concurrently_with_a_single_operation_each():
+def test_provider_calls_of_different_nodes_run_concurrently_with_one_call_per_node():
     world = World(3)
     world.slow(world.script.create(), seconds=200, times=3)
     world.run(150)
@@ -65,7 +65,7 @@ def test_a_cancel_that_succeeds_after_its_deadline_is_not_repeated():
     assert (world.cluster.converged, len(world.calls(CallKind.CANCEL_BOOTSTRAP))) == (True, 1)
 
 
-def test_a_hand_over_that_succeeds_after_its_deadline_makes_the_node_ready():
+def test_a_node_becomes_ready_even_if_its_final_startup_call_succeeds_after_the_deadline():
     world = World()
     world.slow(world.script.accept(), 130, times=None, late_reply=False)
     world.run(200)

@@ -30,7 +30,7 @@ def waits(seconds):
 # -- failures -------------------------------------------------------------------------------------
 
 
-def test_a_refused_start_ends_the_attempt_and_delays_only_the_restart():
+def test_a_refused_node_start_destroys_the_machine_at_once_and_creates_the_next_after_a_backoff():
     c = Stepped(retry=waits(10))
     [destroy] = c.refuse(c.leased(), "no shell")
     assert isinstance(destroy.command, m.DestroyLease)
@@ -72,7 +72,7 @@ def test_a_deleted_node_is_cancelled_then_destroyed_then_gone():
     assert (c.answer(destroy, m.LeaseDestroyed()), c.state.nodes) == ([], {})
 
 
-def test_a_missing_endpoint_delays_no_cleanup():
+def test_a_deleted_nodes_machine_is_destroyed_at_once_even_if_its_address_was_never_found():
     c = Stepped()
     look = c.leased(m.LeaseCreated(lease()))
     assert c.scale(0) == []
@@ -81,7 +81,7 @@ def test_a_missing_endpoint_delays_no_cleanup():
     assert (c.now, type(destroy.command)) == (at(5), m.DestroyLease)
 
 
-def test_a_session_that_fails_while_its_node_is_replaced_delays_nothing():
+def test_a_startup_failure_of_a_node_already_being_replaced_causes_no_backoff():
     c = Stepped(version(1))
     c.bootstrapping()
     c.update_desired(version(2))
@@ -124,7 +124,7 @@ def test_duplicate_and_stale_node_loss_reports_are_ignored():
     assert (c.node(), before.attempt) == (before, 2)
 
 
-def test_the_status_and_the_events_say_that_a_missing_machine_is_looked_for():
+def test_status_and_events_report_the_direct_lookup_of_a_machine_missing_from_the_providers_list():
     # given a ready node whose machine a listing lacks
     c = Stepped()
     c.ready()
@@ -211,7 +211,7 @@ def test_a_duplicate_operation_result_is_applied_once():
     assert (c.node(), c.queued) == (before, False)
 
 
-def test_an_outcome_of_the_wrong_type_makes_the_operation_ambiguous():
+def test_a_provider_result_of_the_wrong_type_leaves_the_operations_outcome_unknown():
     c = Stepped()
     [create] = c.drive()
     before = c.node().record

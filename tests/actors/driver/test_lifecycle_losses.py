@@ -21,7 +21,7 @@ def test_retries_continue_near_the_maximum_datetime():
     assert [effect.operation.sequence for effect in dispatched[:8]] == list(range(1, 9))
 
 
-def test_after_each_step_the_next_deadline_is_in_the_future():
+def test_the_drivers_next_wake_up_time_is_in_the_future_after_it_has_handled_all_messages():
     c = Stepped(shape(group(count=3)))
     for seconds in (0, 1, 119, 1, 1, 3, 120, 600):
         c.advance(seconds)

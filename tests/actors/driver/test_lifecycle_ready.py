@@ -43,7 +43,9 @@ TWICE = group(), group()
         (shape(*TWICE, generation=3), m.ShapeError, "used twice"),
     ],
 )
-def test_a_refused_shape_changes_nothing(offered, refused, reason):
+def test_a_refused_shape_update_leaves_the_drivers_desired_and_actual_state_unchanged(
+    offered, refused, reason
+):
     c = Stepped(shape(generation=3))
     c.drive()
     before = c.desired, c.state, c.queued
@@ -53,7 +55,7 @@ def test_a_refused_shape_changes_nothing(offered, refused, reason):
     assert (c.desired, c.state, c.queued) == before
 
 
-def test_a_generation_that_is_replaced_before_a_pass_is_never_created():
+def test_of_two_shape_updates_before_a_reconcile_pass_only_the_later_gets_a_machine():
     c = Stepped(version(1))
     c.ready()
     c.update_desired(version(2))
@@ -66,7 +68,7 @@ def test_a_generation_that_is_replaced_before_a_pass_is_never_created():
 # -- passes ---------------------------------------------------------------------------------------
 
 
-def test_each_pass_advances_a_node_by_a_single_step():
+def test_each_reconcile_pass_advances_a_node_by_a_single_step():
     c = Stepped()
     assert (c.step(), c.planned()) == ([], [d.Insert(1, SPEC)])
     create = m.PlannedEffect(G0, op(1, 1), m.CreateLease(SPEC))
@@ -88,7 +90,9 @@ def test_an_operation_is_recorded_before_it_is_submitted():
     ("error", "reason"),
     [(RuntimeError("queue closed"), "queue closed"), (TimeoutError(), "TimeoutError")],
 )
-def test_a_submission_that_raises_is_a_failed_operation(error, reason):
+def test_an_exception_while_submitting_a_provider_call_counts_as_a_failure_and_schedules_a_retry(
+    error, reason
+):
     def refuse(_effect):
         raise error
 
@@ -100,7 +104,7 @@ def test_a_submission_that_raises_is_a_failed_operation(error, reason):
     assert (retry.last_error, retry.ambiguous_operation) == (reason, None)
 
 
-def test_messages_during_a_pass_queue_exactly_one_more_pass():
+def test_messages_arriving_during_a_reconcile_pass_queue_exactly_one_more_pass():
     def during_the_pass(effect):
         c.trigger()
         c.succeed(effect, m.LeaseCreated(lease()))
@@ -115,7 +119,7 @@ def test_messages_during_a_pass_queue_exactly_one_more_pass():
     assert seen == [(1, True), (2, False), (2, True), (2, True), (3, False)]
 
 
-def test_several_triggers_queue_one_pass():
+def test_several_pending_requests_to_reconcile_cause_only_one_reconcile_pass():
     c = Stepped()
     c.ready()
     passes = c.passes
@@ -136,7 +140,9 @@ def test_several_triggers_queue_one_pass():
         d.Dispatch(m.PlannedEffect(G0, op(2, 1), m.CreateLease(SPEC))),
     ],
 )
-def test_a_stale_action_changes_nothing_and_queues_a_pass(stale, monkeypatch):
+def test_an_outdated_planned_action_leaves_the_state_unchanged_and_queues_another_reconcile_pass(
+    stale, monkeypatch
+):
     c = Stepped()
     c.ready()
     [destroy] = c.seen(m.NodeLost("gone"))
@@ -175,7 +181,7 @@ def test_a_node_is_ready_after_create_start_join_and_hand_over():
     assert not c.converged
 
 
-def test_an_endpoint_that_is_missing_is_looked_up_again():
+def test_an_address_lookup_that_finds_nothing_is_repeated_after_two_seconds_and_is_not_a_failure():
     c = Stepped()
     look = c.leased(m.LeaseCreated(lease()))
     assert brief([look]) == [(op(1, 2), m.LookupEndpoint)]

@@ -52,7 +52,7 @@ def test_creates_back_off_when_the_provider_always_returns_the_same_machine():
     assert c.node("g-0").record.lease == TAKEN.lease
 
 
-def test_a_machine_given_to_two_nodes_is_destroyed_for_the_second_after_the_first_is_gone():
+def test_a_machine_returned_for_two_nodes_is_destroyed_for_the_second_only_after_the_first_is_removed():
     # given a node whose machine is being destroyed, and another that is given the same machine:
     # some providers give a name out again
     c, create = two_nodes()
@@ -75,7 +75,7 @@ def test_a_machine_given_to_two_nodes_is_destroyed_for_the_second_after_the_firs
     assert destroy.command == m.DestroyLease(TAKEN.lease.handle)
 
 
-def test_duplicate_machines_are_accepted_when_the_check_is_off_for_older_traces():
+def test_two_nodes_may_hold_the_same_machine_when_the_duplicate_machine_check_is_off():
     driver = Driver(shape(group(count=2)), NO_JITTER, check_machines=False)
     for _ in range(2):
         driver.handle(m.RunPass(), T0)

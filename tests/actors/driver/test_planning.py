@@ -74,7 +74,7 @@ def raise_at(patch, *moments):
 # -- in production --------------------------------------------------------------------------------
 
 
-def test_only_a_safety_tick_compares_the_incremental_plan_with_the_full_plan():
+def test_only_a_periodic_check_compares_the_incremental_plan_with_the_full_plan():
     cluster = production()
     cluster.leased()
     for _ in range(3):
@@ -86,7 +86,7 @@ def test_only_a_safety_tick_compares_the_incremental_plan_with_the_full_plan():
 
 
 @pytest.mark.parametrize("what", ["reconcile", "is_overdue", "is_converged"])
-def test_no_pass_scans_all_nodes_between_safety_ticks(what, monkeypatch):
+def test_no_reconcile_pass_scans_all_nodes_between_periodic_checks(what, monkeypatch):
     def asked(*_given):
         raise RuntimeError(f"{what} was asked of all nodes")
 
@@ -102,7 +102,7 @@ def test_no_pass_scans_all_nodes_between_safety_ticks(what, monkeypatch):
     assert (warnings(cluster), counts(cluster)) == ([], (0, 0))
 
 
-def test_the_safety_tick_reports_a_stale_decision_once_and_uses_the_full_plan():
+def test_the_periodic_check_warns_once_of_an_outdated_incremental_plan_and_uses_the_full_plan():
     with pytest.MonkeyPatch.context() as patch:
         forget_leases(patch)
         cluster = production()
@@ -129,7 +129,7 @@ def test_an_incremental_planner_exception_is_reported_once_and_the_full_plan_is_
     assert counts(cluster) == (0, 1)
 
 
-def test_every_plan_names_the_nodes_that_wait_under_a_limit():
+def test_incremental_and_full_plans_both_list_the_nodes_blocked_by_the_providers_concurrency_limit():
     # given three nodes and one place: a plan of its own, a compared one, and one after an exception
     cluster = production(3, limits={MEMORY: 1})
     [create] = cluster.drive()
@@ -183,7 +183,9 @@ def test_a_due_deadline_replans_a_node_whose_cached_decision_is_stale(monkeypatc
 # -- what else the tick compares ------------------------------------------------------------------
 
 
-def test_the_safety_tick_expires_an_overdue_operation_that_incremental_planning_missed(monkeypatch):
+def test_the_periodic_check_expires_an_overdue_operation_that_incremental_planning_missed(
+    monkeypatch,
+):
     monkeypatch.setattr(IncrementalReconciler, "overdue", lambda *_: [])
     cluster = production(safety_tick=None)
     cluster.drive()
@@ -195,7 +197,7 @@ def test_the_safety_tick_expires_an_overdue_operation_that_incremental_planning_
     assert cluster.node().pending is None
 
 
-def test_the_safety_tick_detects_wrongly_reported_convergence(monkeypatch):
+def test_the_periodic_check_detects_wrongly_reported_convergence(monkeypatch):
     monkeypatch.setattr(IncrementalReconciler, "is_converged", lambda *_: True)
     cluster = production()
     cluster.drive()
@@ -205,7 +207,7 @@ def test_the_safety_tick_detects_wrongly_reported_convergence(monkeypatch):
     assert [event.kind for event in cluster.events if event.kind in turns] == [*turns]
 
 
-def test_the_safety_tick_detects_a_wrong_count_of_running_operations():
+def test_the_periodic_check_detects_a_wrong_count_of_running_operations():
     cluster = production()
     until_its_create_waits(cluster)
     gate = (MEMORY, False)
@@ -231,7 +233,9 @@ def test_the_safety_tick_detects_a_wrong_count_of_running_operations():
     ],
     ids=["stale", "exception", "overdue", "converged"],
 )
-def test_a_plan_mismatch_raises_when_invariant_checks_are_on(fault, found, monkeypatch):
+def test_a_difference_between_the_incremental_and_full_plans_raises_when_invariant_checks_are_on(
+    fault, found, monkeypatch
+):
     fault(monkeypatch)
     cluster = Stepped()
 
@@ -245,7 +249,9 @@ def test_a_plan_mismatch_raises_when_invariant_checks_are_on(fault, found, monke
 
 
 @pytest.mark.parametrize("plans_alone", [False, True])
-def test_a_simulation_fails_at_the_first_plan_mismatch(plans_alone, monkeypatch):
+def test_a_simulation_fails_at_the_first_difference_between_the_incremental_and_full_plans(
+    plans_alone, monkeypatch
+):
     forget_leases(monkeypatch)
     outcome = run(draw(2), Mode.SAFETY, plans_alone=plans_alone)
     assert (outcome.failure.kind, outcome.compared.differences) == ("InvariantBroken", 1)

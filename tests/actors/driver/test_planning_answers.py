@@ -38,11 +38,13 @@ def answer(patch, what, value):
     patch.setattr(IncrementalReconciler, what, lambda *_given: value)
 
 
-def test_before_the_first_pass_there_is_no_plan():
+def test_the_planner_reports_no_plan_before_the_first_reconcile_pass():
     assert Asked(creating()).named() is None
 
 
-def test_a_plan_mismatch_shows_both_plans_from_the_first_differing_action(monkeypatch):
+def test_the_warning_that_incremental_and_full_plans_differ_shows_both_from_the_first_differing_action(
+    monkeypatch,
+):
     # given an incremental plan with the last of four actions in the second one's place
     asked = Asked(count=4)
     full = reconcile(asked.state, asked.desired, T0)
@@ -62,7 +64,7 @@ def test_a_plan_mismatch_shows_both_plans_from_the_first_differing_action(monkey
     ]
 
 
-def test_cached_decisions_are_not_used_after_a_plan_mismatch():
+def test_cached_decisions_are_discarded_once_the_incremental_plan_differs_from_the_full_plan():
     # given a node that has changed without a report
     asked = Asked(creating())
     asked.plan()
@@ -74,7 +76,9 @@ def test_cached_decisions_are_not_used_after_a_plan_mismatch():
 
 
 @pytest.mark.parametrize("found", [[], ["g-1"]])
-def test_always_compare_mode_detects_a_wrong_list_of_overdue_nodes(found, monkeypatch):
+def test_checking_the_incremental_planner_against_a_full_scan_detects_a_wrong_list_of_overdue_nodes(
+    found, monkeypatch
+):
     asked = Asked(*reversed(many(creating(), 3)), always=True)
     answer(monkeypatch, "overdue", found)
     every = ["g-0", "g-1", "g-2"]
@@ -83,7 +87,9 @@ def test_always_compare_mode_detects_a_wrong_list_of_overdue_nodes(found, monkey
 
 
 @pytest.mark.parametrize("converged", [False, True])
-def test_always_compare_mode_detects_a_wrong_convergence_result(converged, monkeypatch):
+def test_checking_the_incremental_planner_against_a_full_scan_detects_a_wrong_convergence_result(
+    converged, monkeypatch
+):
     asked = Asked(ready() if converged else creating(), always=True)
     answer(monkeypatch, "is_converged", not converged)
     assert asked.is_converged(asked.state, asked.desired) is converged

@@ -137,7 +137,7 @@ LIFE_OF = {"taken for done": short_of_ids, "cancel deadline": giving_way}
 
 
 @pytest.mark.parametrize("fault", STALE_FAULTS)
-def test_the_safety_tick_reports_an_injected_stale_cache_bug_and_the_cluster_converges(
+def test_the_periodic_check_reports_an_injected_stale_cache_bug_and_the_cluster_converges(
     fault, monkeypatch
 ):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)

@@ -52,7 +52,9 @@ def test_after_an_ambiguous_create_the_machine_is_looked_up_before_any_retry(
 
 
 @pytest.mark.parametrize("lost", [False, True])
-def test_repeated_triggers_during_a_lagging_listing_create_only_one_machine(lost):
+def test_reconciling_repeatedly_while_the_providers_machine_list_lags_creates_only_one_machine(
+    lost,
+):
     world = World(settle_time=timedelta(seconds=4))
     world.provider.read_lag = timedelta(seconds=3)
     if lost:
@@ -110,7 +112,9 @@ def test_a_destroy_of_a_missing_machine_ends_within_one_retry(raises):
 
 
 @pytest.mark.parametrize("alive", [False, True])
-def test_the_lease_check_reports_a_missing_machine_unless_the_swarm_says_alive(alive):
+def test_a_node_whose_machine_vanishes_from_the_providers_list_is_replaced_unless_known_to_be_alive(
+    alive,
+):
     world, warnings = World(4), {}
     world.settle()
     check = LeaseCheck(

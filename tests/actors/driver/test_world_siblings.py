@@ -112,7 +112,7 @@ def test_an_unfinished_destroy_is_polled_with_growing_delays():
     assert len(waits) < 30
 
 
-def test_a_converged_cluster_runs_only_safety_tick_passes_and_calls_no_provider():
+def test_a_converged_cluster_runs_only_periodic_check_passes_and_calls_no_provider():
     world = World(50, safety_tick=timedelta(seconds=30))
     world.settle()
     assert world.cluster.converged

@@ -93,7 +93,7 @@ def test_a_queued_create_retry_never_runs_if_its_node_is_deleted():
     assert len(world.calls(CallKind.CREATE_LEASE)) == 1
 
 
-def test_repairs_delayed_by_repair_share_cause_a_single_warning():
+def test_repairs_delayed_by_the_repair_share_setting_cause_a_single_warning():
     world = SteppingWorld(shape(group(count=6)))
     world.settle()
 
@@ -106,7 +106,7 @@ def test_repairs_delayed_by_repair_share_cause_a_single_warning():
     assert len(world.ready) == 6
 
 
-def test_removing_a_node_passes_its_repair_slot_to_a_lost_node_without_a_tick():
+def test_removing_a_node_under_repair_lets_the_next_lost_node_be_repaired_right_away():
     world = SteppingWorld(shape(group(count=2)))
     world.settle()
     for node in ("g-1", "g-0"):

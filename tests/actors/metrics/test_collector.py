@@ -224,7 +224,9 @@ def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monk
     assert pages[0].states("g") == {"running": 2}
 
 
-def test_node_counts_are_cached_for_a_time_proportional_to_their_cost(monkeypatch):
+def test_node_count_metrics_are_cached_in_proportion_to_the_cpu_time_spent_computing_them(
+    monkeypatch,
+):
     now = [0.0]
     monkeypatch.setattr(samples, "monotonic", lambda: now[0])
     monkeypatch.setattr(samples, "thread_time", iter([0.0, 0.1, 0.1, 0.2]).__next__)

@@ -108,7 +108,7 @@ def test_a_busy_metrics_port_exits_2_before_anything_is_rented(project, taken, c
 
 
 @pytest.mark.parametrize("mode", [[], ["-d"]])
-def test_up_metrics_exits_2_for_an_invalid_address_or_a_missing_extra(
+def test_up_with_the_metrics_flag_exits_2_for_an_invalid_address_or_a_missing_extra(
     project, capfd, monkeypatch, mode
 ):
     assert main(["up", *mode, "--metrics", "here"]) == 2
@@ -156,7 +156,7 @@ def test_a_background_run_serves_metrics_and_can_be_ended_after_its_port_is_take
 
 
 @pytest.mark.process
-def test_run_serves_the_metrics_of_its_job(command, tmp_path):
+def test_run_command_serves_the_metrics_of_its_job(command, tmp_path):
     waits = "until [ -e go ]; do sleep 0.05; done"
     run = command("run", "--name", "sweep", "--metrics", "0", "--", "sh", "-c", waits)
     port = port_of(run)

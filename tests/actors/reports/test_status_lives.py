@@ -93,7 +93,7 @@ def complaints(status, wanted, witness, *, at_rest):
     return [what for what, is_wrong in wrong.items() if is_wrong]
 
 
-def test_the_status_is_right_after_every_message():
+def test_cluster_status_agrees_with_an_independent_model_after_every_message_of_a_random_run():
     stages = set()
     for seed in range(3, 15):
         life, witness, found = Life(seed), Witness(), []

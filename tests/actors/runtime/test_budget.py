@@ -133,7 +133,7 @@ def test_a_spent_budget_raises_and_rents_nothing_more_until_it_is_increased(tmp_
     assert spend.total >= 0.0016
 
 
-def test_a_provider_can_refuse_a_group_before_it_rents():
+def test_cluster_start_fails_with_the_providers_reason_when_the_provider_refuses_a_group():
     provider = renting(refuses=lambda one: "it is too large" if one.count > 1 else None)
 
     with pytest.raises(ShapeRefused, match="group 'g': it is too large"):

@@ -45,7 +45,7 @@ class LockedMemory(MemoryProvider):
 # -- closing ---------------------------------------------------------------------------------------
 
 
-def test_a_second_close_returns_when_the_first_is_done():
+def test_two_concurrent_cluster_close_calls_both_return_only_after_the_machines_are_destroyed():
     provider = MemoryProvider()
     cluster = started(provider)
     hang = provider.script.destroy("g-0").hang()
@@ -82,7 +82,7 @@ def test_a_closed_cluster_refuses_every_call():
     assert list(cluster.events()) == []
 
 
-def test_an_error_in_closing_is_logged_and_the_rest_is_closed():
+def test_an_error_in_one_step_of_closing_a_cluster_is_logged_and_the_remaining_steps_still_run():
     class Swarm(SwarmListener):
         def close(self, timeout):
             super().close(timeout)
@@ -226,7 +226,7 @@ def test_a_start_fails_when_a_provider_cannot_list_its_leases(answer, why):
 # -- trace, seed and events ------------------------------------------------------------------------
 
 
-def test_a_trace_with_an_operation_that_timed_out_replays_equal(tmp_path, monkeypatch):
+def test_a_trace_with_an_operation_that_timed_out_replays_identically(tmp_path, monkeypatch):
     clock = SteppedClock()
     clock.drive_clusters(monkeypatch)
     provider, trace = MemoryProvider(), tmp_path / "trace.jsonl"

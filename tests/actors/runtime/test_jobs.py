@@ -92,7 +92,7 @@ def test_queued_tasks_use_the_code_snapshot_and_update_code_skips_succeeded_task
 
 
 @pytest.mark.process
-def test_update_code_restarts_a_plain_service_with_the_edited_files(project):
+def test_the_update_code_method_restarts_a_plain_service_with_the_edited_files(project):
     Path("serve.sh").write_text("exec sleep 100")
 
     with start(Group("web", copy=".", command="sh serve.sh")) as cluster:
@@ -135,7 +135,9 @@ def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_
 
 
 @pytest.mark.process
-def test_a_machine_stays_until_its_success_is_stored(project, monkeypatch):
+def test_a_finished_jobs_machine_is_kept_until_the_success_is_written_to_the_state_file(
+    project, monkeypatch
+):
     store, write = RunStore(project.parent / "store.json"), RunStore.write
 
     def full(self, stored):

@@ -71,7 +71,9 @@ def test_log_deduplication_resets_after_a_node_has_run_stably(line, ready_s, lin
     assert again == lines
 
 
-def test_a_brief_ready_period_does_not_reset_log_deduplication(line):
+def test_a_node_that_fails_again_after_being_ready_only_briefly_is_logged_as_a_repeated_failure(
+    line,
+):
     line(READY, "ready", 0)
     line(FAILED, "ended", 1)
     assert line(FAILED, "ended", 1 + STABLE_S) == "ended (seen 2 times)"

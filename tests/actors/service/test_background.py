@@ -106,7 +106,7 @@ def test_another_unnamed_file_cannot_take_over_a_run(user):
 
 
 @pytest.mark.process
-def test_down_ends_the_nodes_without_the_shape_file_and_with_a_damaged_store(user):
+def test_down_command_ends_the_nodes_without_the_shape_file_and_with_a_damaged_store(user):
     user.write(top="")
     user("up -d")
     user.kill()
@@ -120,7 +120,9 @@ def test_down_ends_the_nodes_without_the_shape_file_and_with_a_damaged_store(use
 
 
 @pytest.mark.process
-def test_down_on_a_frozen_reconciler_is_completed_by_the_next_service_start(user, monkeypatch):
+def test_a_down_command_that_fails_on_a_paused_reconciler_is_completed_by_the_next_start_as_a_service(
+    user, monkeypatch
+):
     user("up -d")
     os.kill(list_runs()[0].pid, signal.SIGSTOP)
     monkeypatch.setattr(connection, "HELLO_S", 0.2)
@@ -141,7 +143,9 @@ def test_a_failed_start_is_reported_and_leaves_no_run(user):
 
 
 @pytest.mark.process
-def test_nodes_stop_after_their_unattended_time(user):
+def test_nodes_stop_themselves_when_their_reconciler_is_dead_for_longer_than_the_unattended_setting(
+    user,
+):
     user.write(top='unattended = "500ms"')
     user("up -d")
     user.kill()
@@ -170,7 +174,9 @@ def test_gc_removes_only_the_machines_of_a_lost_run(user):
 
 
 @pytest.mark.parametrize("in_file", [True, False])
-def test_unattended_finish_is_stored_in_a_format_that_earlier_releases_refuse(user, in_file):
+def test_a_run_with_unattended_set_to_finish_is_stored_in_a_format_version_that_older_releases_refuse(
+    user, in_file
+):
     path = Path("cluster.toml")
     path.write_text('unattended = "finish"\n' * in_file + path.read_text())
     stored = StoredRun(folder_of(loaded := load(str(path)).loaded))

@@ -33,7 +33,7 @@ def test_from_file_uses_the_files_providers_and_raises_the_same_errors_as_valida
 
 
 @pytest.mark.process
-def test_a_served_cluster_is_visible_to_the_cli_and_leaves_no_thread_after_close(user):
+def test_a_cluster_served_from_python_is_visible_to_the_cli_and_leaves_no_thread_after_close(user):
     threads, shape = threading.active_count(), load_shape("cluster.toml").shape
 
     with Cluster.start(shape, providers=[ProcessProvider()], serve="mine"):
@@ -66,7 +66,7 @@ def test_a_program_and_the_command_line_take_over_from_each_other(user):
     assert "2 kept" in user("up -d") and user.commands(2) == before
 
 
-def test_the_command_line_changes_and_ends_a_served_cluster(user):
+def test_the_command_line_changes_and_ends_a_cluster_served_from_python(user):
     with started(serve=True) as cluster:
         cluster.update_desired(nodes(2, generation=2))
         assert user.json("wait 7")["differences"] == []
@@ -79,7 +79,7 @@ def test_the_command_line_changes_and_ends_a_served_cluster(user):
             cluster.status()
 
 
-def test_down_lists_the_machines_left_by_an_exited_python_program(user):
+def test_down_command_lists_the_machines_left_by_an_exited_python_program(user):
     cluster = started(serve="mine")
     user("wait")
     cluster.close(drain=False)
@@ -89,7 +89,7 @@ def test_down_lists_the_machines_left_by_an_exited_python_program(user):
     assert list_runs() == ()
 
 
-def test_a_served_cluster_that_fails_to_start_leaves_no_stored_run(user):
+def test_a_cluster_served_from_python_that_fails_to_start_leaves_no_stored_run(user):
     with pytest.raises(FileNotFoundError):
         start(serve=True, trace=user.folder / "no" / "trace")
     with pytest.raises(ValueError, match="serve"):

@@ -36,7 +36,7 @@ def end_unseen(user, command, more, *, count, ends):
     return user("down")
 
 
-def test_down_collects_results_of_jobs_that_ended_without_a_reconciler(user):
+def test_down_command_collects_results_of_jobs_that_ended_without_a_reconciler(user):
     # given a task that succeeds, one that fails and one that goes on, when `down` finds them
     command = "[ $CLUSTER_RECONCILER_INDEX = 2 ] && exec sleep 300; exit $CLUSTER_RECONCILER_INDEX"
     said = end_unseen(user, command, NEVER, count=3, ends=2)
@@ -51,7 +51,7 @@ def test_down_collects_results_of_jobs_that_ended_without_a_reconciler(user):
     assert "task-0 stopped" not in said and "task-2 stopped" in said
 
 
-def test_up_failed_does_not_rerun_a_success_that_down_collected(user):
+def test_up_with_the_failed_flag_does_not_rerun_a_success_that_down_collected(user):
     # given a success that no reconciler saw before `down`
     end_unseen(user, "true", NEVER, count=1, ends=1)
 
@@ -69,7 +69,7 @@ def test_up_failed_does_not_rerun_a_success_that_down_collected(user):
         ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
     ],
 )
-def test_down_gives_all_gang_members_the_same_result(user, command, more, ends, state):
+def test_down_command_gives_all_gang_members_the_same_result(user, command, more, ends, state):
     # given a gang whose first member has exited with 0, when `down` finds it
     end_unseen(user, command, more, count=2, ends=ends)
 
@@ -77,7 +77,7 @@ def test_down_gives_all_gang_members_the_same_result(user, command, more, ends, 
     assert [node["state"] for node in user.json("status")["nodes"]] == [state] * 2
 
 
-def test_wait_treats_a_stopped_job_as_unfinished_and_suggests_start(user):
+def test_wait_command_treats_a_stopped_job_as_unfinished_and_suggests_start(user):
     # given a sweep with a step after it
     step = '[groups.then]\ncommand = "true"\nrestart = "never"\nafter = "task"'
     write_jobs(user, "[ $CLUSTER_RECONCILER_INDEX = 0 ] || exec sleep 300", NEVER + step, count=2)
@@ -125,7 +125,9 @@ def test_a_run_ends_when_its_jobs_and_services_are_scaled_to_nothing(user):
     assert user.json("ps")["runs"] == []
 
 
-def test_apply_keep_works_on_an_unchanged_file_and_keeps_an_empty_run_up(user):
+def test_apply_with_the_keep_flag_and_an_unchanged_file_keeps_the_run_alive_after_scaling_to_zero(
+    user,
+):
     # given a run that is kept from now on
     write_jobs(user, "exec sleep 300", NEVER)
     user("up -d")
@@ -136,7 +138,7 @@ def test_apply_keep_works_on_an_unchanged_file_and_keeps_an_empty_run_up(user):
     assert "has ended: nothing is left" in user("down")
 
 
-def test_rerun_failed_on_an_ended_run_suggests_up_failed(user):
+def test_rerun_failed_on_an_ended_run_suggests_up_with_the_failed_flag(user):
     # given a run that has failed, when Python asks it for a rerun, then it learns the command
     write_jobs(user, "false", NEVER)
     user("up", 5)

@@ -70,7 +70,7 @@ def test_a_training_gang_finishes_and_its_results_stay_readable_after_the_run(us
 
 
 @pytest.mark.smoke
-def test_up_failed_reruns_only_jobs_that_have_not_succeeded(user):
+def test_up_with_the_failed_flag_reruns_only_jobs_that_have_not_succeeded(user):
     # given a sweep in which task N needs N fixes, and a step after it
     command = "echo 1 > out; [ $CLUSTER_RECONCILER_INDEX -le $(cat {here}/fixes) ] || exit 3"
     merge = '[groups.merge]\ncommand = "true"\nrestart = "never"\nafter = "task"'
@@ -95,7 +95,7 @@ def test_up_failed_reruns_only_jobs_that_have_not_succeeded(user):
     assert results[1]["outputs"] == str(user.folder / "outputs/task-0")
 
 
-def test_up_once_exits_0_when_its_last_job_is_scaled_away(user):
+def test_up_with_the_once_flag_exits_0_when_its_last_job_is_scaled_away(user):
     write_jobs(user, "exec sleep 300", 'restart = "never"')
     with spawn("up", "--once") as first:
         user.commands(1)
@@ -104,7 +104,7 @@ def test_up_once_exits_0_when_its_last_job_is_scaled_away(user):
         assert first.wait(DEADLINE_S) == 0
 
 
-def test_up_once_allows_all_job_retries_and_stops_early_only_with_a_timeout(user):
+def test_up_with_the_once_flag_allows_all_job_retries_and_stops_early_only_with_a_timeout(user):
     write_jobs(user, "[ $CLUSTER_RECONCILER_TRY = 7 ]", 'restart = "on-failure"\nretries = 6')
     assert "1 of 1 job succeeded" in user("up --once")
 
@@ -126,7 +126,7 @@ def test_a_run_killed_during_its_final_drain_is_finished_without_rerunning_jobs(
     assert starts() == ["task-0", "task-1"] and user.json("ps")["runs"] == []
 
 
-def test_up_shows_unreported_results_once_before_running_the_jobs_again(user, monkeypatch):
+def test_up_command_shows_unreported_results_once_before_running_the_jobs_again(user, monkeypatch):
     # given a run without a name, whose reconciler did not get to its very last step
     Path("cluster.toml").write_text(
         '[groups.task]\nworkdir = "."\nrestart = "never"\ncommand = "echo ran >> witness"'
@@ -139,7 +139,7 @@ def test_up_shows_unreported_results_once_before_running_the_jobs_again(user, mo
     assert "nothing runs now" not in user("up") and starts() == ["ran", "ran"]
 
 
-def test_wait_follows_a_background_run_until_its_jobs_finish_and_its_services_stop(user):
+def test_wait_command_follows_a_background_run_until_its_jobs_finish_and_its_services_stop(user):
     # given a setup that does not end yet
     setup = f'setup = "until [ -e {user.folder}/go ]; do sleep 0.01; done"'
     write_jobs(user, "true", f'restart = "never"\ntime_limit = "3h"\n{setup}\n{SERVICE}')
@@ -155,20 +155,22 @@ def test_wait_follows_a_background_run_until_its_jobs_finish_and_its_services_st
     assert user.json("ps")["runs"] == [] and not user.processes("sleep")
 
 
-def test_unattended_defaults_to_the_time_limit_of_a_long_job(user):
+def test_the_unattended_setting_defaults_to_the_time_limit_of_a_long_job(user):
     write_jobs(user, "sleep 300", f'restart = "never"\ntime_limit = "3h"\n{SERVICE}')
 
     assert user.json("up -d")["run"]["unattended"] == 3 * 3600
 
 
-def test_up_with_failed_suggests_restart_while_the_run_is_still_up(user):
+def test_up_with_the_failed_flag_on_a_live_run_exits_2_and_suggests_the_restart_command(user):
     write_jobs(user, "sleep 300", 'restart = "never"')
     user("up -d")
 
     assert "`restart --failed`" in user("up -d --failed", 2)
 
 
-def test_apply_on_a_kept_run_deploys_edited_code_and_lists_jobs_that_would_rerun(user):
+def test_apply_on_a_run_started_with_the_keep_flag_deploys_edited_code_and_lists_jobs_that_would_rerun(
+    user,
+):
     # given a failed and a succeeded job, and services with and without a lifecycle
     Path("app").mkdir()
     Path("app/task.sh").write_text("exit $CLUSTER_RECONCILER_INDEX")
@@ -211,7 +213,9 @@ def test_a_plan_does_not_count_an_early_exited_gang_member_as_succeeded(user):
 
 
 @pytest.mark.parametrize("end", ["Ctrl-C", "kill and down"])
-def test_an_interrupted_sweep_fetches_its_outputs_and_resumes_with_up_failed(user, end):
+def test_an_interrupted_sweep_fetches_its_outputs_and_resumes_when_started_with_the_failed_flag(
+    user, end
+):
     wait = "[ $CLUSTER_RECONCILER_INDEX = 0 -o -e {here}/go ] || exec sleep 300"
     write_jobs(user, f"echo 1 > out; {wait}", 'restart = "never"\nparallel = 1\noutputs = "out"', 3)
     with spawn("up", "--unattended=60") as first:
@@ -254,7 +258,7 @@ def test_outputs_that_cannot_be_fetched_keep_their_machine_until_they_are_abando
     assert str(kept) in user("events") + user.out
 
 
-def test_results_of_a_served_python_cluster_stay_readable_after_close(user):
+def test_results_of_a_cluster_served_from_python_stay_readable_after_close(user):
     write_jobs(user, "echo 1 > out", 'restart = "never"\noutputs = "out"')
 
     with Cluster.from_file("cluster.toml", serve=True) as cluster:
@@ -266,7 +270,7 @@ def test_results_of_a_served_python_cluster_stay_readable_after_close(user):
     assert starts() == ["task-0"] * 2
 
 
-def test_down_refuses_to_drop_unfetched_outputs_of_an_exited_python_program(user):
+def test_down_command_refuses_to_drop_unfetched_outputs_of_an_exited_python_program(user):
     write_jobs(user, "echo 1 > out; exec sleep 300", 'restart = "never"\noutputs = "out"')
     loaded = load_shape("cluster.toml")
     cluster = Cluster.start(loaded.shape, providers=loaded.make_providers(), serve="job")
@@ -306,7 +310,7 @@ def test_the_run_subcommand_passes_arguments_and_variables_unchanged_to_a_gang(u
     assert not os.listdir(commands_dir())
 
 
-def test_the_run_subcommand_with_failed_repeats_only_the_failed_job(user):
+def test_run_command_with_the_failed_flag_repeats_only_the_job_that_failed(user):
     failing = (
         "-n 2 -- sh -c 'echo $CLUSTER_RECONCILER_NODE >> witness; exit $CLUSTER_RECONCILER_INDEX'"
     )
@@ -318,6 +322,6 @@ def test_the_run_subcommand_with_failed_repeats_only_the_failed_job(user):
     assert not os.listdir(commands_dir())
 
 
-def test_the_run_subcommand_refuses_parallel_for_a_gang(user):
+def test_run_command_refuses_the_parallel_flag_combined_with_the_together_flag(user):
     assert "--parallel: a gang" in user("run --together --parallel 1 true", 2)
     assert not list(commands_dir().glob("*"))

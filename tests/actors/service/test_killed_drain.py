@@ -55,7 +55,9 @@ def job_after_the_next_down(user):
     return job, report
 
 
-def test_a_killed_drain_does_not_record_the_success_of_a_job_that_was_since_changed(user):
+def test_a_job_edited_after_it_succeeded_has_no_result_if_the_reconciler_is_killed_during_shutdown(
+    user,
+):
     folder = job_that_cannot_be_fetched(user)
     write(user, "new")
     connect().apply("cluster.toml", wait=False)

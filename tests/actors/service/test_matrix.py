@@ -28,7 +28,7 @@ def results(user, code=0):
     return {n["values"]["x"]: Path(n["outputs"], "saved").read_text().split() for n in nodes}
 
 
-def test_up_failed_runs_new_matrix_rows_and_gives_each_task_only_its_own_files(user):
+def test_up_with_the_failed_flag_runs_new_matrix_rows_and_gives_each_task_only_its_own_files(user):
     # given a grid of which b has failed
     line = f"test $x != b -o -e {user.folder}/fixed"
     write_grid(user, "abc", line)
@@ -68,7 +68,7 @@ def holding(user):
     return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
 
 
-def test_up_failed_keeps_earlier_successes_that_an_aborted_run_has_not_replaced(user):
+def test_up_with_the_failed_flag_keeps_earlier_successes_that_an_aborted_run_has_not_replaced(user):
     # given a finished grid, and a plain start that has numbered its rows anew
     write_grid(user, "abc", holding(user), "parallel = 1")
     user("up")
@@ -197,7 +197,7 @@ def test_a_sweep_for_rented_machines_can_be_tried_locally_with_the_same_options(
     assert [(row["x"], row["loss"]) for row in rows] == [("1", 1), ("2", 2)]
 
 
-def test_run_passes_matrix_values_literally_without_shell_expansion(user):
+def test_run_command_passes_matrix_values_literally_without_shell_expansion(user):
     values = "--matrix 'x=a b,$(touch run),env:HOME' --matrix y=1"
     Path("show").write_text('printf "%s|" "$@" >> seen$CLUSTER_RECONCILER_INDEX')
 
@@ -209,11 +209,11 @@ def test_run_passes_matrix_values_literally_without_shell_expansion(user):
     assert not Path("run").exists()
 
 
-def test_run_names_the_matrix_variables_that_the_command_does_not_use(user):
+def test_run_command_names_the_matrix_variables_that_the_command_does_not_use(user):
     output = user("""run --matrix x=a --matrix y=1 -- bash -o pipefail -c 'test -n "$x"'""")
 
     assert "the command has no $y" in output and "has no $x" not in output
 
 
-def test_run_refuses_a_matrix_variable_without_values(user):
+def test_run_command_refuses_a_matrix_variable_without_values(user):
     assert "a value is missing" in user("run --matrix x -- true", code=2)

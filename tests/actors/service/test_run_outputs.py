@@ -63,7 +63,7 @@ def test_a_job_that_misses_a_file_excluded_from_the_copy_gets_a_hint(user, proje
         ("", 'the read-only folder "." in its path'),
     ],
 )
-def test_up_exits_2_when_the_outputs_folder_cannot_be_created(
+def test_up_command_exits_2_when_the_outputs_folder_cannot_be_created(
     user, project, monkeypatch, key, found
 ):
     # given a place for the outputs that cannot become a folder; root could write anywhere
@@ -139,7 +139,7 @@ def write_job_in(workdir, keys=""):
         ("outputs", "outputs", None),
     ],
 )
-def test_a_workdir_inside_outputs_loses_no_file_and_gets_a_notice_if_a_fetch_moves_it(
+def test_a_workdir_inside_the_outputs_folder_loses_no_file_and_gets_a_notice_if_fetching_moves_it(
     user, project, workdir, outputs_to, moved_to
 ):
     # given the user's script in a workdir
@@ -184,7 +184,9 @@ def test_a_workdir_in_a_checkpoint_copy_that_the_run_may_delete_is_refused(user,
 
 
 @pytest.mark.process
-def test_run_warns_before_its_nodes_share_a_folder(user, project):
+def test_run_command_warns_before_starting_several_nodes_that_write_outputs_in_the_same_folder(
+    user, project
+):
     # given two nodes that write the same file, when they run here
     said = user("run -n 2 --outputs m -- touch m")
 
@@ -193,7 +195,7 @@ def test_run_warns_before_its_nodes_share_a_folder(user, project):
 
 
 @pytest.mark.process
-def test_outputs_to_gives_each_run_a_separate_outputs_folder(user, project):
+def test_the_outputs_to_setting_gives_each_run_a_separate_outputs_folder(user, project):
     # given two runs with the same outputs, when each has a folder of its own
     for name in "xy":
         user(f"run --name {name} --outputs m --outputs-to outputs/{name} sh -c 'echo {name} > m'")

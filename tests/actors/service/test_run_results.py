@@ -60,7 +60,7 @@ def test_a_drained_jobs_result_comes_from_its_final_state(first, last, state, un
     assert (status.nodes[0].state, status.unfetched, status.finished) == (state, unfetched, True)
 
 
-def test_a_job_with_unfetched_outputs_stays_finishing_despite_an_earlier_checkpoint():
+def test_a_job_with_unfetched_outputs_stays_in_the_finishing_state_even_if_a_checkpoint_was_fetched():
     first, last = (replace(life, resumes="/results/w-0") for life in (RUNS, EXITED))
 
     status = drained(first, last, view=replace(VIEW, outputs="/results/w-0"), left={"w-0"})

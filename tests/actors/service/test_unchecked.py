@@ -38,7 +38,7 @@ def flaky(user, monkeypatch):
 
 
 @pytest.mark.process
-def test_up_once_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
+def test_up_with_the_once_flag_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
     user.write(count=1, more=flaky)
 
     report = user.json("up --once", 1)
@@ -54,7 +54,7 @@ def test_successful_jobs_exit_0_even_if_the_leftover_check_fails(user, flaky):
 
 
 @pytest.mark.process
-def test_down_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
+def test_down_command_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
     user.write(count=1, more=flaky)
     user("up -d")
 
@@ -64,7 +64,7 @@ def test_down_exits_1_when_it_cannot_check_for_leftover_machines(user, flaky):
 
 
 @pytest.mark.process
-def test_up_lists_only_its_own_runs_folders_with_unfetched_outputs(user):
+def test_up_command_lists_only_its_own_runs_folders_with_unfetched_outputs(user):
     user.write(top="", count=1)
     own, other = (default_state_dir() / "unfetched" / f"run-{n}-w-0-1-abc" for n in (1, 12))
     own.mkdir(parents=True), other.mkdir()
@@ -93,7 +93,7 @@ def test_a_run_ended_by_an_earlier_release_is_reported_as_unchecked_for_leftover
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_cluster_unchecked_lists_an_earlier_leftover_machine_after_the_drain():
+def test_the_clusters_unchecked_method_lists_an_earlier_runs_leftover_machine_only_after_closing():
     provider = MemoryProvider()
     _, lease_id = make(provider, 9, "old-0")
 

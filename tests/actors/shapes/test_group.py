@@ -130,7 +130,7 @@ def test_updating_a_file_cluster_with_the_same_python_group_keeps_its_node():
         assert kept.attempt == before.attempt
 
 
-def test_the_stepping_helpers_take_a_list_of_groups():
+def test_stepping_world_and_stepping_cluster_accept_a_shape_whose_groups_are_a_python_list():
     shape, retry = ClusterShape(groups=[Group("w", count=2)]), RetryPolicy()
     world = SteppingWorld(
         shape, retry=retry, providers=lambda now: [MemoryProvider(kind="process", now=now)]

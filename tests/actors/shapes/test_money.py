@@ -55,7 +55,7 @@ def spec(*parts, **more):
     return read(file(*parts, **more)).loaded.shape.groups[0]
 
 
-def test_a_budget_and_an_owner_reach_the_shape_and_the_provider_and_are_stored():
+def test_the_budget_and_owner_settings_are_loaded_from_the_file_and_survive_a_json_round_trip():
     top = 'owner = "ada"\nbudget = { per_hour = 2, total = 25.5, margin = "10m" }'
 
     loaded = run_identity.settled(read(file(top=top)).loaded)
@@ -95,7 +95,9 @@ def test_a_budget_inside_a_group_or_provider_table_is_reported_as_misplaced():
     assert "does not limit the run" in notice.text
 
 
-def test_an_owner_makes_the_run_id_independent_of_the_state_directory(monkeypatch, tmp_path):
+def test_the_owner_setting_makes_the_run_id_independent_of_the_state_directory(
+    monkeypatch, tmp_path
+):
     def run_id(top, state):
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / state))
         (tmp_path / "a.toml").write_text(file(top=f'name = "train"\n{top}'))
@@ -107,7 +109,7 @@ def test_an_owner_makes_the_run_id_independent_of_the_state_directory(monkeypatc
     assert (fault.path, fault.expected) == ("owner", "no owner, as in the run")
 
 
-def test_only_a_cloud_without_a_budget_gets_a_notice():
+def test_the_notice_about_an_unlimited_bill_appears_only_for_cloud_nodes_without_a_budget():
     [notice] = read(file(top="")).cautions
 
     assert isinstance(notice, Notice) and "nothing limits the bill" in notice.text
@@ -168,7 +170,7 @@ def test_each_provider_kind_validates_its_own_group_keys(kind, keys, fault):
     assert fault in found
 
 
-def test_ports_may_be_numbers():
+def test_the_ports_setting_accepts_integers_as_well_as_strings():
     group = spec('image = "a"\nports = [8000, "81:80"]', kind="docker")
 
     assert group.shape.options["ports"] == "8000 81:80"
@@ -195,7 +197,7 @@ def test_a_plan_shows_a_new_budget_and_keeps_the_nodes_for_a_new_price():
     }
 
 
-def test_the_schema_has_the_budget_and_the_help_of_each_kind():
+def test_the_json_schema_validates_the_budget_and_includes_each_provider_types_help_text():
     schema = json_schema()
     validator = jsonschema.Draft202012Validator(schema)
     group = {"provider": "sky", "gpu": 2, "max_price": 0.5, "spot": True, "ports": [80]}
@@ -258,7 +260,7 @@ def test_ec2_validates_gpu_cpus_memory_and_location_like_other_clouds(group, fau
     assert [fault in str(one) for one in at_ec2(group).faults] == [True] * bool(fault)
 
 
-def test_ec2_enforces_cpus_as_a_group_key_but_not_inside_shape_options():
+def test_ec2_applies_cpus_as_a_group_setting_but_only_warns_about_cpus_in_the_shape_options_table():
     released = at_ec2('instance_type = "c5.large"\nshape.options = { cpus = "8", memory = "x" }')
     short = at_ec2('instance_type = "c5.large"\ncpus = 8')
 

@@ -33,7 +33,9 @@ from tests.kits.waiting import DEADLINE_S
         ),
     ],
 )
-def test_a_notice_suggests_a_fix_and_does_not_fail_validate_strict(tmp_path, capsys, keys, words):
+def test_a_likely_mistake_in_a_group_gets_a_notice_with_a_fix_and_still_passes_strict_validation(
+    tmp_path, capsys, keys, words
+):
     (file := tmp_path / "shape.json").write_text(json.dumps({"groups": {"w": keys}}))
 
     assert main(["validate", "--strict", str(file)]) == 0

@@ -182,7 +182,9 @@ def test_durations_round_trip_through_parse_and_format(written):
     ],
     ids=["same_content", "other_content", "given_by_the_file"],
 )
-def test_the_generation_increments_on_a_change_unless_the_file_sets_it(text, generation):
+def test_a_changed_shape_gets_the_next_generation_number_unless_its_file_gives_the_number(
+    text, generation
+):
     old = msgspec.structs.replace(loaded(ONE_NODE).shape, generation=5)
     new = loaded(text)
     assert next_generation(old, new) == msgspec.structs.replace(new.shape, generation=generation)

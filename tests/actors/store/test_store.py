@@ -163,7 +163,7 @@ def ending(count):
     return replace(sweep(count), attempts=(done.pop(),), resting=tuple(done))
 
 
-def test_a_damaged_byte_in_the_changes_file_is_reported_and_loses_no_result(store):
+def test_a_corrupt_byte_in_the_state_stores_change_log_is_reported_and_loses_no_job_result(store):
     for count in range(60, 64):
         store.write(ending(count))
     changes = Path(f"{store.path}.changes")
@@ -179,7 +179,9 @@ def test_a_damaged_byte_in_the_changes_file_is_reported_and_loses_no_result(stor
 
 
 @pytest.mark.parametrize("fault", ["is missing", "is damaged"])
-def test_the_changes_file_is_used_when_the_main_store_file_is_missing_or_damaged(store, fault):
+def test_state_is_recovered_from_the_change_log_when_the_main_state_file_is_missing_or_damaged(
+    store, fault
+):
     for count in (60, 61, 62):
         store.write(sweep(count))
     store.path.unlink() if fault == "is missing" else store.path.write_text("torn")
@@ -209,7 +211,9 @@ def test_the_rows_of_a_matrix_are_written_once_and_not_with_each_change(store):
     assert store.read() == of(62, "first", "second")
 
 
-def test_a_missing_changes_file_is_reported_except_after_the_final_write(store):
+def test_the_state_store_reports_a_missing_change_log_unless_its_final_write_removed_that_log(
+    store,
+):
     changes = Path(f"{store.path}.changes")
     store.write(sweep(60))
     assert (store.read(), store.loss) == (sweep(60), None)

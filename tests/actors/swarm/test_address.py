@@ -50,7 +50,7 @@ def test_the_listener_refuses_a_busy_port():
         listener.close(DEADLINE)
 
 
-def test_a_grace_that_is_not_longer_than_the_heartbeat_is_refused():
+def test_the_heartbeat_listener_requires_a_grace_period_longer_than_the_heartbeat_interval():
     with pytest.raises(ValueError, match="heartbeat 5 s and grace 5 s"):
         SwarmListener(heartbeat=timedelta(seconds=5))
 

@@ -46,7 +46,7 @@ def connected(grace=NEVER, clock=None):
         each.close()
 
 
-def test_a_disconnected_node_may_rejoin_after_the_grace_if_its_machine_exists():
+def test_a_disconnected_node_may_reconnect_after_the_grace_period_if_its_machine_still_exists():
     with connected() as (world, provider, cluster):
         world.sockets[0].close()
         until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")

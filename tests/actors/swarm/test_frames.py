@@ -24,7 +24,9 @@ HELLO = Hello(**FIELDS)
         (frames.Refused("no"), {"type": "refused", "reason": "no"}),
     ],
 )
-def test_a_frame_is_its_length_and_a_json_object(message, fields):
+def test_a_heartbeat_protocol_message_is_encoded_as_a_four_byte_length_followed_by_a_json_object(
+    message, fields
+):
     frame = encode(message)
     assert (int.from_bytes(frame[:4], "big"), json.loads(frame[4:])) == (len(frame) - 4, fields)
 
@@ -60,7 +62,7 @@ def test_an_empty_or_too_large_frame_is_refused_before_it_is_read(length):
         list(FrameBuffer().feed(length.to_bytes(4, "big")))
 
 
-def test_a_frame_of_the_largest_size_is_read():
+def test_the_frame_buffer_accepts_a_message_of_exactly_the_maximum_size():
     body = b"x" * frames.FRAME_BYTES_MAX
     assert list(FrameBuffer().feed(frames.FRAME_BYTES_MAX.to_bytes(4, "big") + body)) == [body]
 
@@ -76,7 +78,9 @@ def test_a_frame_of_the_largest_size_is_read():
         ({"swactor_id": "x" * 1001}, "message", "length <= 1000"),
     ],
 )
-def test_a_wrong_hello_is_refused_with_the_reason(changed, kind, reason):
+def test_decoding_an_invalid_hello_message_raises_a_frame_error_that_gives_the_reason(
+    changed, kind, reason
+):
     with pytest.raises(FrameError, match=reason) as raised:
         decode(json.dumps({"type": "hello"} | FIELDS | changed).encode())
     assert raised.value.kind == kind

@@ -47,7 +47,9 @@ def world():
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "[::1]:0"])
-def test_a_node_joins_with_its_ticket_and_leaves_with_its_reason(world, listen):
+def test_the_heartbeat_listener_admits_a_node_with_a_valid_token_and_reports_its_reason_for_leaving(
+    world, listen
+):
     try:
         listener = world.listen(listen)
     except SwarmListenError:
@@ -62,7 +64,9 @@ def test_a_node_joins_with_its_ticket_and_leaves_with_its_reason(world, listen):
     assert (is_closed(connected), listener.is_alive(NODE)) == (True, False)
 
 
-def test_a_silent_member_is_lost_after_the_grace_and_its_session_cannot_come_back(world):
+def test_a_node_without_heartbeats_is_reported_lost_after_the_grace_period_and_cannot_reconnect(
+    world,
+):
     clock = SteppedClock()
     clock.pause()
     world.listen(grace=0.2, clock=clock.for_actors())
@@ -76,7 +80,9 @@ def test_a_silent_member_is_lost_after_the_grace_and_its_session_cannot_come_bac
     assert answer["reason"].endswith("has ended: no heartbeat for 0.2 s")
 
 
-def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(world, monkeypatch):
+def test_the_heartbeat_listener_reports_a_disconnected_node_as_lost_after_the_reconnect_timeout(
+    world, monkeypatch
+):
     # The listener must wake for the grace although no connection is left.
     monkeypatch.setattr("cluster_reconciler.actors.swarm.connections.IDLE_WAIT_S", NEVER_S)
     world.listen(reconnect_grace=0.1)
@@ -86,7 +92,9 @@ def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(world, 
     assert world.wait_told(2)[1] == ("lost", NODE, reason)
 
 
-def test_a_reconnect_replaces_the_old_connection_and_is_not_reported(world):
+def test_a_reconnecting_node_replaces_its_old_connection_and_is_not_reported_as_joining_again(
+    world,
+):
     listener = world.listen()
     first = world.join()
     second, answer = world.present()
@@ -103,7 +111,9 @@ def test_the_end_of_a_nodes_process_is_reported_at_once(world):
     assert (receive(connected)["type"], listener.is_alive(NODE)) == ("refused", False)
 
 
-def test_a_retired_attempt_is_disconnected_and_its_token_refused(world):
+def test_the_heartbeat_listener_disconnects_a_node_whose_attempt_has_ended_and_refuses_its_token(
+    world,
+):
     listener = world.listen()
     connected = world.join()
     listener.retire(NODE)
@@ -148,7 +158,9 @@ def test_grace_periods_restart_after_the_listener_itself_has_stalled(world):
         ({"type": "heartbeat"}, "expected a hello, found a Heartbeat"),
     ],
 )
-def test_a_wrong_hello_is_refused_with_the_reason_and_logged_with_the_peer(world, changed, reason):
+def test_an_invalid_hello_message_is_refused_with_the_reason_and_logged_with_the_senders_address(
+    world, changed, reason
+):
     world.listen()
     with logged("WARNING") as lines:
         connected, answer = world.present(**changed)
@@ -159,7 +171,9 @@ def test_a_wrong_hello_is_refused_with_the_reason_and_logged_with_the_peer(world
     assert world.told == []
 
 
-def test_garbage_from_a_member_ends_its_connection_and_not_its_membership(world):
+def test_invalid_data_from_a_joined_node_closes_its_connection_but_the_node_still_counts_as_alive(
+    world,
+):
     listener = world.listen()
     connected = world.join()
     connected.sendall(b"GET / HTTP/1.1\r\n")
@@ -177,7 +191,9 @@ def test_a_heartbeat_sent_before_the_hello_is_refused(world):
 
 
 @pytest.mark.parametrize("frame", [KEEPERS_HEARTBEAT, encode(Heartbeat())], ids=["keeper", "other"])
-def test_a_heartbeat_in_either_encoding_clears_a_suspected_member(world, frame):
+def test_a_heartbeat_in_either_json_encoding_makes_a_node_suspected_dead_count_as_alive_again(
+    world, frame
+):
     clock = ManualClock(datetime(2026, 1, 1, tzinfo=UTC))
     listener = world.listen(clock=clock)
     listener.report_doubts(lambda *what: world.tell("doubted", *what))
@@ -237,7 +253,7 @@ def test_a_callback_that_raises_ends_neither_the_listener_nor_the_other_callback
     assert "ValueError: a fault of the host" in "".join(lines)
 
 
-def test_closing_does_not_wait_for_a_callback_that_hangs(world):
+def test_closing_the_heartbeat_listener_does_not_wait_for_a_callback_that_hangs(world):
     entered, release, returned = (threading.Event() for _ in range(3))
 
     def stuck(*_what):
@@ -255,7 +271,7 @@ def test_closing_does_not_wait_for_a_callback_that_hangs(world):
 
 
 @pytest.mark.parametrize("started", [False, True])
-def test_closing_frees_the_port_and_every_descriptor(started):
+def test_closing_the_heartbeat_listener_frees_its_port_and_all_its_file_descriptors(started):
     before = os.listdir("/proc/self/fd")
     listener = SwarmListener()
     if started:

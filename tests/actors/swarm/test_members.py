@@ -53,7 +53,7 @@ def members():
     return members
 
 
-def test_a_member_is_lost_once_when_its_grace_is_over_and_not_before(members):
+def test_a_node_is_reported_lost_once_and_exactly_when_its_heartbeat_grace_period_ends(members):
     for second in range(1, 60):
         heard = START + timedelta(seconds=second)
         members.heard(1, heard)
@@ -74,7 +74,9 @@ def test_a_member_is_lost_once_when_its_grace_is_over_and_not_before(members):
     ],
     ids=["leave", "leave without a reason", "death"],
 )
-def test_a_session_that_ends_is_lost_at_once_and_only_a_later_one_may_join(members, end, reason):
+def test_a_node_that_leaves_or_dies_is_reported_lost_at_once_and_may_rejoin_only_with_a_newer_session(
+    members, end, reason
+):
     assert end(members) == Lost(NODE, reason, 1)
     assert not members.is_alive(NODE)
     ended = f"session 5 of run 7, node worker-0, attempt 1 has ended: {reason}"
@@ -82,7 +84,9 @@ def test_a_session_that_ends_is_lost_at_once_and_only_a_later_one_may_join(membe
     assert members.hello(3, session=6) == Admitted(Joined(NODE, 6, "me"), None)
 
 
-def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(members):
+def test_a_disconnected_node_counts_as_alive_until_exactly_the_end_of_the_reconnect_timeout(
+    members,
+):
     members.disconnected(1, START)
     assert members.is_alive(NODE)
     assert members.judge(START + RECONNECT - MOMENT) == []
@@ -90,13 +94,15 @@ def test_a_member_without_a_connection_is_lost_after_the_reconnect_grace(members
     assert members.judge(START + RECONNECT) == [Lost(NODE, reason, None)]
 
 
-def test_a_reconnect_within_the_grace_reports_neither_a_loss_nor_a_join(members):
+def test_a_node_that_reconnects_in_time_is_reported_neither_as_lost_nor_as_newly_joined(members):
     members.disconnected(1, START)
     assert members.hello(2, at=START + RECONNECT - MOMENT) == Admitted(None, None)
     assert members.judge(START + RECONNECT) == []
 
 
-def test_a_second_connection_replaces_the_first_which_is_ignored_from_then_on(members):
+def test_after_a_node_opens_a_second_heartbeat_connection_messages_on_its_first_are_ignored(
+    members,
+):
     assert members.hello(2) == Admitted(None, replaced=1)
     members.heard(1, START + GRACE)
     members.disconnected(1, START)
@@ -104,17 +110,21 @@ def test_a_second_connection_replaces_the_first_which_is_ignored_from_then_on(me
     assert members.judge(START + GRACE) == [Lost(NODE, "no heartbeat for 5 s", 2)]
 
 
-def test_another_swactor_in_the_same_session_is_refused(members):
+def test_a_second_process_joining_with_the_session_id_of_a_live_node_is_refused(members):
     assert members.hello(2, swactor="twin").reason.endswith("is alive as another swactor")
     assert members.left(1, "") == Lost(NODE, "it left", 1)
 
 
-def test_a_later_session_replaces_an_earlier_one_without_a_loss(members):
+def test_a_node_joining_with_a_newer_session_replaces_its_old_session_without_being_reported_lost(
+    members,
+):
     assert members.hello(2, session=6, swactor="new") == Admitted(Joined(NODE, 6, "new"), 1)
     assert "has given way to session 6" in members.hello(3).reason
 
 
-def test_a_retired_attempt_is_not_reported_lost_and_it_and_older_attempts_cannot_join(members):
+def test_ending_a_nodes_attempt_reports_no_loss_and_lets_only_newer_attempts_of_the_node_join(
+    members,
+):
     assert (members.retire(NODE), members.retire(NODE)) == (1, None)
     assert (members.is_alive(NODE), members.judge(START + GRACE)) == (False, [])
     assert members.process_dead(NODE, "late") is None
@@ -125,7 +135,9 @@ def test_a_retired_attempt_is_not_reported_lost_and_it_and_older_attempts_cannot
     assert isinstance(members.hello(3, attempt(2)), Admitted)
 
 
-def test_restarting_the_grace_periods_delays_the_loss_of_every_member(members):
+def test_resetting_the_heartbeat_timers_gives_every_node_a_full_grace_period_before_it_counts_as_lost(
+    members,
+):
     # given a second member, without a connection, and an hour in which nobody listened
     gone = attempt(2, "worker-1")
     members.expect(gone)
@@ -138,7 +150,7 @@ def test_restarting_the_grace_periods_delays_the_loss_of_every_member(members):
     assert lost == [[], [gone], [NODE]]
 
 
-def test_thousands_of_members_are_lost_in_order_and_leave_nothing_behind():
+def test_thousands_of_silent_nodes_are_reported_lost_in_sorted_order_and_leave_no_records_once_removed():
     members, count = Swarm(), 5_000
     everyone = [attempt(number, f"worker-{number}") for number in range(count)]
     for number, identity in enumerate(everyone):
@@ -227,7 +239,7 @@ def patient(count, *, local):
     return members
 
 
-def test_a_silent_remote_member_is_suspected_first_and_lost_only_after_a_longer_wait():
+def test_a_remote_node_without_heartbeats_is_first_suspected_dead_and_declared_lost_only_later():
     members, back = patient(1, local=False), START + PATIENCE
     assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
     assert (members.judge(back), members.is_alive(NODE)) == ([], False)
@@ -241,14 +253,16 @@ def test_a_silent_remote_member_is_suspected_first_and_lost_only_after_a_longer_
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_a_single_silent_local_member_is_lost_right_after_the_grace(count):
+def test_the_only_local_node_without_heartbeats_is_declared_lost_right_after_the_grace_period(
+    count,
+):
     members = patient(count, local=True)
     for other in range(1, count):
         members.heard(other, START + GRACE)
     assert members.judge(START + GRACE) == [Lost(NODE, SILENT, 0)]
 
 
-def test_local_members_that_fall_silent_together_are_only_suspected():
+def test_local_nodes_whose_heartbeats_stop_together_are_suspected_dead_but_not_declared_lost():
     members = patient(2, local=True)
     members.heard(1, START + timedelta(seconds=1))
     assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]

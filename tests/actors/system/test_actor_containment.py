@@ -110,7 +110,9 @@ def test_a_base_exception_ends_only_its_actor_and_notifies_the_watchers(system, 
     assert other.seen == ["alive?"]
 
 
-def test_ctrl_c_while_a_message_is_pumped_reaches_the_caller(system):
+def test_ctrl_c_while_a_manually_stepped_actor_handles_a_message_ends_the_actor_and_reaches_the_caller(
+    system,
+):
     actor = Recorder(system, "driver")
 
     def interrupted():
@@ -147,7 +149,9 @@ def test_messages_before_a_stop_are_handled_and_later_messages_count_as_undelive
     assert "str was told to actor driver, which has ended: nobody handles it" in "".join(log)
 
 
-def test_each_message_that_races_with_the_stop_is_handled_or_reported(system):
+def test_messages_sent_while_an_actor_stops_are_counted_as_undelivered_unless_they_were_handled(
+    system,
+):
     actor, gate = Recorder(system, "busy"), threading.Barrier(5)
     actor.start_contained()
 
@@ -182,7 +186,7 @@ def test_a_mailbox_backlog_logs_a_warning_each_time_it_doubles(system, log, monk
     assert warnings_after(10) == 4
 
 
-def test_each_message_is_recorded_with_its_sender_depth_and_latency():
+def test_each_actor_message_is_recorded_with_its_sender_the_mailbox_length_and_its_waiting_time():
     ticks = iter((10.0, 10.0, 10.25, 12.0, 12.5))
     system = ActorSystem("test", ManualClock(START), ticks=lambda: next(ticks))
     first, second = Recorder(system, "first"), Recorder(system, "second")

@@ -143,7 +143,9 @@ def test_stepped_actors_take_turns_in_a_fixed_order(system, order, expected):
     assert (pump(spawner), said) == (3, expected)
 
 
-def test_stepped_actors_fail_die_and_stop_as_threads_do(system):
+def test_a_manually_stepped_actor_survives_exceptions_dies_on_system_exit_and_stops_on_request(
+    system,
+):
     said, deaths, spawner = [], [], SteppingSpawner(system)
     dying = spawner.spawn("dying", Notes("dying", said), deaths.append)
     stopping = spawner.spawn("stopping", Notes("stopping", said), nobody)
@@ -158,7 +160,9 @@ def test_stepped_actors_fail_die_and_stop_as_threads_do(system):
     assert (system.undelivered, system.names()) == (2, ())
 
 
-def test_a_system_stops_the_newest_actor_first_and_names_those_that_hang(system):
+def test_the_actor_system_stops_its_newest_actor_first_and_returns_the_names_of_actors_that_hang(
+    system,
+):
     ended, entered, release = [], threading.Event(), threading.Event()
 
     class Ends(ContainedActor):

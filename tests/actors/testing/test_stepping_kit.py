@@ -16,7 +16,9 @@ GUARD = "cluster_reconciler.actors.driver.guard"
     "check",
     ["change", "converged", "correlation", "dispatch", "node", "owner", "plan", "state"],
 )
-def test_a_broken_invariant_fails_the_test_unless_the_checks_are_off(check, monkeypatch):
+def test_the_stepping_cluster_raises_on_a_broken_invariant_only_while_invariant_checks_are_enabled(
+    check, monkeypatch
+):
     def finds(*_values, **_named):
         raise AssertionError("g-0: two leases")
 

@@ -93,7 +93,7 @@ def test_the_stepping_world_detects_a_falsely_confirmed_destroy():
         world.settle()
 
 
-def test_only_a_memory_provider_can_be_scripted():
+def test_the_stepping_world_refuses_fault_scripting_unless_its_provider_is_the_in_memory_provider():
     world, _ = a_world_without_an_account()
     with pytest.raises(ValueError, match="can be scripted"):
         _ = world.provider

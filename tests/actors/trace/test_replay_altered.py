@@ -161,7 +161,9 @@ def test_a_replay_difference_names_the_line_node_field_and_both_values(
         ("first_attempt", 7, None),
     ],
 )
-def test_a_changed_header_is_reported_at_the_first_message_that_differs(log, place, value, field):
+def test_replaying_a_trace_with_an_edited_header_reports_the_state_field_that_the_edit_affects(
+    log, place, value, field
+):
     _, found = changed(log, "header", place, value)
     assert found.difference is not None
     assert field in (None, found.difference.field)

@@ -79,7 +79,7 @@ def test_replay_treats_exceptions_of_the_same_type_as_equal():
     ],
     ids=["a field", "gone", "there", "only a checksum"],
 )  # fmt: skip
-def test_a_node_difference_names_the_field_and_both_values(
+def test_a_node_that_differs_between_run_and_replay_is_reported_with_the_field_and_both_values(
     run, replayed, field, expected, found, words
 ):
     unlike = unlike_state(line_of(run, NODE), replayed, [NODE])
@@ -105,7 +105,7 @@ def test_a_node_changed_only_in_the_run_or_only_in_the_replay_is_reported(in_run
     assert unlike.reason.endswith(end)
 
 
-def test_state_differences_describe_attempt_ids_unrecorded_messages_and_many_nodes():
+def test_replay_mismatch_text_explains_a_wrong_attempt_counter_an_untraced_message_and_many_changed_nodes():
     allocator = unlike_state(line_of(STATE), replace(STATE, next_attempt_id=10), [])
     assert (allocator.field, allocator.found) == ("next_attempt_id", "10")
     assert "the replay has 10 and 1" in allocator.reason
@@ -134,12 +134,14 @@ def test_state_differences_describe_attempt_ids_unrecorded_messages_and_many_nod
     ],
     ids=["more", "another", "fewer"],
 )  # fmt: skip
-def test_differing_executor_calls_are_described(calls, answers, reason):
+def test_replay_explains_how_its_executor_calls_differ_from_those_of_the_recorded_run(
+    calls, answers, reason
+):
     unlike = unlike_calls(calls, answers)
     assert (unlike.reason, unlike.node, unlike.field) == (reason, None, "calls")
 
 
-def test_a_differing_effect_and_a_missing_plan_are_described():
+def test_replay_explains_a_provider_call_that_differs_from_the_recorded_run_and_a_missing_plan():
     other = replace(EFFECT, command=replace(CREATE, adopt_only=True))
     assert unlike_effects([other], [SubmitAnswer(ONE, effect=effect_mark(EFFECT).sum)]).reason == (
         "the effect op(1,1) of n-0, a create_lease, is not the one that the run submitted under "
@@ -158,7 +160,7 @@ def test_the_plan_checksum_covers_every_field_of_the_plan():
     assert submitted == mark
 
 
-def test_the_plan_checksum_has_only_a_count_when_many_nodes_are_held_back():
+def test_a_traced_plan_checksum_covers_the_names_of_a_few_waiting_nodes_but_only_the_count_of_many():
     plan = ReconcilePlan((), 1)
     names = [f"n-{number}" for number in range(NAMED_MAX + 1)]
     few = [plan_mark(plan, [], None, some) for some in (names[1:], set(names[1:]), names[:-1])]

@@ -81,7 +81,7 @@ def test_replay_json_has_counts_node_state_and_node_history(log):
     assert (story, story[-1]) == (sorted(set(story)), found.state["sequence"])
 
 
-def test_replay_until_stops_after_the_given_message(log):
+def test_replay_with_the_until_flag_stops_after_the_given_message(log):
     numbers = sequences(log)
     found = [report(log, "--state", "--until", number) for number in [0, *numbers]]
     assert [(one.messages, one.state["sequence"], one.equal) for one in found] == [
@@ -105,7 +105,7 @@ def test_replay_handles_a_two_megabyte_line(log):
     assert (report(log).exit_code, report(log).torn is not None) == (0, True)
 
 
-def test_a_line_without_a_digest_is_not_counted_as_compared(log):
+def test_replay_does_not_count_a_trace_line_as_compared_if_the_line_lacks_a_state_checksum(log):
     lines = log.read_bytes().splitlines(keepends=True)
     fields = msgspec.json.decode(lines[3])
     del fields["digest"]

@@ -73,7 +73,7 @@ def test_the_trace_of_a_simulated_run_replays_identically(tmp_path, seed):
     assert (quick.difference, quick.state) == (None, full.state)
 
 
-def test_a_trace_from_before_repair_share_existed_replays_identically(tmp_path):
+def test_a_trace_from_before_the_repair_share_setting_existed_replays_identically(tmp_path):
     # given a run without a limit for repairs, in which six nodes are lost at once
     every = replace(group(count=6), repair_share=1.0)
     run = Recording(tmp_path / "life.jsonl", shape(every))
@@ -95,7 +95,7 @@ def test_a_trace_from_before_repair_share_existed_replays_identically(tmp_path):
     assert replay.difference is None
 
 
-def test_every_kind_of_message_replays_equal(tmp_path):
+def test_a_trace_containing_every_type_of_driver_message_replays_identically(tmp_path):
     path, dice, policy = tmp_path / "life.jsonl", random.Random(4), RetryPolicy(jitter=0.5, seed=9)
     world = SteppingWorld(shape(group(count=4)), retry=policy)
     writer = trace_world(world, path, policy)
@@ -172,7 +172,9 @@ def raises(operation):
 
 
 @pytest.mark.parametrize("answer", [lambda _: True, lambda _: False, raises])
-def test_refused_expired_and_withdrawn_operations_replay_equal(run, answer):
+def test_a_trace_with_refused_timed_out_and_cancelled_provider_calls_replays_identically(
+    run, answer
+):
     run.effects.refuses = "the queue is full"
     run.begin()
     run.effects.refuses = None

@@ -188,7 +188,9 @@ def test_unknown_or_unencodable_messages_are_traced_only_by_type_name(path, log)
     assert "a message cannot be encoded" in "".join(log)
 
 
-def test_redact_changes_shape_and_messages_before_they_are_written(path):
+def test_the_trace_writer_applies_its_redact_callback_to_the_shape_and_messages_before_writing(
+    path,
+):
     bare = msgspec.structs.replace(SHAPE, groups=())
 
     def redact(value):

@@ -393,7 +393,7 @@ def test_enter_cancels_the_dialog_that_would_end_the_run(page, address):
     assert not [url for url in page.requested if url.endswith("/down")]
 
 
-def test_dashboard_actions_need_confirmation_and_treat_files_as_the_dialog_says(
+def test_dashboard_actions_ask_for_confirmation_in_a_dialog_that_correctly_says_which_files_are_kept(
     page, address, desk
 ):
     desk.up("files", FILES, files={"look.sh": LOOK})

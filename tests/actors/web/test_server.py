@@ -184,7 +184,9 @@ def test_the_api_reports_a_paused_or_dead_reconciler_and_can_still_end_the_run(
 
 
 @pytest.mark.process
-def test_the_api_rents_only_with_the_current_quote(site, user, shop):
+def test_the_dashboard_api_rents_more_machines_only_if_the_request_confirms_the_current_price(
+    site, user, shop
+):
     # given a run that rents, and a quote from before a rise of the price
     shop.write(count=0)
     user("up -d --yes")

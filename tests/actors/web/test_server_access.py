@@ -108,7 +108,9 @@ def test_oversized_headers_are_refused_and_the_token_is_not_logged(site, caplog,
     assert site.token not in caplog.text + "".join(capfd.readouterr())
 
 
-def test_idle_unauthenticated_connections_are_evicted_before_the_owners(site, monkeypatch):
+def test_a_full_dashboard_server_drops_idle_unauthenticated_connections_and_keeps_authenticated_ones(
+    site, monkeypatch
+):
     monkeypatch.setattr(access, "CONNECTIONS_MAX", 8)
     monkeypatch.setattr(access, "STRANGER_S", 3600)
     request = f"GET /api/runs HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {site.token}\r\n"

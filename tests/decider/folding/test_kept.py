@@ -38,7 +38,9 @@ def started(node, session=SESSION):
     return answered(node, BootstrapStarted(session), at(500))
 
 
-def test_an_early_join_report_is_applied_once_the_session_is_known(unknown):
+def test_a_nodes_join_reported_before_its_start_call_returns_is_applied_when_the_call_returns(
+    unknown,
+):
     node = started(fold(fold(unknown, JOINED), SwactorJoined(SESSION, "swactor-2")))
 
     assert (node.record.stage, node.kept) == (NodeStage.SWACTOR_JOINED, ())
@@ -46,21 +48,27 @@ def test_an_early_join_report_is_applied_once_the_session_is_known(unknown):
 
 
 @pytest.mark.parametrize("end", ENDS, ids=str)
-def test_an_early_end_report_fails_the_attempt_once_the_session_is_known(unknown, end):
+def test_a_session_end_reported_before_the_start_call_returns_fails_the_node_when_the_call_returns(
+    unknown, end
+):
     node = started(fold(fold(unknown, end), seen(BootstrapStage.SSH_READY)))
 
     assert node.record.stage is NodeStage.FAILED
     assert node.retry.consecutive_failures == unknown.retry.consecutive_failures + 1
 
 
-def test_a_buffered_join_is_applied_before_a_buffered_end(unknown):
+def test_a_node_becomes_ready_if_its_session_end_and_then_its_join_arrive_before_the_start_call_returns(
+    unknown,
+):
     node = fold(fold(unknown, CLOSED), JOINED)
 
     assert started(node).record.ready
     assert started(fold(node, seen(BootstrapStage.CANCELLED))) == started(node)
 
 
-def test_a_buffered_earlier_stage_does_not_replace_a_later_stage(unknown):
+def test_startup_stages_reported_out_of_order_before_the_start_call_returns_keep_the_furthest_stage(
+    unknown,
+):
     node = fold(unknown, seen(BootstrapStage.BOOT_CHECKING, 10))
 
     facts = started(fold(node, seen(BootstrapStage.SSH_READY, 3))).record.bootstrap
@@ -70,26 +78,30 @@ def test_a_buffered_earlier_stage_does_not_replace_a_later_stage(unknown):
 
 @pytest.mark.parametrize("end", [BootstrapStage.CONVERGED, BootstrapStage.CLOSED])
 @pytest.mark.parametrize("stage", WAY)
-def test_stage_reports_after_a_buffered_end_are_ignored(stage, end):
+def test_a_startup_stage_reported_after_the_session_end_is_ignored_even_before_the_start_call_returns(
+    stage, end
+):
     node = fold(w.deleting(fold(starting(), JOINED)), seen(end))
 
     assert started(fold(node, seen(stage))).record.bootstrap.last_stage is end
 
 
-def test_buffered_reports_of_another_session_are_dropped(unknown):
+def test_an_early_join_report_is_dropped_if_the_start_call_returns_a_different_session_id(unknown):
     node = started(fold(unknown, JOINED), 42)
 
     assert (node.record.stage, node.kept) == (NodeStage.BOOTSTRAP_RUNNING, ())
 
 
-def test_a_duplicate_of_a_buffered_report_is_ignored(unknown):
+def test_a_join_reported_twice_before_the_nodes_start_call_returns_is_buffered_only_once(unknown):
     node = fold(unknown, JOINED)
 
     assert observe(node, JOINED, w.T0, w.POLICY) is node
     assert refusal(node, JOINED) == "kept already"
 
 
-def test_the_buffer_of_early_reports_keeps_only_the_newest(unknown):
+def test_only_the_newest_of_many_reports_that_arrive_before_a_nodes_start_call_returns_are_buffered(
+    unknown,
+):
     for number in range(100):
         unknown = fold(unknown, BootstrapClosed(number))
 
@@ -97,7 +109,9 @@ def test_the_buffer_of_early_reports_keeps_only_the_newest(unknown):
 
 
 @pytest.mark.parametrize("first", [JOINED, *ENDS], ids=str)
-def test_output_reports_do_not_evict_a_buffered_join_or_end(unknown, first):
+def test_a_flood_of_output_before_a_nodes_start_call_returns_does_not_evict_its_join_or_end_report(
+    unknown, first
+):
     node = fold(unknown, first)
     for line in range(100):
         node = fold(node, seen(BootstrapStage.STDOUT_STREAMING, line))
@@ -106,7 +120,7 @@ def test_output_reports_do_not_evict_a_buffered_join_or_end(unknown, first):
     assert started(node).record.bootstrap.last_stdout_seq == 99
 
 
-def test_the_first_of_several_buffered_ends_gives_the_failure_reason():
+def test_the_first_of_two_session_ends_reported_before_the_start_call_returns_gives_the_failure_reason():
     node = started(fold(fold(starting(), FAILED), CLOSED))
 
     assert (node.record.failed_reason, node.active_bootstrap) == ("exit 1", SESSION)
@@ -122,13 +136,15 @@ def test_the_first_of_several_buffered_ends_gives_the_failure_reason():
     ],
     ids=str,
 )
-def test_buffered_reports_are_dropped_when_no_session_can_exist(answer, kept):
+def test_a_nodes_buffered_startup_reports_are_dropped_only_when_a_lookup_proves_it_was_never_started(
+    answer, kept
+):
     node = fold(w.dispatched(w.unsure_start(), at(500)), JOINED)
 
     assert answered(node, answer, at(500)).kept == kept
 
 
-def test_buffered_reports_are_dropped_when_the_start_or_the_attempt_fails():
+def test_a_nodes_buffered_startup_reports_are_dropped_when_its_start_call_fails_or_the_node_is_lost():
     node = fold(starting(), JOINED)
 
     assert answered(node, BootstrapAbsent(), at(500)).kept == ()
@@ -136,7 +152,7 @@ def test_buffered_reports_are_dropped_when_the_start_or_the_attempt_fails():
     assert w.lost(node).kept == ()
 
 
-def test_a_session_found_during_cleanup_gets_its_buffered_reports():
+def test_a_start_call_returning_for_a_deleted_node_records_its_earlier_join_without_making_it_ready():
     node = started(w.deleting(fold(starting(), JOINED)))
 
     assert (node.active_bootstrap, node.record.ready) == (SESSION, False)

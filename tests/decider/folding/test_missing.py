@@ -116,14 +116,14 @@ def test_a_starting_node_continues_its_startup_while_missing_from_the_listing(no
     assert next_step(missed(node)) == step
 
 
-def test_an_unlisted_node_that_becomes_ready_is_still_looked_up():
+def test_a_machine_missing_from_the_providers_list_is_looked_up_directly_even_if_its_node_becomes_ready():
     node = answered(missed(w.handing_over()), w.ACCEPTED)
 
     assert node.record.ready
     assert next_step(node) == "LookupEndpoint"
 
 
-def test_an_unlisted_machine_without_an_endpoint_is_lost_when_the_lookup_misses_it():
+def test_a_booting_node_fails_when_both_the_providers_list_and_a_direct_lookup_miss_its_machine():
     gone = answered(missed(w.looking_up()), ABSENT)
 
     assert "a direct look does not find it either" in gone.record.failed_reason
@@ -143,17 +143,17 @@ def test_a_redundant_missing_machine_report_is_refused(node, reason):
     assert refusal(node, MISSING) == reason
 
 
-def test_a_node_lost_report_fails_an_unlisted_node_without_a_lookup():
+def test_a_node_missing_from_the_providers_list_fails_without_a_lookup_once_it_is_reported_lost():
     assert fold(missed(w.ready()), w.GONE).record.failed_reason == "the node is lost: gone"
 
 
-def test_inconclusive_lookups_back_off():
+def test_an_inconclusive_lookup_of_a_possibly_missing_machine_is_retried_after_a_backoff():
     unsure = answered(looked_for(w.ready()), m.LeaseAbsent(conclusive=False), at(10))
 
     assert unsure.retry.next_effect_at == at(20)
 
 
-def test_a_failed_lookup_does_not_delay_the_cleanup():
+def test_a_failed_machine_lookup_causes_no_backoff_for_a_node_that_is_being_deleted():
     node = answered(w.deleting(looked_for(w.ready())), w.failed("no answer"), at(10))
 
     assert node.retry.next_effect_at is None

@@ -37,7 +37,7 @@ def refused(node, news):
 # -- the join and the hand-over -------------------------------------------------------------------
 
 
-def test_a_join_is_stored_and_a_deleting_node_keeps_its_stage():
+def test_a_nodes_join_is_always_recorded_but_advances_its_stage_only_if_the_node_is_still_wanted():
     facts = SwactorFacts("swactor-1", at(3))
     progress = join_progress(w.unsure_start(), at(3), w.POLICY)
 
@@ -49,7 +49,7 @@ def test_a_join_is_stored_and_a_deleting_node_keeps_its_stage():
 
 
 @pytest.mark.parametrize("end", [CLOSED, seen(Stage.CONVERGED)], ids=str)
-def test_a_session_that_closes_after_the_join_makes_the_node_ready(end):
+def test_a_node_becomes_ready_when_its_startup_session_closes_after_it_has_joined_the_cluster(end):
     # given a hand-over that is still pending
     node = fold(w.handing_over(), end, at(5))
     assert node.record.ready
@@ -89,7 +89,7 @@ def test_a_session_that_ends_before_the_join_fails_the_attempt(end):
     assert node.progress is None
 
 
-def test_the_reason_of_a_failed_stage_has_the_nodes_own_message():
+def test_a_startup_failure_reason_names_the_failed_stage_and_includes_the_nodes_error_message():
     reasons = [fold(bootstrapping(), end).record.failed_reason for end in ENDS[-2:]]
 
     assert reasons == [
@@ -126,7 +126,9 @@ def test_a_lost_node_fails_at_any_stage(node):
 
 
 @pytest.mark.parametrize(("lost_at", "count"), [(9, 6), (68.999, 6), (69, 1), (1000, 1)])
-def test_a_node_lost_within_a_minute_of_ready_continues_its_failure_count(lost_at, count):
+def test_a_lost_nodes_failure_count_is_reset_only_if_the_node_had_been_ready_for_a_minute(
+    lost_at, count
+):
     node = w.answered(w.with_failures(w.handing_over(), 5), w.ACCEPTED, at(9))
 
     assert w.lost(node, at(lost_at)).retry.consecutive_failures == count
@@ -160,7 +162,9 @@ def test_a_stage_report_changes_only_the_session_fields_of_the_node_record():
 
 
 @pytest.mark.parametrize(("earlier", "later"), list(pairwise(WAY)))
-def test_a_later_stage_renews_the_join_deadline_and_an_earlier_one_is_ignored(earlier, later):
+def test_reporting_a_later_startup_stage_renews_the_startup_deadline_and_an_earlier_stage_is_ignored(
+    earlier, later
+):
     before = observe(bootstrapping(), seen(earlier), at(1), w.POLICY)
     assert before.record.bootstrap.last_stage is earlier
 
@@ -171,7 +175,7 @@ def test_a_later_stage_renews_the_join_deadline_and_an_earlier_one_is_ignored(ea
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
-def test_a_report_with_an_earlier_stage_updates_only_the_output_positions():
+def test_a_report_of_an_already_passed_startup_stage_updates_only_the_output_line_counters():
     facts = facts_after(seen(Stage.BOOT_CHECKING, 3, 4), seen(Stage.SSH_READY, 5, 2))
 
     assert facts == BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 5, 4, at(1), Stage.BOOT_CHECKING)
@@ -184,7 +188,7 @@ def test_stdout_and_stderr_positions_are_stored_independently(stdout, stderr):
     assert (facts.last_stdout_seq, facts.last_stderr_seq) == (stdout, stderr)
 
 
-def test_a_stream_error_neither_ends_the_session_nor_hides_later_stages():
+def test_an_output_stream_error_during_node_startup_does_not_prevent_recording_later_startup_stages():
     error, checking = seen(Stage.STREAM_ERROR), seen(Stage.BOOT_CHECKING)
 
     facts = facts_after(checking, error, error, seen(Stage.SSH_READY))
@@ -192,7 +196,7 @@ def test_a_stream_error_neither_ends_the_session_nor_hides_later_stages():
     assert facts_after(error, checking).last_stage is Stage.BOOT_CHECKING
 
 
-def test_copy_progress_renews_the_join_deadline_and_keeps_the_stage():
+def test_progress_in_copying_files_to_a_node_renews_its_startup_deadline_without_changing_its_stage():
     node = bootstrapping()
     for second in 3, 5:
         progress = join_progress(node, at(second), w.POLICY)
@@ -250,12 +254,14 @@ DELETED = "the node is being deleted already"
         (fold(joined(), seen(Stage.STREAM_ERROR)), seen(Stage.STREAM_ERROR), NOTHING_NEW),
     ],
 )
-def test_an_irrelevant_session_report_is_refused_with_a_reason(node, news, reason):
+def test_a_startup_report_that_does_not_fit_the_nodes_current_state_is_refused_with_a_reason(
+    node, news, reason
+):
     assert refused(node, news) == reason
 
 
 @pytest.mark.parametrize("news", [w.JOINED, *ENDS, seen(Stage.SSH_READY)], ids=str)
-def test_a_report_of_another_session_is_ignored(news):
+def test_a_startup_report_is_ignored_unless_its_session_id_is_the_nodes_active_session(news):
     other = replace(news, session_id=40)
 
     assert refused(bootstrapping(), other) == "session 40 is not active, 41 is"

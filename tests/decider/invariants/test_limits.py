@@ -36,7 +36,7 @@ def test_invariant_checks_report_violations_of_limit_plan_and_message_rules(says
     assert_reported(says, check)
 
 
-def test_the_ownership_check_accepts_nodes_that_only_the_driver_changed():
+def test_the_invariant_that_only_the_driver_changes_nodes_holds_when_they_match_the_drivers_copy():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 

@@ -55,7 +55,9 @@ def test_a_lost_job_resumes_without_using_a_retry_while_it_saves_new_checkpoints
 
 
 @pytest.mark.parametrize("shape", [job(retries=1, **KEYS), gang(count=2, retries=1, **SHARING)])
-def test_free_retries_after_checkpoints_are_limited_and_reset_by_a_restart(shape, monkeypatch):
+def test_extra_retries_earned_by_saving_checkpoints_are_capped_and_a_manual_restart_resets_the_cap(
+    shape, monkeypatch
+):
     monkeypatch.setattr("cluster_reconciler.decider.life.FREE_TRIES", 2)
     world = World(shape)
 
@@ -79,7 +81,9 @@ def test_free_retries_after_checkpoints_are_limited_and_reset_by_a_restart(shape
         (LifeEnd(1, EndCause.TIME_LIMIT), "on-failure", False),
     ],
 )
-def test_only_a_preemption_after_a_checkpoint_earns_a_free_retry(end, restart, goes_on):
+def test_a_checkpointed_job_gets_an_extra_retry_only_if_it_was_interrupted_by_losing_its_machine(
+    end, restart, goes_on
+):
     world = World(job(retries=0, restart=restart, **KEYS))
     save(world, "/copy")
 
@@ -210,7 +214,7 @@ def test_a_restarting_gang_waits_for_the_checkpoints_of_all_members_before_setup
     assert [life.shared for life in lives] == [("/results/g-0", "/results/g-1")] * 2
 
 
-def test_members_that_stay_on_their_machines_keep_their_own_checkpoints():
+def test_no_checkpoint_is_uploaded_to_a_gang_member_that_restarts_on_its_existing_machine():
     world = World(gang(count=2, **KEYS))
     save(world, "/copy")
 

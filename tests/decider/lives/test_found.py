@@ -9,7 +9,7 @@ from tests.kits.decider.lives_kit import World, gang, job
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
-def test_the_setup_session_is_not_adopted_after_an_ambiguous_command_start():
+def test_a_job_whose_start_call_times_out_after_its_setup_still_runs_its_command_exactly_once():
     # Given a job whose command's first start never reaches the machine
     world = World(job(setup="install"))
     world.provider.script.start("g-0").fail(TimeoutError("no answer"))
@@ -23,7 +23,7 @@ def test_the_setup_session_is_not_adopted_after_an_ambiguous_command_start():
     assert world.states == {"g-0": "running"}
 
 
-def test_outputs_are_fetched_from_a_machine_that_ran_a_start_unknown_to_the_state():
+def test_outputs_are_fetched_from_a_machine_that_ran_a_command_the_reconciler_has_no_record_of():
     # Given a machine that has run a later life than the setup that the state knows
     world = World(job(setup="install", outputs=("model.pt",)))
     identity, lives = world.identity("g-0"), world.provider.lives
@@ -38,7 +38,7 @@ def test_outputs_are_fetched_from_a_machine_that_ran_a_start_unknown_to_the_stat
     assert (list(lives.fetched), world.live) == ([identity], frozenset())
 
 
-def test_a_gang_succeeds_when_the_delayed_stop_of_a_lost_member_reveals_its_success():
+def test_a_gang_succeeds_if_stopping_a_lost_member_later_reveals_that_it_had_exited_with_0():
     # Given a gang in which one member has succeeded, and the other has too, unreported
     world = World(gang(count=2, restart_on="new-machine"))
     world.exit("g-1")

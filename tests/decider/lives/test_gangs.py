@@ -81,7 +81,7 @@ def test_lost_members_are_replaced_at_once_and_the_others_keep_their_machines():
     assert "g-2 stopping its command: g-0 has failed" in world.told("progress")
 
 
-def test_a_member_that_is_done_and_loses_its_machine_does_not_break_the_gang():
+def test_a_gang_succeeds_without_a_restart_when_an_already_finished_member_loses_its_machine():
     world = World(gang())
     world.exit("g-0")
 
@@ -133,7 +133,7 @@ def test_restart_stop_and_start_of_a_member_apply_to_the_whole_gang():
     assert set(world.running) == set(RANKS)
 
 
-def test_new_machine_gangs_and_service_gangs_restart_all_members_together():
+def test_one_failure_restarts_all_members_of_a_service_gang_and_of_a_gang_set_to_get_new_machines():
     world = World(gang(restart_on="new-machine"), service("s", 2, together=True))
     world.exit("g-2")
 
@@ -143,7 +143,7 @@ def test_new_machine_gangs_and_service_gangs_restart_all_members_together():
     assert len(world.running) == 5 and world.provider.world.creations() == 8
 
 
-def test_a_sweep_runs_tasks_in_index_order_on_at_most_parallel_machines():
+def test_tasks_run_in_index_order_on_no_more_machines_than_the_parallel_setting_allows():
     world = World(job(count=12, parallel=2, restart="never"))
     assert world.status("g-5").waits_for == "its turn (parallel = 2)"
     assert world.cluster.converged and world.status().counts.queued == 10

@@ -65,7 +65,7 @@ def test_a_partial_gang_releases_machines_after_15_minutes_but_keeps_queued_requ
     assert not world.status().warnings and not world.cluster.state.gatherings
 
 
-def test_released_members_request_machines_as_soon_as_a_queued_member_gets_a_machine():
+def test_a_gang_that_gave_up_its_machines_requests_them_again_once_its_queued_member_gets_a_machine():
     world = Queue(impatient(gather_timeout=900), slots=2)
     world.run(1)
     world.provider.slots = 0
@@ -110,7 +110,7 @@ def test_two_gangs_that_block_each_other_both_finish(count, first):
     assert set(world.states.values()) == {"succeeded"}
 
 
-def test_a_long_setup_or_image_pull_does_not_trigger_the_gather_timeout():
+def test_a_slow_setup_or_image_pull_does_not_trigger_a_gangs_timeout_for_getting_all_its_machines():
     world = Queue(impatient(setup="install"), slots=2)
     world.provider.slots, world.provider.pulling = 3, {"g-2"}
     world.exit("g-0")
@@ -123,7 +123,7 @@ def test_a_long_setup_or_image_pull_does_not_trigger_the_gather_timeout():
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_a_gang_released_while_a_replacement_is_queued_resumes_from_its_checkpoints():
+def test_a_gang_that_gives_up_its_machines_while_awaiting_a_replacement_resumes_from_its_checkpoints():
     world = Queue(impatient(count=2, outputs=("ckpt",), retries=1), slots=2)
     world.run(3 * LIMIT)
     world.provider.slots = 1
@@ -141,7 +141,7 @@ def test_a_gang_released_while_a_replacement_is_queued_resumes_from_its_checkpoi
     assert world.node("g-0").life.resumes == "/results/g-0" and world.node("g-0").life.tries == 1
 
 
-def test_a_released_member_keeps_its_newest_created_or_restored_files_up_to_a_limit(
+def test_a_gang_member_giving_up_its_machine_has_its_newest_files_fetched_up_to_a_size_limit(
     tmp_path, monkeypatch
 ):
     work = tmp_path / "work"
@@ -161,7 +161,9 @@ def test_a_released_member_keeps_its_newest_created_or_restored_files_up_to_a_li
     assert files.left_behind(str(tmp_path), str(work)) == ["old"]
 
 
-def test_a_released_member_does_not_fetch_its_inputs(tmp_path):
+def test_input_data_is_excluded_from_the_files_fetched_when_a_gang_member_gives_up_its_machine(
+    tmp_path,
+):
     (tmp_path / "data").mkdir()
     (tmp_path / "inputs.list").write_text("restored\0data\0data/set\0")
     files.note_start(str(tmp_path), [])
@@ -174,7 +176,7 @@ def test_a_released_member_does_not_fetch_its_inputs(tmp_path):
     assert not [path for path in paths if "data" in path]
 
 
-def test_a_partial_gang_keeps_unrented_machines_once_its_command_has_run_there():
+def test_a_gang_missing_a_member_keeps_its_cost_free_machines_if_its_command_has_already_run_on_them():
     world = World(impatient(count=2), retry=SLOW_RETRIES)
     world.provider.capacity = 1
     world.lose("g-1")
@@ -185,7 +187,7 @@ def test_a_partial_gang_keeps_unrented_machines_once_its_command_has_run_there()
     assert world.status("g-0").waits_for.endswith("keeps its own, with its files, until `stop g`")
 
 
-def test_a_released_member_keeps_no_slot_on_its_host():
+def test_a_gang_member_that_gives_up_waiting_for_the_other_members_frees_its_host_slot():
     world = World(impatient(count=0), retry=SLOW_RETRIES)
     world.provider.script.create("g-1").play(refuses("no slot"), None)
     world.change(impatient(count=2))
@@ -205,7 +207,7 @@ def renting(*groups):
     return world
 
 
-def test_a_released_gang_rents_again_only_after_the_missing_member_has_a_machine():
+def test_a_gang_that_gave_up_its_machines_rents_again_only_after_its_missing_member_gets_a_machine():
     world = renting(impatient(count=2))
     world.provider.capacity = 0
 
@@ -230,7 +232,7 @@ def test_a_gang_that_exceeds_its_quota_stops_renting_until_it_is_restarted():
     world.run_until(lambda: len(world.running) == 2, 1)
 
 
-def test_a_changed_gather_timeout_counts_from_the_original_start_and_keeps_machines():
+def test_raising_the_gather_timeout_setting_keeps_a_waiting_gangs_machines_and_its_elapsed_time():
     world = Queue(impatient(), slots=2)
     world.run(LIMIT - 1)
 
@@ -242,7 +244,9 @@ def test_a_changed_gather_timeout_counts_from_the_original_start_and_keeps_machi
 
 
 @pytest.mark.parametrize("end", [lambda w: w.order("stop", "g"), lambda w: w.change(group("g"))])
-def test_the_gather_timer_is_dropped_when_the_gang_is_stopped_or_dissolved(end):
+def test_a_gangs_timer_for_getting_all_its_machines_is_dropped_when_it_is_stopped_or_no_longer_a_gang(
+    end,
+):
     world = Queue(impatient(), slots=2)
     world.run(LIMIT / 2)
 
@@ -265,7 +269,7 @@ def test_the_gather_timeout_and_its_backoff_continue_across_takeovers():
     assert machines(world) == {"g-2": 3} and world.status("g-0").until == until
 
 
-def test_a_gang_completed_without_a_reconciler_starts_despite_an_expired_timeout():
+def test_takeover_starts_a_gang_that_got_all_its_machines_meanwhile_even_if_its_wait_has_timed_out():
     world = Queue(impatient(), slots=2)
     world.provider.slots = 3
 
@@ -274,7 +278,7 @@ def test_a_gang_completed_without_a_reconciler_starts_despite_an_expired_timeout
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_a_takeover_gives_an_overdue_partial_gang_30_seconds_and_keeps_its_round_count():
+def test_takeover_gives_a_timed_out_incomplete_gang_30_more_seconds_and_remembers_earlier_timeouts():
     world = Queue(impatient(), slots=2)
 
     world.take_over(down=2 * LIMIT)

@@ -38,7 +38,7 @@ def test_a_failing_host_is_reported_and_avoided_and_every_job_succeeds(restart_o
     assert blamed(world) == [f"None {warning}"]
 
 
-def test_jobs_that_failed_on_a_bad_host_rerun_with_their_outputs_after_a_success():
+def test_jobs_that_failed_on_a_bad_host_resume_from_their_outputs_once_a_job_succeeds_on_another_host():
     world = Fleet(job(count=7, retries=1, outputs=("log",)), fails=on("a"), seconds=60)
     world.work(until=lambda: world.results["failed"] == 3)
     assert not world.told(EventKind.PROGRESS)
@@ -95,7 +95,7 @@ def test_tasks_that_fail_on_every_host_end_without_a_host_being_blamed(keys, mos
     assert not blamed(world)
 
 
-def test_tries_spent_on_a_bad_host_are_refunded_even_if_the_job_fails_everywhere():
+def test_failures_on_a_bad_host_do_not_use_up_retries_even_for_a_job_that_fails_on_every_host():
     world = Fleet(job(count=5), fails=lambda index, host: host == "a" or index == 0, seconds=30)
 
     world.work()
@@ -118,7 +118,9 @@ def test_with_zero_retries_a_task_that_fails_after_another_has_succeeded_runs_on
 
 
 @pytest.mark.parametrize("keys", [{"restart": "never"}, {"retries": 0}])
-def test_without_retries_no_job_runs_twice_and_a_bad_host_fails_only_three_jobs(keys):
+def test_with_retries_disabled_each_job_runs_once_and_a_bad_host_is_avoided_after_three_failures(
+    keys,
+):
     world = Fleet(job(count=9, **keys), fails=on("a"), seconds=30)
 
     world.work()
@@ -176,7 +178,7 @@ def test_a_job_keeps_its_machine_while_it_has_a_try_left():
     assert not world.status().warnings
 
 
-def test_a_bad_host_is_used_if_no_other_remains_and_retries_there_are_finite():
+def test_a_job_runs_on_a_known_bad_host_if_it_is_the_only_host_and_fails_after_limited_retries():
     world = Fleet(job(count=3, retries=2), fails=on("a"), hosts="ab")
     world.order("stop", "g-2")
     world.work()
@@ -215,7 +217,7 @@ def test_a_resumed_host_gets_jobs_again_also_after_a_takeover():
     assert not world.status().warnings
 
 
-def test_a_retry_waiting_for_another_host_suggests_hosts_resume():
+def test_a_retry_waiting_for_another_host_suggests_the_hosts_resume_command():
     world = Fleet(job(count=3, retries=1), fails=on("a"), hosts="ab", queues=True)
     world.order("stop", "g-2")
     world.exit("g-1")
@@ -254,7 +256,7 @@ def test_stopped_jobs_and_gangs_get_no_tries_refunded_for_a_bad_host():
     assert (world.starts("g-0"), world.starts("g-1"), world.starts("h-0")) == ("aa", "b", "cc")
 
 
-def test_a_host_stays_avoided_while_three_jobs_have_failed_only_there():
+def test_a_host_counts_as_bad_only_while_at_least_three_jobs_have_failed_on_it_and_nowhere_else():
     here, there = Setback("a", T0, 1), Setback("b", T0, 1)
     lives = {f"g-{n}": Life(host="a", setbacks=(here,)) for n in range(4)}
     judge = Judge(lives | {"g-4": Life(host="c")})

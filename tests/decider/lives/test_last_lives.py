@@ -35,7 +35,7 @@ def test_a_clean_stop_at_the_wall_time_does_not_use_a_retry(make):
     assert world.running["g-0"].life.resumes.startswith("/results")
 
 
-def test_wall_times_without_progress_use_up_the_tries():
+def test_a_job_that_keeps_hitting_its_wall_time_without_progress_uses_up_its_retries_and_fails():
     world = World(job(retries=1))
 
     for _ in range(2):
@@ -48,7 +48,7 @@ def test_wall_times_without_progress_use_up_the_tries():
     )
 
 
-def test_a_member_that_crashes_on_the_stop_of_its_gang_loses_no_try():
+def test_a_gang_member_that_crashes_while_being_stopped_at_the_wall_time_uses_no_retry():
     world = World(gang(count=2, retries=0))
 
     expire(world, "g-0", EndCause.STOPPED)
@@ -58,7 +58,7 @@ def test_a_member_that_crashes_on_the_stop_of_its_gang_loses_no_try():
     assert (attempts(world), {*world.states.values()}) == ([3, 4], {"running"})
 
 
-def test_a_lost_machine_costs_no_try_if_its_record_shows_an_interruption():
+def test_a_job_on_a_lost_machine_uses_no_retry_if_it_had_been_stopped_for_lack_of_a_reconciler():
     world = World(job(retries=0))
 
     stop_finds(world, "g-0", EndCause.ORPHANED)

@@ -12,7 +12,7 @@ def sweep(count=3):
     return World(trials, job("best", after=("t",)))
 
 
-def test_a_dependent_job_runs_with_the_successes_once_the_failed_task_is_stopped():
+def test_a_dependent_job_runs_on_the_succeeded_tasks_outputs_once_the_user_stops_the_failed_task():
     world = sweep()
     world.exit("t-0")
     world.exit("t-1", code=1)
@@ -49,7 +49,9 @@ def test_a_dependent_job_is_skipped_when_no_task_has_succeeded():
 
 @pytest.mark.parametrize("verb", ["restart", "start"])
 @pytest.mark.parametrize(("failures", "way"), [(2, "`stop t-1 t-2`"), (6, "`stop t`")])
-def test_starting_a_skipped_job_is_refused_with_a_working_stop_suggestion(verb, failures, way):
+def test_starting_a_job_whose_dependencies_failed_is_refused_with_a_stop_command_that_unblocks_it(
+    verb, failures, way
+):
     world = sweep(failures + 1)
     world.exit("t-0")
     world.exit(*(f"t-{n + 1}" for n in range(failures)), code=1)

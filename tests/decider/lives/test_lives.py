@@ -70,7 +70,9 @@ def test_a_failed_setup_is_tried_again_on_the_same_machine_and_may_be_corrected(
         (service(restart_on="new-machine"), [(1, "run"), (2, "run")]),
     ],
 )
-def test_a_spec_change_restarts_or_replaces_a_node_only_when_needed(changed, commands):
+def test_a_service_restarts_for_a_new_command_is_replaced_for_a_new_image_and_runs_on_for_new_outputs(
+    changed, commands
+):
     world = World(service())
 
     world.change(changed)
@@ -79,7 +81,7 @@ def test_a_spec_change_restarts_or_replaces_a_node_only_when_needed(changed, com
 
 
 @pytest.mark.parametrize("most", [None, 1])
-def test_adding_or_removing_a_lifecycle_replaces_the_groups_machines(most):
+def test_adding_or_removing_a_groups_lifecycle_settings_replaces_its_machines(most):
     plain = replace(group(count=2), max_unavailable=most)
     world = World(plain)
 
@@ -161,7 +163,7 @@ def test_no_machine_is_created_while_an_address_dependency_is_stopped():
     assert not world.live
 
 
-def test_a_command_can_be_marked_ended_before_a_takeover_reaches_its_machine():
+def test_a_nodes_command_can_be_recorded_as_ended_before_the_reconciler_has_reconnected_to_its_machine():
     ready = World(service()).node("g-0")
     found = replace(
         ready, record=replace(ready.record, connection=None, stage=NodeStage.LEASE_CREATED)
@@ -225,7 +227,7 @@ def test_a_lost_machine_and_a_refused_start_cost_a_try_and_a_refused_create_does
 
 
 @pytest.mark.parametrize(("restart", "state"), [("on-failure", "running"), ("never", "failed")])
-def test_a_job_stopped_without_a_reconciler_restarts_for_free_unless_restart_is_never(
+def test_a_job_stopped_for_lack_of_a_reconciler_restarts_without_using_a_retry_unless_restarts_are_off(
     restart, state
 ):
     world = World(job(restart=restart, retries=0))
@@ -236,7 +238,7 @@ def test_a_job_stopped_without_a_reconciler_restarts_for_free_unless_restart_is_
     assert world.states == {"g-0": state}
 
 
-def test_a_machine_with_an_unknown_command_is_set_up_again():
+def test_the_setup_command_is_repeated_on_a_machine_found_running_an_unexpected_command():
     world = World(job(setup="install"))
     world.exit("g-0")
 
@@ -323,7 +325,7 @@ def test_a_start_with_a_lost_reply_is_stopped_without_a_session_lookup():
     assert world.commands() == [(1, "run"), (1, "new")]
 
 
-def test_retries_keep_their_code_while_restart_rerun_and_update_use_the_latest():
+def test_automatic_retries_use_a_jobs_original_code_but_manual_restarts_and_updates_use_the_latest():
     world = World(job(count=3, retries=1), code={"g": "first"})
     world.exit("g-0")
     world.exit("g-1", "g-2", code=1)
@@ -341,7 +343,7 @@ def test_retries_keep_their_code_while_restart_rerun_and_update_use_the_latest()
     assert {n: s.life.code for n, s in world.running.items()} == {"g-1": "third", "g-2": "third"}
 
 
-def test_a_success_survives_stop_and_in_place_changes_but_not_a_new_command():
+def test_a_succeeded_job_reruns_for_a_new_command_but_not_for_a_stop_and_start_or_a_new_retry_limit():
     world = World(job(count=2))
     world.exit("g-0")
 
@@ -452,7 +454,7 @@ def test_a_reconciler_suspended_during_a_fetch_completes_the_fetch_afterwards(
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_changing_outputs_to_unblocks_a_fetch_into_a_full_folder():
+def test_changing_the_outputs_to_setting_unblocks_a_fetch_into_a_full_folder():
     world = World(job(outputs=("a",)))
     full = lambda call, effect: effect() if "/large" in call.argument else refuses("full")(0, 0)
     world.provider.script.fetch("g-0").play(full, None)
@@ -481,7 +483,9 @@ def test_a_drain_waits_for_the_fetch_until_the_outputs_are_abandoned(answer):
 
 
 @pytest.mark.parametrize(("exit_code", "replaced"), [(None, 1), (137, 3)])
-def test_repair_share_delays_lost_nodes_but_not_nodes_with_a_known_exit_code(exit_code, replaced):
+def test_the_repair_share_setting_delays_lost_nodes_but_not_nodes_with_a_known_exit_code(
+    exit_code, replaced
+):
     world = World(group(count=3))
     world.provider.auto_join = False
 

@@ -25,7 +25,7 @@ def test_inserting_a_matrix_value_starts_only_the_new_task():
     assert [node.values["x"] for node in world.status().nodes] == ["a", "c", "b"]
 
 
-def test_a_dependent_job_neither_waits_for_a_removed_row_nor_gets_its_outputs():
+def test_a_dependent_job_neither_waits_for_a_task_removed_from_the_matrix_nor_gets_its_outputs():
     best = job("best", after=("g",))
     world = World(grid("a", "b", "c", outputs=("score",)), best)
     world.exit("g-0", "g-2")
@@ -40,7 +40,7 @@ def test_a_dependent_job_neither_waits_for_a_removed_row_nor_gets_its_outputs():
     assert "its row was taken out of the matrix" in world.told("refused")[-1]
 
 
-def test_the_run_finishes_only_after_the_machine_of_a_removed_row_is_destroyed():
+def test_a_run_finishes_only_after_the_machine_of_a_task_removed_from_the_matrix_is_destroyed():
     world = World(grid("done", "slow", outputs=("saved",)))
     world.exit("g-0")
 
@@ -50,7 +50,7 @@ def test_the_run_finishes_only_after_the_machine_of_a_removed_row_is_destroyed()
     assert "destroyed" not in kinds[kinds.index("finished") :]
 
 
-def test_a_restored_matrix_row_keeps_its_success_or_resumes_from_its_outputs():
+def test_readding_removed_matrix_tasks_keeps_finished_ones_succeeded_and_resumes_interrupted_ones():
     world = World(grid("done", "begun", outputs=("saved",)))
     world.exit("g-0")
     world.change(grid("other", outputs=("saved",)))

@@ -45,7 +45,7 @@ def test_a_dependent_job_reruns_after_a_matrix_task_is_added_changed_or_restarte
     assert world.status().finished and len(world.commands("best-0")) == 2
 
 
-def test_a_dependent_job_reruns_when_a_matrix_row_is_removed_and_when_it_is_restored():
+def test_a_dependent_job_reruns_when_a_task_is_removed_from_the_matrix_and_again_when_it_is_added_back():
     world = World(rows("ab"), BEST)
     finish(world)
 

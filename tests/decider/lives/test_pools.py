@@ -109,7 +109,7 @@ def test_a_pool_machine_with_no_task_left_is_destroyed_even_during_setup():
     assert (turns(world), machines(world)) == ({"g-1": FIRST}, [FIRST])
 
 
-def test_the_pool_resizes_with_parallel_and_lets_running_tasks_finish():
+def test_the_machine_pool_resizes_when_the_parallel_setting_changes_and_lets_running_tasks_finish():
     world = warm(sweep(5, 1))
 
     world.change(sweep(5, 2))
@@ -148,7 +148,7 @@ def test_an_idle_machine_is_kept_for_new_work_until_its_idle_timeout():
     assert world.run_until(lambda: not world.live, within=3600) == 600
 
 
-def test_no_machine_is_rented_before_the_jobs_in_after_have_succeeded():
+def test_a_pool_gets_its_first_machine_only_after_the_jobs_that_its_tasks_depend_on_have_succeeded():
     world = World(job("data", outputs=("set",)), sweep(2, after=("data",)), job("z", after=("g",)))
     assert machines(world) == ["data-0"]
 
@@ -198,7 +198,7 @@ def test_a_pool_machine_reported_lost_is_kept_until_its_running_task_ends():
     assert FIRST not in world.states
 
 
-def test_a_spoiled_pool_machine_is_destroyed_before_its_task_is_retried():
+def test_a_pool_machine_whose_setup_files_a_task_changed_is_destroyed_before_that_task_is_retried():
     world = warm(sweep(2, 2, restart_on="new-machine"))
     world.exit("g-1")
     world.provider.script.destroy("g-0").fail(MachineSpoiled("it has changed lib/a.py"), times=2)
@@ -255,7 +255,9 @@ def test_other_pool_machines_run_all_tasks_when_a_single_setup_fails():
 
 
 @pytest.mark.parametrize("order", [("rerun", "g"), ("restart", "g.pool"), None])
-def test_the_tasks_are_skipped_if_the_setup_fails_everywhere_until_it_is_tried_again(order):
+def test_tasks_are_skipped_when_setup_fails_on_all_pool_machines_and_run_once_a_new_setup_succeeds(
+    order,
+):
     world = World(sweep(3, 2, retries=0), job("z", after=("g",)))
 
     world.exit(FIRST, SECOND, code=1)
@@ -293,7 +295,7 @@ def test_a_run_ends_if_its_tasks_need_the_address_of_a_skipped_service():
 # -- changes and orders ---------------------------------------------------------------------------
 
 
-def test_a_restart_of_the_pool_repeats_the_setup_between_two_tasks():
+def test_restarting_a_machine_pool_reruns_the_setup_on_the_same_machine_after_its_current_task():
     world = warm(sweep(2))
 
     world.order("restart", "g.pool")
@@ -321,7 +323,9 @@ def test_a_restart_of_the_pool_repeats_the_setup_between_two_tasks():
         ),
     ],
 )
-def test_a_change_repeats_only_the_affected_pool_setups_and_tasks(then, starts, rented):
+def test_editing_a_group_that_reuses_machines_reruns_only_the_setups_and_tasks_affected_by_the_edit(
+    then, starts, rented
+):
     world = warm(sweep(2))
 
     world.change(then)
@@ -331,7 +335,7 @@ def test_a_change_repeats_only_the_affected_pool_setups_and_tasks(then, starts, 
     assert not world.live
 
 
-def test_a_success_outlasts_turning_reuse_on():
+def test_a_succeeded_task_is_not_rerun_when_the_machine_reuse_setting_is_turned_on():
     world = World(sweep(2, reuse=False))
     world.exit("g-0")
     world.exit("g-0")
@@ -479,7 +483,7 @@ def test_a_takeover_at_any_point_repeats_no_pool_setup_or_task():
     assert steps > 20
 
 
-def test_a_takeover_attaches_to_the_task_and_keeps_the_others_waiting():
+def test_takeover_keeps_a_running_task_on_its_pool_machine_while_the_other_task_still_waits_for_one():
     world = World(sweep(2, 2))
     world.exit(FIRST)
 
@@ -505,7 +509,9 @@ def test_a_takeover_without_the_state_file_keeps_pool_assignments_and_results():
 
 
 @pytest.mark.parametrize("is_ready", [False, True])
-def test_a_takeover_with_a_stale_state_file_finds_the_task_that_started_since(is_ready):
+def test_takeover_finds_a_pool_task_started_after_the_state_file_was_written_and_runs_it_only_once(
+    is_ready,
+):
     world = (warm if is_ready else World)(sweep(2))
     old = world.stored()
     while "g-1" not in world.running:
@@ -545,7 +551,7 @@ def test_no_task_starts_until_pool_machines_with_unknown_tasks_are_destroyed(the
     assert not any(life.session.life.resumes for life in lives(world))
 
 
-def test_a_pool_machine_that_reports_an_unknown_later_start_is_replaced():
+def test_a_pool_machine_that_reports_a_command_the_reconciler_has_no_record_of_is_replaced():
     world = World(sweep(1))
     world.provider.script.stop(FIRST).answer(msg.LifeEnd(7, msg.EndCause.EXIT, "", 0), effect=True)
 

@@ -107,7 +107,9 @@ def test_a_gang_result_follows_from_how_all_its_members_ended(lives, expected):
         pytest.param(replace(shape(), groups=()), True, id="the shape of a drain"),
     ],
 )
-def test_a_success_stays_valid_unless_the_shape_asks_for_a_rerun(success, wanted, holds):
+def test_a_jobs_success_stays_valid_until_a_configuration_change_requires_running_it_again(
+    success, wanted, holds
+):
     assert results(JOB, [success], wanted) == [SUCCESS if holds else None]
 
 
@@ -117,7 +119,7 @@ def test_a_failed_result_is_cleared_when_the_jobs_resources_change(failure):
 
 
 @pytest.mark.parametrize("life", [DONE, exited(0), exited(3)])
-def test_a_gang_that_has_grown_has_no_result(life):
+def test_the_results_of_a_finished_gang_are_discarded_when_its_member_count_is_increased(life):
     assert results(GANG, [life, life], shape(replace(GANG, count=3))) == [None] * 2
 
 
@@ -134,7 +136,9 @@ def test_only_jobs_have_results():
         (exited(3, began_at=DRAIN, is_setup=True), None, 3),
     ],
 )
-def test_a_setup_has_no_duration_and_an_exit_code_only_if_it_fails(life, duration, exit_code):
+def test_a_setup_command_never_reports_a_duration_and_reports_its_exit_code_only_on_failure(
+    life, duration, exit_code
+):
     assert (life.duration, life.exit_code) == (duration, exit_code)
 
 
@@ -148,7 +152,7 @@ def test_a_setup_has_no_duration_and_an_exit_code_only_if_it_fails(life, duratio
         (DONE, ""),
     ],
 )
-def test_a_job_reports_its_earlier_outputs_only_if_unfinished_and_without_newer_outputs(
+def test_an_unfinished_job_reports_the_outputs_it_resumed_from_until_newer_outputs_are_fetched(
     life, outputs
 ):
     assert replace(life, resumes="/earlier").outputs == outputs

@@ -31,13 +31,15 @@ def starting(metadata):
 
 
 @pytest.mark.parametrize(("metadata", "first"), [({STARTS_ALONE: "true"}, "run"), ({}, "install")])
-def test_a_self_starting_machine_runs_the_command_without_a_separate_setup_start(metadata, first):
+def test_a_machine_that_starts_its_job_without_a_reconciler_gets_no_separate_start_call_for_setup(
+    metadata, first
+):
     _, start = starting(metadata)
 
     assert start.command.session.boot.start_swactor_command == first
 
 
-def test_a_self_starting_machine_may_stay_queued_for_weeks():
+def test_a_job_that_can_start_without_a_reconciler_may_stay_queued_for_30_days_without_timing_out():
     cluster, start = starting({STARTS_ALONE: "true"})
     cluster.succeed(start, BootstrapStarted(7))
 
@@ -47,7 +49,9 @@ def test_a_self_starting_machine_may_stay_queued_for_weeks():
 
 
 @pytest.mark.parametrize(("metadata", "has_limit"), [({STARTS_ALONE: "true"}, False), ({}, True)])
-def test_status_shows_no_deadline_for_a_queued_self_starting_machine(metadata, has_limit):
+def test_status_shows_no_deadline_for_a_queued_job_that_can_start_without_a_reconciler(
+    metadata, has_limit
+):
     cluster, start = starting(metadata)
     cluster.succeed(start, BootstrapStarted(7))
     cluster.drive()
@@ -58,7 +62,9 @@ def test_status_shows_no_deadline_for_a_queued_self_starting_machine(metadata, h
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_the_host_of_a_self_starting_machine_comes_from_its_session_report(is_early):
+def test_a_job_that_can_start_without_a_reconciler_gets_its_host_and_address_from_its_startup_report(
+    is_early,
+):
     cluster, start = starting({STARTS_ALONE: "true"})
 
     if is_early:

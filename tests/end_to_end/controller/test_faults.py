@@ -156,7 +156,9 @@ def test_down_in_another_project_does_not_stop_the_run_on_the_controller(laptop,
     assert "1 running" in laptop("status", XDG_STATE_HOME=f"{laptop.state}-lost").stdout
 
 
-def test_a_host_without_a_suitable_python_says_how_to_get_one(laptop, go):
+def test_up_command_explains_how_to_install_python_when_the_controller_host_lacks_a_suitable_version(
+    laptop, go
+):
     edit(laptop, "[groups", 'controller_python = "~/no such; python"\n[groups')
 
     said = laptop("up", code=1).stderr
@@ -166,7 +168,7 @@ def test_a_host_without_a_suitable_python_says_how_to_get_one(laptop, go):
 
 
 @pytest.mark.parametrize("megabytes", [2, 60])
-def test_up_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, megabytes):
+def test_up_command_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, megabytes):
     host = shared_lab.small_host(megabytes)
     with laptop_in(tmp_path, shared_lab, host) as laptop:
         laptop.write("cluster.toml", JOB.format(go="/").replace("h0", host.name))
@@ -181,7 +183,9 @@ def test_up_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, megabyte
 
 
 @pytest.mark.proof
-def test_another_release_with_a_plug_in_is_installed_beside_the_one_that_runs(laptop, go, tmp_path):
+def test_a_version_with_a_plug_in_is_installed_on_the_controller_without_disturbing_the_running_version(
+    laptop, go, tmp_path
+):
     # given a run, and then a plug-in that is installed on the laptop alone
     pid = json.loads(laptop("up", "-d", "--json").stdout)["run"]["pid"]
     laptop.write("../site/mine.py", PLUG_IN)

@@ -105,10 +105,12 @@ class TestSweepThatEndedWithoutTheLaptop:
         assert sweep.outputs_before_wait == {}
         assert "`fetch -r sweep` brings its outputs home" in sweep.ps.stderr
 
-    def test_results_shows_the_summaries_before_wait_has_run(self, sweep):
+    def test_results_command_shows_each_tasks_summary_values_before_the_outputs_are_downloaded(
+        self, sweep
+    ):
         assert [row["index"] for row in json.loads(sweep.results.stdout)["rows"]] == [3, 2, 1, 0]
 
-    def test_wait_fetches_the_outputs_of_all_tasks(self, sweep):
+    def test_wait_command_fetches_the_outputs_of_all_tasks(self, sweep):
         result = f"cifar\nkept {' '.join(SECRETS)[::-1]}"
 
         assert sweep.laptop.outputs("result") == {f"task-{n}": result for n in range(4)}

@@ -176,7 +176,9 @@ def test_a_finished_run_is_not_repeated_after_its_project_folder_was_moved(lapto
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_up_starts_at_once_after_a_run_in_which_nothing_has_succeeded(laptop, go):
+def test_up_command_starts_a_new_run_right_away_if_every_job_of_the_last_run_on_the_controller_failed(
+    laptop, go
+):
     edit(laptop, "cp input", "cp typo")
     laptop("up", "-d")
     go.touch()
@@ -188,7 +190,9 @@ def test_up_starts_at_once_after_a_run_in_which_nothing_has_succeeded(laptop, go
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_up_fetches_the_results_of_a_run_whose_shutdown_was_interrupted_by_a_reboot(laptop, go):
+def test_up_command_fetches_the_results_of_a_run_whose_shutdown_was_interrupted_by_a_reboot(
+    laptop, go
+):
     # given a reboot after the job's end, while its notification holds up the run's
     told = go.with_name("told")
     edit(laptop, "[groups", f'notify = "mkdir {told} && sleep 600"\n[groups')
@@ -290,7 +294,9 @@ def test_checkpoints_are_fetched_and_wait_takes_over_after_the_controller_reboot
         (laptop.host.home / ".ssh").unlink()
 
 
-def test_rescued_files_reach_the_laptop_and_the_controller_stores_no_aws_key(shared_lab, tmp_path):
+def test_undeclared_files_saved_from_an_ec2_job_reach_the_laptop_and_the_controller_stores_no_aws_key(
+    shared_lab, tmp_path
+):
     with project_at_ec2(tmp_path / "cloud") as project:
         known = (f"{k}={v}" for k, v in project.cloud.variables.items() if "ACCESS" not in k)
         line = f'exec env {" ".join(known)} sh -c "$SSH_ORIGINAL_COMMAND"'

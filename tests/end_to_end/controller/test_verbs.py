@@ -158,7 +158,7 @@ class TestRunningService:
         assert "1 of 1" in laptop("status").stdout
 
 
-def test_down_removes_the_run_from_the_controller(laptop):
+def test_down_command_removes_the_run_from_the_controller(laptop):
     serve(laptop)
 
     laptop("down")
@@ -166,7 +166,7 @@ def test_down_removes_the_run_from_the_controller(laptop):
     assert list(laptop.there.glob("runs/*")) == []
 
 
-def test_apply_asks_on_the_laptops_terminal_and_deploys_the_new_code_and_variables(laptop):
+def test_apply_command_asks_on_the_laptops_terminal_and_deploys_the_new_code_and_variables(laptop):
     serve(laptop)
     laptop.write("app/page", "second")
     laptop.write("app/.env", "WORD=two")
@@ -206,7 +206,9 @@ def run_on_h0(laptop):
 
 
 @pytest.mark.parametrize(("job_code", "run_code"), [(0, 0), (1, 5)])
-def test_run_prints_only_the_output_of_the_job_on_stdout(laptop, run_on_h0, job_code, run_code):
+def test_run_command_prints_only_the_output_of_the_job_on_stdout(
+    laptop, run_on_h0, job_code, run_code
+):
     done = laptop(*run_on_h0, "--", "sh", "-c", f"echo 42; exit {job_code}", code=run_code)
 
     assert done.stdout == "job-0 | 42\n"
@@ -223,7 +225,7 @@ def waiting_job(laptop, tmp_path):
     return *options, "--", "sh", "-c", script, ODD
 
 
-def test_ctrl_c_detaches_from_run_and_wait_fetches_the_output(
+def test_ctrl_c_only_detaches_from_a_job_on_a_controller_and_the_wait_command_fetches_its_output(
     laptop, run_on_h0, waiting_job, tmp_path
 ):
     run = laptop.start(*run_on_h0, *waiting_job)
@@ -238,7 +240,7 @@ def test_ctrl_c_detaches_from_run_and_wait_fetches_the_output(
     assert laptop.outputs("out") == {"job-0": f"{ODD} cifar s3cret"}
 
 
-def test_wait_finds_a_detached_run_by_its_name(laptop, run_on_h0, waiting_job, tmp_path):
+def test_wait_command_finds_a_detached_run_by_its_name(laptop, run_on_h0, waiting_job, tmp_path):
     assert "`wait -r far`" in laptop(*run_on_h0, "-d", "--name", "far", *waiting_job).stderr
 
     (tmp_path / "go").touch()

@@ -77,7 +77,7 @@ def test_ctrl_c_without_a_terminal_reaches_the_command(user):
         assert (process.stdout.read(), process.wait()) == (b"saved\n", 9)
 
 
-def test_a_timeout_ends_a_command_that_ignores_a_hang_up(user):
+def test_the_exec_timeout_kills_a_command_that_ignores_sighup(user):
     script = "trap '' HUP; echo $$ >late; exec sleep 300"
 
     assert "stopped after 1s" in user("exec w-0 --timeout 1s -- sh -c", script, code=125).said

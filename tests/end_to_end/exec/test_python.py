@@ -135,7 +135,9 @@ def test_exec_is_refused_if_the_reconciler_is_too_old_to_support_it(tmp_path, mo
     ("typed", "passed"),
     [([b"ls ~.\r"], b"ls ~.\r"), ([b"~", b"/a"], b"~/a"), ([b"\r~~."], b"\r~."), ([b"a\r~", b"."], None)],
 )  # fmt: skip
-def test_only_a_tilde_and_a_dot_at_the_start_of_a_line_hang_up(typed, passed):
+def test_an_interactive_exec_disconnects_on_tilde_dot_only_when_typed_at_the_start_of_a_line(
+    typed, passed
+):
     if passed is None:
         with pytest.raises(HungUp):
             list(with_escape(typed))

@@ -125,7 +125,9 @@ def test_exec_and_cp_on_a_group_skip_nodes_that_wait_for_a_slot(tmp_path):
 
 @pytest.mark.server
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
-def test_following_the_hint_for_a_failed_job_makes_exec_possible(tmp_path, kind):
+def test_exec_on_a_failed_job_suggests_a_change_to_the_jobs_command_after_which_exec_works(
+    tmp_path, kind
+):
     command = "echo trace >core; false"
     with user_with_run(tmp_path, kind) as user:
         shape = (tmp_path / "cluster.toml").read_text().replace("count = 2", "count = 1")
@@ -154,7 +156,9 @@ def test_exec_json_reports_each_nodes_result_when_one_node_times_out(user):
     assert "w-1: stopped after 10s" in done.said
 
 
-def test_a_terminal_can_be_forced_or_forbidden(user):
+def test_exec_allocates_a_terminal_with_the_lowercase_t_flag_and_none_with_the_uppercase_t_flag(
+    user,
+):
     user("exec -t w-0 -- test -t 1")
     with user.at_terminal("exec -T w-0 -- test -t 1") as terminal:
         assert terminal.exit_code() == 1
@@ -210,7 +214,7 @@ def test_an_interrupted_cp_keeps_the_old_file_and_can_be_repeated(user):
     assert {one.name: one.read_text() for one in target.iterdir()} == {"huge": "new\n"}
 
 
-def test_a_busy_local_port_gets_a_hint(user):
+def test_port_forward_on_a_busy_local_port_exits_2_and_suggests_port_0(user):
     with echo_server() as port:
         said = user(f"port-forward w-0 {port}", code=2).said
 
@@ -289,7 +293,7 @@ def test_port_forward_reports_a_dead_reconciler_and_works_after_a_takeover(forwa
     forward.assert_works()
 
 
-def test_down_ends_port_forward_and_is_not_blocked_by_an_exec_with_unread_output(forward):
+def test_down_command_ends_port_forward_and_is_not_blocked_by_an_exec_with_unread_output(forward):
     with forward.user.starts("exec w-0 -- yes") as unread:
         unread.stdout.readline()
         assert connect().down().drained

@@ -17,7 +17,7 @@ outputs = ["record"]
 
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_before_stop_runs_before_the_stop_signal_is_sent(kind, tmp_path):
+def test_before_stop_hook_runs_before_the_stop_signal_is_sent(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         alice.write(SERVICE)
 

@@ -90,7 +90,7 @@ def test_a_queued_gang_runs_without_a_reconciler_and_wait_collects_its_results(a
 
 
 @pytest.mark.parametrize("part", ["command", pytest.param("setup", marks=proof)])
-def test_a_member_that_fails_ends_the_job_with_its_exit_code(alice, part):
+def test_a_failing_gang_member_ends_the_whole_slurm_job_with_that_members_exit_code(alice, part):
     # given a member that fails once the others have got as far
     others_are_there = "until [ -e ~/at0 ] && [ -e ~/at2 ]; do sleep 0.1; done"
     fails = f"touch ~/at$RANK; if [ $RANK = 1 ]; then {others_are_there}; exit 3; fi"
@@ -129,7 +129,9 @@ def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
 
 
 @pytest.mark.parametrize("first", ["true", *proofs(WAITS)])
-def test_a_takeover_restarts_nothing_even_if_a_member_is_done(alice, first):
+def test_takeover_of_a_running_slurm_gang_restarts_no_member_even_if_one_has_already_finished(
+    alice, first
+):
     # given
     command = f"{BEGINS}; if [ $RANK = 0 ]; then {first}; else {WAITS}; fi; {FACTS} >result"
     gang(alice, command, setup="echo setup >>~/runs")
@@ -185,7 +187,9 @@ Node.store_start = store_start
 
 
 @pytest.mark.parametrize("is_over", [False, *proofs(True)])
-def test_no_member_starts_its_command_unless_all_start_requests_are_stored(alice, is_over):
+def test_a_slurm_gang_starts_its_commands_only_after_the_start_instructions_of_all_members_are_stored(
+    alice, is_over
+):
     # given a reconciler that has died between the two
     gang(alice, f"{BEGINS}; {FACTS} >result", setup="echo setup$RANK >>~/runs")
     alice.run(*up_with(STORES_ONE), code=9)
@@ -210,7 +214,9 @@ def test_no_member_starts_its_command_unless_all_start_requests_are_stored(alice
 
 
 @pytest.mark.parametrize("is_watched", [False, *proofs(True)])
-def test_a_gang_that_is_cancelled_in_the_queue_loses_no_try(alice, is_watched):
+def test_a_gang_cancelled_in_the_slurm_queue_is_resubmitted_without_using_a_retry(
+    alice, is_watched
+):
     # given
     gang(alice, f"{BEGINS}; {FACTS} >result", 3)
     up = submit(alice, 3)
@@ -255,7 +261,7 @@ def test_a_gang_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, co
     assert (after == before, alice.left()) == (stays, [])
 
 
-def test_down_cancels_a_queued_gang_and_leaves_nothing_behind(alice):
+def test_down_command_cancels_a_queued_gang_and_leaves_nothing_behind(alice):
     gang(alice, BEGINS)
     submit_and_leave(alice, 2)
 
@@ -265,7 +271,7 @@ def test_down_cancels_a_queued_gang_and_leaves_nothing_behind(alice):
 
 
 @proof
-def test_a_gang_of_one_starts_by_itself(alice):
+def test_a_queued_slurm_gang_with_a_single_member_runs_to_success_without_a_reconciler(alice):
     gang(alice, f"{FACTS} >result", 1)
 
     run_to_the_end(alice, submit_and_leave(alice))
@@ -278,7 +284,7 @@ def test_a_gang_of_one_starts_by_itself(alice):
 
 @proof
 @pytest.mark.parametrize("was_gang", [False, True])
-def test_queued_jobs_are_submitted_again_when_together_changes(alice, was_gang):
+def test_queued_slurm_jobs_are_resubmitted_when_the_together_setting_changes(alice, was_gang):
     # given
     keys = f"{PLAIN}\n{HELD}\n"
     write(alice, keys + "together = true" * was_gang)
@@ -301,7 +307,9 @@ def test_queued_jobs_are_submitted_again_when_together_changes(alice, was_gang):
 
 
 @proof
-def test_removing_together_restarts_the_members_without_the_gangs_variables(alice):
+def test_removing_the_together_setting_restarts_the_nodes_without_the_gangs_environment_variables(
+    alice,
+):
     # given
     gang(alice, f"{BEGINS}; sleep 600", more="")
     up = alice.up()
@@ -316,7 +324,7 @@ def test_removing_together_restarts_the_members_without_the_gangs_variables(alic
 
 
 @proof
-def test_a_gang_with_more_members_than_hosts_loses_no_try(alice):
+def test_a_slurm_gang_with_more_members_than_hosts_succeeds_without_using_a_retry(alice):
     gang(alice, "echo ${MASTER_ADDR:?} >result", 4, more="", setup="true")
 
     alice("up")

@@ -56,7 +56,9 @@ def queue_two_tasks(alice):
     return submit_and_leave(alice, 2)
 
 
-def test_a_queued_job_runs_its_setup_and_command_and_its_result_is_found(alice):
+def test_queued_slurm_jobs_run_setup_and_command_without_a_reconciler_and_results_are_collected_later(
+    alice,
+):
     # given
     jobs = queue_two_tasks(alice)
     assert "queued jobs (job-0, job-1) start by themselves" in alice("status", code=1)
@@ -99,7 +101,7 @@ class TestJobsThatEndedWithoutAReconciler:
         assert "2 of 2 jobs ended, 2 not collected yet" in said and "queued" not in said
         assert said.count("`wait` to collect its result") == 2
 
-    def test_results_lists_uncollected_jobs_and_suggests_wait(self, alice):
+    def test_results_command_lists_uncollected_jobs_and_suggests_wait(self, alice):
         table = json.loads(alice("results --json"))
         assert [row["state"] for row in table["rows"]] == ["finishing", "failed"]
         assert "`wait` collects the results" in table["warnings"][0]
@@ -176,7 +178,9 @@ def test_the_exit_code_is_recovered_after_slurm_has_purged_the_job(tmp_path):
         assert f"job-0 had ended: its machine with the id {job} no longer runs" in alice("events")
 
 
-def test_a_takeover_attaches_to_a_job_that_has_started_by_itself(alice):
+def test_takeover_follows_a_slurm_job_that_started_without_a_reconciler_and_does_not_restart_it(
+    alice,
+):
     # given
     command = "echo command >>~/runs; echo early; until [ -e ~/go ]; do sleep 0.1; done; echo late"
     write(alice, f'{HELD}\nsetup = "echo setup >>~/runs"\ncommand = "{command}"\nrestart = "never"')
@@ -240,7 +244,7 @@ def test_a_job_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, sta
     assert [node["result"] for node in results(alice)] == ["succeeded"]
 
 
-def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
+def test_a_job_cancelled_in_the_slurm_queue_is_resubmitted_even_with_restarts_disabled(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     [first] = submit_and_leave(alice)
@@ -255,7 +259,7 @@ def test_a_job_that_is_cancelled_in_the_queue_loses_no_try(alice):
     assert (up.outer.wait(DEADLINE_S), runs(alice), alice.left()) == (0, ["command"], [])
 
 
-def test_down_cancels_a_queued_job_and_leaves_nothing_behind(alice):
+def test_down_command_cancels_a_queued_job_and_leaves_nothing_behind(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"\noutputs = ["m"]')
     submit_and_leave(alice)
@@ -285,7 +289,9 @@ def test_a_finished_job_is_not_repeated_after_the_state_file_is_lost(alice):
     assert (runs(alice), alice.left()) == (["command"], [])
 
 
-def test_a_job_that_has_started_alone_stops_before_its_wall_time(alice):
+def test_a_slurm_job_started_without_a_reconciler_is_stopped_in_time_to_save_before_its_wall_time(
+    alice,
+):
     # given
     command = "trap 'echo saved >checkpoint; exit' TERM; sleep 600 & wait"
     write(
@@ -303,7 +309,9 @@ def test_a_job_that_has_started_alone_stops_before_its_wall_time(alice):
     assert (alice.folder / "outputs/job-0/checkpoint").read_text() == "saved\n"
 
 
-def test_without_finish_the_status_says_that_a_queued_job_needs_a_reconciler(alice):
+def test_status_warns_that_a_queued_job_needs_a_reconciler_unless_unattended_is_set_to_finish(
+    alice,
+):
     # given
     write(alice, f'{HELD}\ncommand = "true"\nrestart = "never"', 'unattended = "72h"')
     up = alice.up()
@@ -339,7 +347,7 @@ def test_the_workdir_is_checked_when_the_job_starts_and_not_when_it_is_submitted
         assert "no folder that it can enter" in results(alice, code=5)[0]["error"]
 
 
-def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
+def test_a_command_that_exits_0_just_as_its_slurm_job_is_cancelled_counts_as_failed(alice):
     # given a reconciler that hears of the exit and the cancellation together
     write(alice, 'command = "until [ -e ~/go ]; do sleep 0.1; done"\nrestart = "never"')
     up = alice.up()
@@ -359,7 +367,7 @@ def test_an_exit_with_0_while_slurm_ends_the_job_is_no_success(alice):
     assert up.outer.wait(DEADLINE_S) == 5
 
 
-def test_a_restart_in_the_queue_gets_the_new_values_of_env_file(alice):
+def test_restarting_a_queued_slurm_job_resubmits_it_with_the_current_values_of_its_env_file(alice):
     # given
     (alice.folder / "vars").write_text("LR=old\n")
     write(alice, f'{HELD}\nenv_file = "vars"\ncommand = "echo $LR >>~/runs"\nrestart = "never"')
@@ -422,7 +430,9 @@ def test_a_job_that_slurm_starts_during_the_upload_runs_once(alice):
     assert (runs(alice), len(alice.cluster.jobs("all").keys() - earlier.keys())) == (["command"], 1)
 
 
-def test_a_job_whose_start_was_never_stored_loses_no_try(alice):
+def test_a_slurm_job_cancelled_before_its_start_instructions_were_stored_reruns_without_using_a_retry(
+    alice,
+):
     # given a reconciler that has died just before
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     alice.run(*up_with(ENDLESS_STORING.format("os._exit(9)")), code=9)
@@ -449,7 +459,7 @@ def test_a_setup_that_outlasts_the_wall_time_uses_up_a_try(alice):
 
 
 @proof
-def test_up_fails_for_a_job_that_can_never_start_even_with_a_long_poll_interval(alice):
+def test_up_command_fails_for_a_job_that_can_never_start_even_with_a_long_poll_interval(alice):
     write(alice, 'time = "5h"\ncommand = "true"\nrestart = "never"')
     with (alice.folder / "cluster.toml").open("a") as file:
         file.write('poll_interval = "11s"\n')
@@ -460,7 +470,7 @@ def test_up_fails_for_a_job_that_can_never_start_even_with_a_long_poll_interval(
 
 
 @proof
-def test_up_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(alice):
+def test_up_command_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(alice):
     # given a hold, which hides that the time is above the partition's limit
     write(alice, f'{HELD}\ntime = "5h"\ncommand = "true"\nrestart = "never"')
     up = submit(alice)
@@ -474,7 +484,7 @@ def test_up_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(
     assert ("lower `time`" in said, "its turn has come" in said, alice.left()) == (True, False, [])
 
 
-def test_down_ends_a_job_whose_folder_cannot_be_written(alice):
+def test_down_command_ends_a_job_whose_folder_cannot_be_written(alice):
     # given a job that has got its turn, and could not take its start
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     [job] = submit_and_leave(alice)
@@ -490,7 +500,7 @@ def test_down_ends_a_job_whose_folder_cannot_be_written(alice):
     assert json.loads(alice("ps --json"))["runs"] == []
 
 
-def test_a_job_that_uses_up_the_quota_and_fails_gives_its_allocation_back(alice):
+def test_a_failed_job_whose_folder_has_become_unwritable_still_releases_its_slurm_allocation(alice):
     # given a command after which no file can be made beside its working folder
     command = "chmod a-w ~/.local/state/cluster-reconciler/machines/*; exit 1"
     keys = 'restart = "on-failure"\nretries = 2\nrestart_on = "same-machine"'
@@ -513,7 +523,7 @@ detached.launch_in = launch_late
 """
 
 
-def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
+def test_wait_command_repeats_no_job_when_another_reconciler_takes_over_first(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     run_to_the_end(alice, submit_and_leave(alice))
@@ -525,7 +535,7 @@ def test_wait_repeats_no_job_when_another_reconciler_takes_over_first(alice):
     assert (said.count("1 of 1 job succeeded"), alice.left()) == (2, [])
 
 
-def test_up_fails_and_names_a_mistyped_sbatch_option(alice):
+def test_up_command_fails_and_names_a_mistyped_sbatch_option(alice):
     write(alice, 'sbatch = "--exlusive"\ncommand = "true"\nrestart = "never"')
 
     code = alice.up().outer.wait(DEADLINE_S)

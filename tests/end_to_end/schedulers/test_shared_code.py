@@ -39,7 +39,7 @@ def bytes_to_hosts(slurm):
     return sum(int(one.split("eth0:")[1].split()[0]) for one in lines)
 
 
-def test_the_code_is_sent_once_and_no_task_sees_the_files_of_another(tmp_path):
+def test_code_is_uploaded_once_for_all_slurm_tasks_and_each_task_gets_an_isolated_copy(tmp_path):
     with alice_on("slurm", tmp_path, hosts=3) as alice:
         write_app(alice)
         alice.write(f"{SWEEP}count = 5\ncommand = '{LOOK_AND_SPOIL}'")

@@ -14,7 +14,9 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 JOB = "name = 'here'\n[groups.w]\nprovider = 'cluster'\nworkdir = '.'\nrestart = 'on-failure'\n"
 
 
-def test_steps_run_in_the_project_and_only_their_own_files_are_results(tmp_path):
+def test_slurm_jobs_with_a_workdir_run_in_the_project_folder_and_only_files_they_wrote_count_as_outputs(
+    tmp_path,
+):
     with alice_on("slurm", tmp_path) as alice:
         before = write_steps(alice.folder, UID)
         alice.write(STEPS)
@@ -63,7 +65,7 @@ def test_a_retry_does_not_overwrite_the_workdir_with_fetched_outputs(tmp_path):
         assert (alice.folder / "outputs/w-0/model").read_text() == "mended"
 
 
-def test_gc_after_a_kill_leaves_the_project_alone(tmp_path):
+def test_gc_command_after_a_killed_reconciler_keeps_the_files_in_a_slurm_jobs_workdir(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         alice.write(f"{JOB}outputs = ['model']\ncommand = 'echo 1 >model; echo up; sleep 600'")
         up = alice.up("--logs")

@@ -95,7 +95,7 @@ def test_conformance_check_destroys_the_machine_of_a_failed_create(answer, told)
 @pytest.mark.parametrize(
     "law", ["an_exit_code_is_that_of_the_command", "an_ended_command_is_not_run_again"]
 )
-def test_a_provider_without_exit_codes_skips_their_laws(law):
+def test_conformance_checks_that_need_exit_codes_are_skipped_for_a_provider_that_reports_none(law):
     class WithoutCodes(BROKEN[law]):
         def launch(self, boot, context):
             def report(one):

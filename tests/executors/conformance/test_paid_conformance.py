@@ -146,7 +146,9 @@ def test_paid_conformance_destroys_its_machine_on_sigint(project):
 
 
 @pytest.mark.server
-def test_killed_paid_conformance_leaves_a_timed_machine_that_gc_removes(project):
+def test_a_killed_paid_conformance_run_leaves_a_machine_with_a_shutdown_timer_that_gc_can_remove(
+    project,
+):
     interrupt_after_renting(project, signal.SIGKILL)
 
     [rental] = project.fake.existing()
@@ -249,7 +251,9 @@ def report_in(said):
 
 
 @pytest.mark.server
-def test_account_laws_on_vast_verify_cuda_and_that_machines_destroy_and_stop_themselves(project):
+def test_paid_conformance_checks_on_vast_verify_cuda_and_that_machines_destroy_and_stop_themselves(
+    project,
+):
     with_cuda(project.fake)
 
     code, said = project.run(*KIT, "1", *only(*ACCOUNT_LAWS))
@@ -264,7 +268,7 @@ def test_account_laws_on_vast_verify_cuda_and_that_machines_destroy_and_stop_the
 
 
 @pytest.mark.proof
-def test_account_laws_on_ec2_verify_the_host_key_and_the_shutdown_timer(tmp_path):
+def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_timer(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
 
@@ -303,7 +307,9 @@ def test_paid_conformance_reports_broken_cuda_and_failed_timers_without_secrets(
 
 
 @pytest.mark.proof
-def test_paid_conformance_does_not_pass_the_timer_law_because_of_an_empty_listing(project):
+def test_the_conformance_check_of_a_broken_shutdown_timer_fails_even_if_the_machine_list_is_empty(
+    project,
+):
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
     with started(project, "1", "--timeout=12s", *only("the_timer_destroys_its_machine")) as process:
         until(lambda: "destroy" in dict(project.fake.requests), "its timer is refused")

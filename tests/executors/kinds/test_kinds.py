@@ -151,7 +151,7 @@ def test_provider_settings_stored_by_version_0_2_equal_those_parsed_from_the_sam
     assert ProviderEntry.restored(ProviderEntry, stored) == loaded.providers["ssh"]
 
 
-def test_a_group_key_is_marked_as_replacing_nodes_only_if_part_of_the_node_spec():
+def test_a_group_setting_is_flagged_as_replacing_nodes_only_if_it_is_part_of_the_node_spec():
     marked = Lifecycle(*Lifecycle.__struct_fields__).of_the_command()
     in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
     of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}

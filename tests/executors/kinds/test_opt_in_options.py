@@ -124,7 +124,7 @@ def test_every_shape_option_added_after_version_0_2_is_opt_in(name):
         ("", "shape.options = { gpu = '2', enable = 'gpu' }"),
     ],
 )
-def test_gpu_option_is_enabled_by_a_group_key_a_provider_default_or_the_enable_option(
+def test_a_gpu_request_takes_effect_as_a_group_setting_a_provider_default_and_an_opted_in_shape_option(
     provider, group
 ):
     [spec] = nodes(f"[providers.process]\n{provider}\n[groups.w]\ncommand = 'a'\n{group}").values()
@@ -149,7 +149,7 @@ def test_python_group_arguments_enable_their_opt_in_options_for_any_provider():
     assert group.shape.options["enable"] == "copy gpu hosts ipc"
 
 
-def test_plan_shows_the_changed_gpu_key_and_hides_the_internal_enable_option(capsys):
+def test_plan_command_shows_the_changed_gpu_key_and_hides_the_internal_enable_option(capsys):
     text = "run_id = 7\n[groups.w]\ncommand = 'a'\n"
     old, new = written(text, "old.toml"), written(text + "gpu = 1", "new.toml")
 

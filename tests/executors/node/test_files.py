@@ -34,7 +34,9 @@ def give(snapshot, node):
     deliver(code.saved_tree(snapshot), str(node), str(node / "work"), os.path.basename(snapshot))
 
 
-def test_code_fingerprint_depends_on_included_file_content_and_names_the_snapshot(tmp_path):
+def test_the_code_hash_depends_only_on_included_files_and_is_used_as_the_snapshots_file_name(
+    tmp_path,
+):
     app = write(tmp_path / "app", {"a.py": "1", "in": "->a.py", "out": "->../x"})
     left_out = ["**/*.pt", ".", str(app / "outputs")]
     first = code.fingerprint(app, left_out)

@@ -111,7 +111,9 @@ def test_a_partial_cp_keeps_the_old_target_and_is_discarded_when_the_source_chan
     assert sorted(os.listdir(tmp_path)) == ["d", "model"]
 
 
-def test_a_file_modified_during_cp_fails_alone_unless_the_copy_is_lenient(folder, tmp_path):
+def test_cp_reports_a_file_modified_mid_copy_and_copies_the_rest_while_lenient_mode_accepts_the_file(
+    folder, tmp_path
+):
     def sender_before_an_edit(*, is_lenient):
         sender = Sender(str(folder), is_lenient=is_lenient)
         with (folder / "model").open("ab") as log:

@@ -9,7 +9,9 @@ from cluster_reconciler.executors.node.trees.listing import ENTRIES_MAX
 from cluster_reconciler.executors.node.workdirs import mark_of, use_workdir
 
 
-def test_a_retry_in_a_workdir_claims_its_earlier_outputs_but_not_those_of_another_run(tmp_path):
+def test_a_retried_job_counts_its_own_earlier_workdir_files_as_outputs_but_not_those_of_another_run(
+    tmp_path,
+):
     # given
     folder, workdir = tmp_path / "node", tmp_path / "lab"
     for one in (folder, workdir):
@@ -29,7 +31,7 @@ def test_a_retry_in_a_workdir_claims_its_earlier_outputs_but_not_those_of_anothe
     assert ([one.path for one in found.entries], found.missing) == (["checkpoint"], ["model"])
 
 
-def test_ownership_marks_for_the_maximum_file_count_fit_in_an_agent_request():
+def test_the_hashed_names_of_the_maximum_number_of_output_files_fit_in_one_request_to_the_remote_agent():
     marks = mark_of("é\udcff/" * 500) * ENTRIES_MAX
 
     assert len(encoded({"own": marks})) < LINE_BYTES_MAX - 2 * 10**6

@@ -46,7 +46,7 @@ def test_executor_worker_runs_effects_and_ignores_other_messages():
 
 
 @pytest.mark.parametrize("error", [SystemExit("killed"), RuntimeError("a bug")], ids=repr)
-def test_a_worker_that_fails_reports_its_death_and_stops_its_actor(error):
+def test_an_executor_worker_that_raises_reports_its_death_and_stops_its_actor(error):
     heard = Heard(error)
     with pytest.raises(type(error)):
         worker_of(heard, heard).handle(create(1))
@@ -87,13 +87,15 @@ def withdraw(rig, sequence=1):
     assert rig.executors.withdraw(create(sequence).operation)
 
 
-def test_an_actor_is_stopped_once_when_its_work_is_done(by_hand):
+def test_an_executor_actor_is_stopped_exactly_once_after_its_last_operation_finishes(by_hand):
     by_hand.executors.submit(create(1))
     by_hand.workers[0].handle(create(1))
     assert (by_hand.actor.asked, by_hand.sequences) == (["told op(1,1)", "stop"], [1])
 
 
-def test_an_actor_is_stopped_if_its_work_was_withdrawn(by_hand):
+def test_an_executor_actor_stops_without_a_result_if_its_only_operation_was_cancelled_before_running(
+    by_hand,
+):
     by_hand.executors.submit(create(1))
     withdraw(by_hand)
     with logged() as lines:

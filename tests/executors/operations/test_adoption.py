@@ -84,7 +84,9 @@ def test_a_machine_that_appears_late_in_listings_is_not_created_twice():
     assert (attempt.world.creations(), attempt.world.doubles) == (1, frozenset())
 
 
-def test_settle_time_starts_when_create_returns_and_lookups_do_not_extend_the_wait(slow):
+def test_the_wait_for_a_possibly_created_machine_starts_when_create_fails_and_lookups_do_not_extend_it(
+    slow,
+):
     def late(_call, _effect):
         slow.wait(30)
         raise TimeoutError
@@ -94,7 +96,9 @@ def test_settle_time_starts_when_create_returns_and_lookups_do_not_extend_the_wa
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_a_slow_lookup_sent_within_the_settle_time_is_inconclusive(slow):
+def test_an_empty_lookup_begun_right_after_a_failed_create_is_inconclusive_however_late_it_returns(
+    slow,
+):
     slow.script.create().fail(RuntimeError())
     slow.script.find().play(lambda _call, _effect: slow.wait(60))
     assert slow.asks(CREATE, CREATE) == [AMBIGUOUS, UNSEEN]
@@ -108,13 +112,17 @@ def test_a_definitely_refused_create_is_retried_without_a_lookup(attempt):
     assert attempt.story == ["create_lease", "create_lease"]
 
 
-def test_after_an_attempt_ending_create_error_absence_is_uncertain_until_the_settle_time(slow):
+def test_after_a_fatal_create_error_the_machine_counts_as_absent_only_once_listings_had_time_to_update(
+    slow,
+):
     slow.script.create().end_attempt()
     assert slow.asks(CREATE, ADOPT_LEASE, 10, ADOPT_LEASE) == [ENDING, UNSEEN, ABSENT]
     assert slow.world.creations() == 0
 
 
-def test_adopt_without_an_earlier_create_reports_definite_absence_and_creates_nothing(slow):
+def test_looking_up_a_machine_that_was_never_requested_reports_it_as_absent_and_creates_nothing(
+    slow,
+):
     assert slow.asks(ADOPT_LEASE, ADOPT_SESSION) == [ABSENT, NO_SESSION]
     assert slow.story == ["find_lease", "find_bootstrap"]
 
@@ -129,7 +137,9 @@ def test_a_session_whose_start_reply_was_lost_is_adopted(attempt):
     assert attempt.story == ["create_lease", "start_bootstrap", "find_bootstrap"]
 
 
-def test_a_session_of_another_attempt_is_refused_by_its_id(attempt):
+def test_a_session_found_after_a_lost_start_reply_is_rejected_if_its_id_belongs_to_another_attempt(
+    attempt,
+):
     others = (2 << 20) + 1
     attempt.script.start().lose_reply()
     attempt.script.find_session().answer(others)
@@ -140,7 +150,9 @@ def test_a_session_of_another_attempt_is_refused_by_its_id(attempt):
     )
 
 
-def test_a_session_that_has_ended_is_found_and_its_end_reported_again(attempt):
+def test_retrying_a_start_whose_reply_was_lost_finds_the_ended_session_and_reports_its_end_again(
+    attempt,
+):
     attempt.script.start().close_early()
     attempt.script.start().lose_reply()
     attempt.asks(CREATE, START)
@@ -149,7 +161,7 @@ def test_a_session_that_has_ended_is_found_and_its_end_reported_again(attempt):
     assert attempt.news == [BootstrapClosed(FIRST)]
 
 
-def test_a_second_start_has_its_own_session_id(attempt):
+def test_a_node_start_repeated_after_a_failure_gets_a_new_session_id(attempt):
     attempt.script.start().fail(RuntimeError())
     answers = attempt.asks(CREATE, START, START, START)
     assert answers == [FOUND, AMBIGUOUS, NO_SESSION, BootstrapStarted(SECOND)]
@@ -164,7 +176,7 @@ def test_a_second_start_has_its_own_session_id(attempt):
     ids=["lease", "session"],
 )
 @pytest.mark.parametrize("error", [RuntimeError("reset"), SystemExit("killed")], ids=repr)
-def test_settle_time_starts_when_a_create_or_start_fails_or_its_thread_dies(
+def test_empty_lookups_are_inconclusive_for_the_providers_settle_time_after_a_create_or_start_crashes(
     slow, make, fail, adopt, unseen, absent, error
 ):
     if make is START:
@@ -173,7 +185,9 @@ def test_settle_time_starts_when_a_create_or_start_fails_or_its_thread_dies(
     assert slow.asks(make, 9.9, adopt, 0.1, adopt)[1:] == [unseen, absent]
 
 
-def test_a_failed_lookup_is_a_definite_error_for_adopt_but_ambiguous_for_create_and_start(attempt):
+def test_a_lookup_error_is_a_definite_failure_by_itself_but_leaves_a_retried_create_or_start_uncertain(
+    attempt,
+):
     attempt.script.create().lose_reply()
     attempt.script.find().fail(RuntimeError("throttled"), times=2)
     assert attempt.asks(CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, AMBIGUOUS, DEFINITE]
@@ -183,13 +197,13 @@ def test_a_failed_lookup_is_a_definite_error_for_adopt_but_ambiguous_for_create_
     assert answers == [FOUND, AMBIGUOUS, AMBIGUOUS, DEFINITE, STARTED]
 
 
-def test_an_attempt_ending_error_from_find_lease_counts_as_a_definite_failure(attempt):
+def test_a_fatal_provider_error_from_a_machine_lookup_is_downgraded_to_an_ordinary_failure(attempt):
     attempt.script.create().fail(RuntimeError())
     attempt.script.find().end_attempt(times=2)
     assert attempt.asks(CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, DEFINITE, DEFINITE]
 
 
-def test_a_new_lease_missing_from_lookups_during_the_settle_time_is_not_considered_gone():
+def test_a_just_created_machine_missing_from_lookups_counts_as_not_yet_visible_rather_than_gone():
     attempt = Attempt(settle=3, read_lag=3)
     seen = EndpointLookup(FOUND.endpoint)
     assert attempt.asks(CREATE, LOOK_UP, 3, LOOK_UP, CREATE) == [FOUND, UNSEEN, seen, FOUND]
@@ -205,7 +219,9 @@ def test_endpoint_lookup_adopts_a_lease_from_an_earlier_reconciler_without_a_cre
     assert attempt.story == ["lookup_endpoint"]
 
 
-def test_an_attempt_ending_error_is_honored_from_endpoint_lookup_but_not_from_destroy(attempt):
+def test_a_fatal_provider_error_stays_fatal_from_an_address_lookup_but_is_downgraded_from_a_destroy(
+    attempt,
+):
     attempt.script.lookup().end_attempt()
     attempt.script.lookup().fail(ProviderError("throttled", AMBIGUOUS))
     attempt.script.lookup().answer(UNSEEN)
@@ -241,18 +257,22 @@ def test_each_executor_command_calls_the_matching_provider_method_and_returns_it
     ]
 
 
-def test_cancel_and_destroy_of_something_absent_succeed(attempt):
+def test_cancelling_a_nonexistent_startup_and_destroying_a_nonexistent_machine_both_succeed(
+    attempt,
+):
     assert attempt.asks(CANCEL, DESTROY, CREATE) == [CANCELLED, DESTROYED, FOUND]
     attempt.provider.remove(IDENTITY)
     assert attempt.asks(DESTROY) == [DESTROYED]
 
 
-def test_a_lease_that_is_made_again_is_destroyed_again(attempt):
+def test_a_machine_recreated_after_a_destroy_gets_its_own_destroy_call_to_the_provider(attempt):
     attempt.asks(CREATE, DESTROY, CREATE, DESTROY)
     assert attempt.story == ["create_lease", "destroy_lease"] * 2
 
 
-def test_an_unfinished_destroy_ends_neither_lease_nor_session(attempt):
+def test_after_an_unconfirmed_machine_destroy_later_cancel_and_destroy_calls_still_reach_the_provider(
+    attempt,
+):
     attempt.script.destroy().unfinished()
     answers = attempt.asks(CREATE, START, DESTROY, CANCEL, DESTROY)
     assert answers[2:] == [LeaseDestroyed(confirmed=False), CANCELLED, DESTROYED]
@@ -304,7 +324,7 @@ def test_retrying_a_session_start_does_not_call_find_lease(deleted):
     assert deleted.story[-2:] == ["find_bootstrap", "find_bootstrap"]
 
 
-def test_a_failed_cancel_succeeds_if_the_lease_is_gone(deleted):
+def test_an_error_in_cancelling_a_nodes_startup_is_ignored_if_its_machine_no_longer_exists(deleted):
     deleted.script.cancel().fail(NO_HOST)
     assert deleted.asks(CANCEL) == [CANCELLED]
     assert deleted.story[-2:] == ["cancel_bootstrap", "find_lease"]
@@ -380,18 +400,20 @@ UNSURE = Holding().making()
         (UNSURE.interrupted(T0), Holding(unresolved=True, call_ended_at=T0)),
     ],
 )
-def test_holding_records_only_the_first_interruption_time_of_an_unresolved_call(before, after):
+def test_a_provider_call_with_an_unknown_outcome_records_only_the_time_of_its_first_interruption(
+    before, after
+):
     assert before.interrupted(LATER) == after
 
 
-def test_settle_time_starts_at_the_first_lookup_if_the_calls_end_time_is_unknown():
+def test_the_wait_for_a_possibly_created_machine_starts_at_the_first_lookup_if_create_has_no_end_time():
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive
     assert second.not_seen(T0 + settle, settle) == (Holding(), True)
 
 
-def test_holding_keeps_the_call_end_time_after_a_lease_is_found_and_is_immutable():
+def test_the_record_of_an_interrupted_create_is_immutable_and_keeps_its_time_once_the_machine_is_found():
     found = UNSURE.interrupted(T0).found("lease")
     assert found == Holding("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):

@@ -30,7 +30,7 @@ def after(ended):
     return rig
 
 
-def test_stopping_an_ended_command_that_needs_no_stop_skips_the_provider_call():
+def test_stopping_a_command_that_ended_with_nothing_to_clean_up_skips_the_provider_call():
     rig, waits = after(CommandEnded(FIRST, EXIT, needs_stop=False)), []
     rig.executors.before = waits.append
 
@@ -40,7 +40,7 @@ def test_stopping_an_ended_command_that_needs_no_stop_skips_the_provider_call():
     assert not waits and not rig.spawner.queued and "stop_command" not in rig.world.story()
 
 
-def test_a_command_restarted_after_a_skipped_stop_gets_a_new_session_and_a_real_stop():
+def test_skipping_the_stop_call_for_an_ended_command_does_not_skip_it_for_the_restarted_command():
     rig = after(CommandEnded(FIRST, EXIT, needs_stop=False))
     rig.submit(effect(3, StopCommand(FACTS, 1)))
 
@@ -49,7 +49,7 @@ def test_a_command_restarted_after_a_skipped_stop_gets_a_new_session_and_a_real_
 
 
 @pytest.mark.parametrize(("needs_stop", "life"), [(True, 1), (False, 2)])
-def test_stop_calls_the_provider_if_the_ended_command_needs_a_stop_or_was_restarted(
+def test_stopping_an_ended_command_calls_the_provider_if_it_needs_cleanup_or_was_started_again(
     needs_stop, life
 ):
     rig = after(CommandEnded(FIRST, EXIT, needs_stop))

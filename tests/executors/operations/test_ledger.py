@@ -31,7 +31,7 @@ def ledger_with(*sequences, kept=32):
     return ledger
 
 
-def test_ledger_recognizes_a_repeated_operation_and_rejects_a_reused_id_with_other_input():
+def test_operation_history_recognizes_a_resubmitted_operation_and_rejects_its_id_with_other_input():
     ledger = OperationLedger()
     record = ledger.enter(ONE)
     assert ledger.repeated(ONE) is record
@@ -46,7 +46,7 @@ def test_ledger_recognizes_a_repeated_operation_and_rejects_a_reused_id_with_oth
 @pytest.mark.parametrize(
     ("kept", "sequences", "too_old"), [(3, range(1, 101), 97), (1, (1, 2), 1), (1, (2, 1, 3), 2)]
 )
-def test_ledger_keeps_only_the_latest_results_and_rejects_older_operation_ids(
+def test_operation_history_keeps_only_the_latest_results_and_rejects_older_operation_ids(
     kept, sequences, too_old
 ):
     ledger = ledger_with(*sequences, kept=kept)
@@ -57,7 +57,7 @@ def test_ledger_keeps_only_the_latest_results_and_rejects_older_operation_ids(
     assert ledger.repeated(latest) is ledger.get(latest.operation) is not None
 
 
-def test_ledger_never_evicts_an_operation_that_has_no_result_yet():
+def test_a_full_operation_history_keeps_an_operation_that_still_awaits_its_result():
     ledger = OperationLedger(kept=2)
     ledger.enter(ONE)
     for sequence in range(2, 10):
@@ -66,7 +66,7 @@ def test_ledger_never_evicts_an_operation_that_has_no_result_yet():
 
 
 @pytest.mark.parametrize("kept", [0, -1])
-def test_ledger_rejects_a_capacity_of_zero_or_less(kept):
+def test_operation_history_rejects_a_capacity_of_zero_or_less(kept):
     with pytest.raises(ValueError, match=f"at least 1 operation must be kept, found kept={kept}"):
         OperationLedger(kept)
 
@@ -98,7 +98,9 @@ def test_a_running_operation_is_formatted_with_its_start_time(since, told):
 
 
 @given(st.permutations(range(1, 30)), st.integers(min_value=0, max_value=29))
-def test_retired_attempts_are_remembered_in_any_order(order, count):
+def test_the_set_of_ended_attempt_ids_merges_ids_added_in_any_order_into_the_fewest_ranges(
+    order, count
+):
     retired, expected = RetiredAttempts(), set(order[:count])
     for attempt in order[:count]:
         retired.add(attempt)

@@ -57,7 +57,7 @@ def test_resubmitting_a_pending_operation_yields_a_single_result(rig):
     assert rig.outcomes == [FOUND]
 
 
-def test_a_second_operation_is_refused_while_the_first_waits_or_runs(rig):
+def test_a_second_provider_call_for_a_node_is_refused_while_its_first_is_queued_or_running(rig):
     rig.during(rig.script.create(), lambda: refuses(rig, create(2), "is running; wait for its"))
     rig.executors.submit(create(1))
     assert refuses(rig, create(2), r"op\(1,1\) \(create_lease\) .* is waiting")
@@ -179,7 +179,7 @@ def test_a_machine_is_adopted_after_its_create_call_kills_the_executor_actor(rig
     assert rig.world.story() == ["create_lease", "find_lease"]
 
 
-def test_the_settle_time_begins_with_the_death_of_the_actor():
+def test_the_wait_for_a_possibly_created_machine_starts_when_the_actor_calling_create_dies():
     rig = Rig(settle=10)
     rig.script.create().fail(SystemExit("killed"))
     rig.run(create(1))
@@ -187,7 +187,7 @@ def test_the_settle_time_begins_with_the_death_of_the_actor():
     assert rig.run(create(2)) == LeaseAbsent(conclusive=True)
 
 
-def test_a_retired_attempt_whose_actor_dies_at_work_is_forgotten(rig):
+def test_executors_drop_the_record_of_an_ended_attempt_whose_actor_dies_during_a_provider_call(rig):
     def retire_and_die():
         rig.executors.retire(1)
         raise SystemExit("killed")

@@ -92,6 +92,6 @@ def test_a_provider_without_a_usable_kind_or_settle_time_is_refused(name, value)
     assert str(refused.value).endswith(f", found {value!r}")
 
 
-def test_a_route_is_immutable():
+def test_the_routing_entry_of_a_provider_is_immutable():
     with pytest.raises(AttributeError, match="immutable"):
         route_to(provider()).settle_time = timedelta(1)

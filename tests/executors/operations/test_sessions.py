@@ -71,7 +71,7 @@ def test_secrets_in_an_exception_are_masked(node):
     ]
 
 
-def test_secrets_in_reports_are_masked(node):
+def test_secrets_are_masked_in_a_nodes_startup_reports_failure_reasons_and_output_lines(node):
     context, stage = start(node, **SECRET), BootstrapStage.BOOT_CHECKING
     context.report(BootstrapObserved(FIRST, stage, marker="with the-secret"))
     context.report(BootstrapFailed(FIRST, "the-secret was wrong"))
@@ -113,7 +113,7 @@ def test_a_node_loss_is_reported_even_if_its_reason_is_not_a_string(node):
     assert [type(each) for each in node.news] == [NodeLost]
 
 
-def test_reports_of_an_attempt_that_is_over_are_ignored(node):
+def test_failure_reports_and_output_that_arrive_after_a_nodes_attempt_has_ended_are_ignored(node):
     context = start(node)
     node.over = True
     context.report(BootstrapFailed(FIRST, "late"))

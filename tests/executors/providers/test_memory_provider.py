@@ -185,7 +185,9 @@ def test_a_scripted_hang_ends_when_the_script_is_cleared_or_its_limit_passes(mac
         machines.create("g-1", 2)
 
 
-def test_memory_provider_sends_joins_to_the_joined_callback_instead_of_the_session(machines):
+def test_memory_provider_reports_a_nodes_join_only_through_the_joined_callback_when_one_is_set(
+    machines,
+):
     joined = []
     machines.joined = lambda *join: joined.append(join)
     machines.create()

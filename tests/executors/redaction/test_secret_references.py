@@ -45,7 +45,9 @@ def test_a_value_with_invalid_reference_syntax_is_treated_as_plain_text(text):
     assert resolve(text) == text
 
 
-def test_literal_and_plain_values_are_not_masked_unless_they_look_like_secrets(monkeypatch):
+def test_env_values_with_the_literal_or_plain_env_prefix_are_masked_only_if_they_look_like_secrets(
+    monkeypatch,
+):
     monkeypatch.setenv("M", "bert")
     env = {"URI": "literal:file:./runs", "MODEL": "plain-env:M", "PASSWORD": "literal:env:hunter2"}
 
@@ -73,13 +75,13 @@ def test_resolved_values_do_not_show_in_a_repr(monkeypatch):
     assert "the-secret" not in f"{resolved!r} {resolved}"
 
 
-def test_a_literal_that_looks_like_a_secret_is_masked_too():
+def test_a_password_written_directly_in_env_is_masked_like_a_secret_given_by_reference():
     env = {"DB_PASSWORD": "hunter2", "GREETING": "hello", "MAX_TOKENS": "4096", "K": "env:K"}
     resolved = {**env, "K": "the-secret"}
     assert secrets_of(BootSpec(env=env), resolved) == ("hunter2", "the-secret")
 
 
-def test_longer_secrets_are_masked_first_and_short_ones_never():
+def test_masking_replaces_longer_secrets_first_and_leaves_very_short_secrets_visible():
     assert mask("abcdefgh abcd ab", ["abcd", "abcdefgh", "ab"]) == "*** *** ab"
 
 
@@ -216,6 +218,6 @@ def test_a_value_is_masked_when_the_previous_line_ends_in_a_secret_option(before
     assert line_without_secrets(line, before) == shown
 
 
-def test_a_secret_masked_in_a_line_is_also_masked_when_quoted_separately():
+def test_a_secret_detected_in_a_command_line_is_also_masked_where_other_text_repeats_it():
     line = "curl 'https://s/x?sig=hunter2&a=b'"
     assert hidden_as_in("hunter2 at a", line, without_secrets(line)) == "*** at a"

@@ -58,7 +58,7 @@ def seconds_waited(monkeypatch):
         ("starting", WaitKind.SCHEDULER, RUNS_AT),
     ],
 )
-def test_a_change_stops_waiting_when_the_remaining_nodes_depend_on_a_scheduler_queue(
+def test_cli_stops_waiting_for_startup_when_all_remaining_nodes_are_blocked_by_a_schedulers_queue(
     seconds_waited, state, kind, seconds
 ):
     assert seconds_waited(IN_QUEUE, NodeView("b-0", "b", "lab", state, wait_kind=kind)) == seconds
@@ -80,21 +80,23 @@ def test_startup_waits_for_a_job_without_a_machine_even_if_another_job_is_queued
     assert awaited_at_start([queued, refused]) == [queued, refused]
 
 
-def test_a_job_that_is_being_removed_is_awaited_until_it_is_gone():
+def test_cli_waits_at_startup_for_a_finishing_job_only_if_that_job_is_being_removed():
     leaving = NodeView("b-0", "b", "lab", "finishing", is_job=True)
 
     assert awaited_at_start([leaving]) == []
     assert awaited_at_start([leaving], unwanted={"b-0"}) == [leaving]
 
 
-def test_a_change_stops_waiting_for_a_rolling_update_blocked_by_a_scheduler_queue(seconds_waited):
+def test_cli_stops_waiting_for_a_rolling_update_that_is_blocked_by_a_node_in_a_schedulers_queue(
+    seconds_waited,
+):
     old = NodeView("a-1", "a", "lab", "running", waits_for="its turn", wait_kind=WaitKind.TURN)
 
     assert awaited_at_start([old]) == [old]
     assert seconds_waited(IN_QUEUE, old) == 10
 
 
-def test_wait_keeps_waiting_for_nodes_in_a_scheduler_queue(seconds_waited):
+def test_wait_command_keeps_waiting_for_nodes_in_a_scheduler_queue(seconds_waited):
     assert seconds_waited(IN_QUEUE, leaves_queues=False) == RUNS_AT
 
 
@@ -103,7 +105,7 @@ def test_an_explicit_timeout_waits_for_queued_nodes_until_it_expires(seconds_wai
         seconds_waited(IN_QUEUE, timeout=timedelta(seconds=50))
 
 
-def test_the_summary_lists_queued_nodes_with_the_schedulers_reason(capsys):
+def test_the_printed_run_summary_lists_queued_nodes_with_the_schedulers_reason_for_the_wait(capsys):
     options = SimpleNamespace(json=False, quiet=False)
 
     code = print_summary(status_of(IN_QUEUE), options, Output(colour=False))

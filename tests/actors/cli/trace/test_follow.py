@@ -64,7 +64,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_trace_follow_prints_each_message_as_it_is_written(run):
+def test_following_a_trace_prints_each_message_as_it_is_written(run):
     following = Following(run.path)
     following.wait_for("began 2026-01-02 03:04:05")
     [create] = run.begin()
@@ -76,7 +76,7 @@ def test_trace_follow_prints_each_message_as_it_is_written(run):
 
 
 @pytest.mark.parametrize("torn", [b'"versions"', b"sold out"], ids=["header", "message"])
-def test_trace_follow_waits_for_the_rest_of_a_partial_line(run, torn):
+def test_following_a_trace_waits_for_the_rest_of_a_partial_line(run, torn):
     [create] = run.begin()
     run.fail(create, "sold out")
     whole = run.close().read_bytes()
@@ -91,7 +91,7 @@ def test_trace_follow_waits_for_the_rest_of_a_partial_line(run, torn):
     assert following.end() == (0, "")
 
 
-def test_trace_follow_continues_when_a_new_run_overwrites_the_file(run):
+def test_following_a_trace_continues_when_a_new_run_overwrites_the_file(run):
     run.settle(run.begin())
     following = Following(run.close())
     following.wait_for("running (generation 1)")
@@ -102,7 +102,7 @@ def test_trace_follow_continues_when_a_new_run_overwrites_the_file(run):
     assert following.end() == (0, "")
 
 
-def test_trace_follow_exits_2_when_the_replacement_file_has_a_damaged_header(run, tmp_path):
+def test_following_a_trace_exits_2_when_the_replacement_file_has_a_damaged_header(run, tmp_path):
     run.begin()
     following = Following(run.close(), "--json")
     following.wait_for("create_lease")
@@ -115,7 +115,7 @@ def test_trace_follow_exits_2_when_the_replacement_file_has_a_damaged_header(run
     assert (document.exit_code, document.error) == (2, following.errors.splitlines()[-1])
 
 
-def test_trace_follow_prints_the_summary_when_it_ends(run):
+def test_following_a_trace_with_the_summary_flag_prints_the_trace_summary_on_exit(run):
     run.settle(run.begin())
     following = Following(run.close(), "--summary", "--json")
     opened = Path("/proc/self/fd")
@@ -127,7 +127,9 @@ def test_trace_follow_prints_the_summary_when_it_ends(run):
 
 @pytest.mark.parametrize("has_header", [True, False])
 @pytest.mark.parametrize("flags", [(), ("--summary",), ("--node", "nobody")])
-def test_trace_follow_exits_141_on_a_closed_pipe_even_if_the_file_is_idle(run, flags, has_header):
+def test_following_a_trace_exits_141_on_a_closed_pipe_even_if_the_file_is_idle(
+    run, flags, has_header
+):
     run.begin()
     whole = run.close().read_bytes()
     run.path.write_bytes(whole if has_header else whole[:50])

@@ -81,7 +81,9 @@ def report_of(up):
     return report
 
 
-def test_the_first_ctrl_c_waits_for_the_creates_in_flight_and_leaves_nothing(command, tmp_path):
+def test_the_first_ctrl_c_waits_for_machines_still_being_created_and_then_destroys_all_machines(
+    command, tmp_path
+):
     up = interrupted(command, tmp_path)
     let_the_creates_go(up)
     report = report_of(up)

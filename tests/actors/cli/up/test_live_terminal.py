@@ -49,7 +49,7 @@ def test_a_long_failure_line_wraps_between_words(terminal, scene):
     ]
 
 
-def test_up_once_leaves_the_node_table_on_the_screen(terminal, scene):
+def test_up_with_the_once_flag_leaves_the_node_table_on_the_screen(terminal, scene):
     scene.set(groups={"web": 2}, converged=False, nodes={"web-0": "starting"})
     shell = terminal(80, 24)
     shell.type(f"{UP} --once")

@@ -30,7 +30,7 @@ def output_in(text):
 
 @pytest.mark.process
 @pytest.mark.parametrize("flags", [[], ["-v"], ["-q"]])
-def test_up_logs_pipes_every_output_line_exactly_once(up, tmp_path, flags):
+def test_up_with_the_logs_flag_pipes_every_output_line_exactly_once(up, tmp_path, flags):
     write_shape(tmp_path, db=POLITE, worker=POLITE)
     running = up("--logs", *flags)
     running.wait_for(LINES[2], LINES[5])
@@ -43,7 +43,7 @@ def test_up_logs_pipes_every_output_line_exactly_once(up, tmp_path, flags):
 
 
 @pytest.mark.process
-def test_up_once_sends_node_logs_to_stderr_and_the_report_to_stdout(up, tmp_path):
+def test_up_with_the_once_flag_sends_node_logs_to_stderr_and_the_report_to_stdout(up, tmp_path):
     write_shape(tmp_path, db=POLITE, worker=POLITE)
 
     running = up("--logs", "--once", "--json")
@@ -53,7 +53,7 @@ def test_up_once_sends_node_logs_to_stderr_and_the_report_to_stdout(up, tmp_path
 
 
 @pytest.mark.process
-def test_up_logs_json_prints_node_output_as_events(up, tmp_path):
+def test_up_with_the_logs_and_json_flags_prints_node_output_as_events(up, tmp_path):
     write_shape(tmp_path, db=POLITE)
     running = up("--logs", "--json")
     running.wait_for("oops")
@@ -67,7 +67,7 @@ def test_up_logs_json_prints_node_output_as_events(up, tmp_path):
 
 
 @pytest.mark.process
-def test_an_unread_stdout_pipe_does_not_block_the_drain_of_up_logs(up, tmp_path):
+def test_an_unread_stdout_pipe_does_not_block_the_drain_of_up_with_the_logs_flag(up, tmp_path):
     write_shape(tmp_path, db=f"yes {'x' * 999} | head -n 1000; exec sleep 1000")
     unread, written = os.pipe()
     with open(unread), open(written, "w"):
@@ -98,7 +98,7 @@ def test_control_characters_in_node_output_are_removed_or_escaped(printed, shown
 
 @pytest.mark.process
 @pytest.mark.parametrize("plain", [{}, {"NO_COLOR": "1"}, {"TERM": "dumb"}])
-def test_up_logs_colours_each_node_name_and_does_not_wrap_lines(on_pty, scene, plain):
+def test_up_with_the_logs_flag_colours_each_node_name_and_does_not_wrap_lines(on_pty, scene, plain):
     long = "word " * 40
     scene.set(events=[["output", "w-0", long], ["output", "w-1", "the end"]])
 
@@ -110,7 +110,7 @@ def test_up_logs_colours_each_node_name_and_does_not_wrap_lines(on_pty, scene, p
 
 @pytest.mark.process
 @needs_tmux
-def test_up_logs_prints_node_output_above_the_live_view(terminal, scene):
+def test_up_with_the_logs_flag_prints_node_output_above_the_live_view(terminal, scene):
     scene.set(groups={"web": 1}, events=[["output", "web-0", "hello"]])
     shell = terminal(80, 24)
 

@@ -58,7 +58,7 @@ def test_the_token_is_masked_in_an_error_from_the_example_provider(up_once):
 
 
 @pytest.mark.process
-def test_up_once_exits_4_when_no_machine_can_be_created(up_once):
+def test_up_with_the_once_flag_exits_4_when_no_machine_can_be_created(up_once):
     done = up_once(region="full")
     assert done.wait() == 4
     assert "gets no machine: sold out\nit failed 5 times" in json.loads(done.out)["error"]

@@ -171,5 +171,7 @@ def machine(node, attempt):
         ([replace(REFUSED, step=Step.TRANSIENT_FAILURE)] * 5, False),
     ],
 )
-def test_up_once_gives_up_after_five_refusals_unless_another_node_gets_a_machine(events, gives_up):
+def test_up_with_the_once_flag_gives_up_after_five_refused_creates_unless_some_node_gets_a_machine(
+    events, gives_up
+):
     assert any(map(Failures().why_give_up, events)) == gives_up

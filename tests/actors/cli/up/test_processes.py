@@ -40,7 +40,7 @@ def assert_nothing_left(running):
     assert running.leases() == []
 
 
-def test_up_once_json_prints_a_single_report_with_every_node_ready(example, up):
+def test_up_with_the_once_and_json_flags_prints_a_single_report_with_every_node_ready(example, up):
     running = up(example, "--once", "--json", "--timeout", "50s")
     assert running.wait() == 0, running.errors
     document = json.loads(running.out)
@@ -70,7 +70,7 @@ def test_a_second_signal_ends_nodes_that_ignore_term_and_the_next_run_cleans_up(
     assert_nothing_left(again)
 
 
-def test_up_drains_and_exits_1_when_stdout_is_on_a_full_disk(example, up):
+def test_up_command_drains_and_exits_1_when_stdout_is_on_a_full_disk(example, up):
     with Path("/dev/full").open("wb") as full:
         running = up(example, out=full)
     assert running.wait() == 1
@@ -106,7 +106,7 @@ FAILING = STUBBORN.replace("trap '' TERM; while :; do sleep 1; done", "{}") + (
         ("exec sleep 99", "env = {K = 'env:NO_SUCH'}", "is not set where the reconciler runs"),
     ],
 )
-def test_up_once_gives_up_on_a_node_that_keeps_failing_the_same_way(
+def test_up_with_the_once_flag_gives_up_on_a_node_that_keeps_failing_the_same_way(
     tmp_path, up, command, env, cause
 ):
     shape = tmp_path / "failing.toml"
@@ -121,7 +121,7 @@ def test_up_once_gives_up_on_a_node_that_keeps_failing_the_same_way(
     assert_nothing_left(running)
 
 
-def test_up_terminates_by_sigint_after_ctrl_c_so_that_shell_loops_stop(example, up):
+def test_up_command_terminates_by_sigint_after_ctrl_c_so_that_shell_loops_stop(example, up):
     running = up(example)
     running.wait_for("converged: ")
     running.send(signal.SIGINT)
@@ -129,7 +129,9 @@ def test_up_terminates_by_sigint_after_ctrl_c_so_that_shell_loops_stop(example, 
     assert running.process.returncode == -signal.SIGINT
 
 
-def test_a_script_can_wait_for_each_generation_in_piped_output(tmp_path, up):
+def test_up_with_the_watch_flag_pipes_a_convergence_line_for_each_version_of_the_cluster_file(
+    tmp_path, up
+):
     text = '[groups.w]\ncommand = "echo up; exec sleep 300"\nready.output = "up"\ncount = '
     (tmp_path / "f.toml").write_text(f"{text}1")
     running = up("f.toml", "--watch")

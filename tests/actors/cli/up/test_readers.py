@@ -35,7 +35,7 @@ def test_a_stalled_stdout_reader_blocks_neither_the_drain_nor_the_exit_of_up(
     assert "Fatal" not in errors
 
 
-def test_up_waits_for_a_slow_stdout_reader_to_take_the_report(run):
+def test_up_command_waits_for_a_slow_stdout_reader_to_take_the_report(run):
     up = run("--json", floods=True, reader_s=0.3, reader_returns=True)
     up.wait_for("converged")
     up.send(signal.SIGINT)
@@ -54,7 +54,7 @@ def test_up_waits_for_a_slow_stdout_reader_to_take_the_report(run):
     ],
     ids=["while_lines_come", "while_nothing_happens", "before_the_document"],
 )
-def test_up_drains_and_exits_141_when_its_stdout_pipe_is_closed(
+def test_up_command_drains_and_exits_141_when_its_stdout_pipe_is_closed(
     run, words, behaviour, printed, told
 ):
     up = run(*words, **behaviour)

@@ -58,7 +58,7 @@ def run(tmp_path, capsys, monkeypatch):
     ],
     ids=["no timedelta", "it raises"],
 )  # fmt: skip
-def test_up_reports_an_invalid_provider_in_a_single_line_and_exits_2(run, said, error):
+def test_up_command_reports_an_invalid_provider_in_a_single_line_and_exits_2(run, said, error):
     code, report, errors = run(WrongProvider(said))
     assert (code, report.exit_code, report.error, errors) == (2, 2, error, error + "\n")
 
@@ -97,7 +97,7 @@ def test_up_still_prints_its_report_when_no_more_threads_can_be_started(run, mon
     assert report.drained or not refused
 
 
-def test_up_once_reports_a_machine_that_belongs_to_no_node(run):
+def test_up_with_the_once_flag_reports_a_machine_that_belongs_to_no_node(run):
     class Generous(MemoryProvider):
         def create_lease(self, identity, spec):
             if identity.attempt == 1:

@@ -28,7 +28,7 @@ def quiet():
 
 
 class TestOnce:
-    def test_up_once_prints_an_aligned_node_table_and_drains(self, up_here):
+    def test_up_with_the_once_flag_prints_an_aligned_node_table_and_drains(self, up_here):
         code, out, errors = up_here("--once")
         header, row = out.splitlines()
         assert header.split() == ["NODE", "STATE", "RESTARTS", "AGE", "WAITS", "FOR"]
@@ -36,7 +36,9 @@ class TestOnce:
         assert header.index("RESTARTS") == row.index(" 0 ") + 1
         assert (code, "drained: nothing is left" in errors) == (0, True)
 
-    def test_up_once_json_prints_only_the_report_on_stdout(self, up_here, monkeypatch):
+    def test_up_with_the_once_and_json_flags_prints_only_the_report_on_stdout(
+        self, up_here, monkeypatch
+    ):
         monkeypatch.setenv("FORCE_COLOR", "1")
         code, out, errors = up_here("--once", "--json", "-v")
         document = json.loads(out)
@@ -50,7 +52,7 @@ class TestOnce:
         assert document["counts"]["ready"] == 1
         assert [node["node"] for node in document["nodes"]] == ["w-0"]
 
-    def test_up_once_quiet_prints_only_nodes_that_are_not_ready(self, up_here):
+    def test_up_with_the_once_and_quiet_flags_prints_only_nodes_that_are_not_ready(self, up_here):
         assert up_here("--once", "-q") == (0, "", "started\nclosed\n")
         code, out, _ = up_here("--once", "-q", "--timeout", "50ms", converges=False)
         assert (code, len(out.splitlines())) == (4, 2)
@@ -66,7 +68,7 @@ class TestOnce:
         ],
         ids=["late", "at once", "drain fails", "driver dies", "locked"],
     )
-    def test_a_failed_up_once_exits_with_the_code_in_its_report(
+    def test_a_failed_up_with_the_once_flag_exits_with_the_code_given_in_its_json_report(
         self, up_here, flags, behaviour, code, drained, left, error
     ):
         ended, out, errors = up_here("--once", "--json", *flags, **behaviour)
@@ -128,7 +130,7 @@ class TestSignals:
         assert "drained: nothing is left" in errors
 
     @pytest.mark.process
-    def test_a_first_signal_does_not_interrupt_the_drain_of_up_once(self, run):
+    def test_a_first_signal_does_not_interrupt_the_drain_of_up_with_the_once_flag(self, run):
         up = run("--once", drain="hangs")
         up.wait_for("stopping all nodes")
         up.send(signal.SIGINT)
@@ -144,7 +146,7 @@ class TestSignals:
         assert up.send_again(signal.SIGTERM) == 1
         assert LEFT in up.errors.read_text()
 
-    def test_up_exits_1_with_an_internal_error_when_the_driver_dies(self, up_here):
+    def test_up_command_exits_1_with_an_internal_error_when_the_driver_dies(self, up_here):
         code, _, errors = up_here(dies_later=True)
         assert (code, "internal error" in errors) == (1, True)
 
@@ -158,7 +160,7 @@ class TestSignals:
         ("--log /proc/x", "--log: '/proc/x' cannot be written: No such file or directory"),
     ],
 )
-def test_up_exits_2_before_starting_when_the_log_or_trace_path_is_unusable(
+def test_up_command_exits_2_before_starting_when_the_log_or_trace_path_is_unusable(
     up_here, tmp_path, flags, error
 ):
     code, out, errors = up_here(*flags.split(), "--once", "--json")

@@ -36,7 +36,9 @@ def running(up, command):
     return sum(file.exists() and file.read_bytes() == words for file in files)
 
 
-def test_up_watch_replaces_nodes_after_a_command_edit_and_ignores_an_invalid_edit(tmp_path, up):
+def test_up_with_the_watch_flag_replaces_nodes_after_a_command_edit_and_ignores_an_invalid_edit(
+    tmp_path, up
+):
     # given three nodes
     file = tmp_path / "shape.toml"
     file.write_text(SHAPE)

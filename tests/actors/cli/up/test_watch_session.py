@@ -32,7 +32,9 @@ def shape_lines(heard):
 
 
 class TestAnEdit:
-    def test_a_valid_edit_is_planned_applied_and_reported_as_converged(self, converged, heard):
+    def test_a_valid_edit_of_a_watched_cluster_file_is_shown_as_a_plan_applied_and_reported_as_converged(
+        self, converged, heard
+    ):
         watched, cluster = converged()
         watched.save(with_count(3, RETRY + SWARM))
         heard.wait_for("converged: 3 of 3 nodes are running; Ctrl-C stops them")
@@ -68,7 +70,7 @@ class TestAnEdit:
             " 1 kept",
         ]
 
-    def test_edits_during_convergence_are_applied_and_convergence_is_reported_once(
+    def test_edits_of_a_watched_file_during_startup_are_all_applied_and_convergence_is_reported_once(
         self, watch, heard
     ):
         watched, cluster = watch(converges=False)
@@ -113,7 +115,7 @@ class TestAnEdit:
         watched.end()
         assert asked(cluster) == [(2, 3)]
 
-    def test_watch_continues_when_the_driver_does_not_answer_an_edit(self, converged, heard):
+    def test_watch_mode_continues_when_the_driver_does_not_answer_an_edit(self, converged, heard):
         watched, cluster = converged()
         cluster.refusals = [ClusterError("the driver has not answered")]
         watched.save(with_count(2))
@@ -133,7 +135,9 @@ def clock(monkeypatch):
     return clock
 
 
-def test_an_edit_before_the_first_convergence_starts_the_timeout_again(watch, heard, clock):
+def test_editing_a_watched_cluster_file_before_the_first_convergence_restarts_the_startup_timeout(
+    watch, heard, clock
+):
     # given an edit shortly before the timeout
     watched, cluster = watch("--timeout", "100ms", converges=False)
     until(lambda: cluster.waits)
@@ -166,7 +170,7 @@ def test_the_watch_timeout_no_longer_applies_after_the_first_convergence(converg
     assert watched.end() == 130
 
 
-def test_watch_warns_before_removing_most_nodes_and_a_new_edit_cancels_the_removal(
+def test_watch_mode_warns_before_removing_most_nodes_and_a_new_edit_cancels_the_removal(
     converged, heard, monkeypatch
 ):
     def edit_at_the_warning(screen, text, warn=UpScreen.warn):
@@ -206,7 +210,7 @@ class TestASignal:
         assert "drained: nothing is left" in heard.err
 
 
-def test_watch_ignores_an_edit_during_the_drain(converged, monkeypatch):
+def test_watch_mode_ignores_an_edit_during_the_drain(converged, monkeypatch):
     watched, cluster = converged()
     monkeypatch.setattr(cluster, "drain", lambda timeout: watched.save(with_count(5)))
     watched.end()
@@ -219,7 +223,9 @@ def test_up_without_watch_ignores_edits(converged):
     assert (watched.end(), asked(cluster)) == (130, [])
 
 
-def test_watch_json_prints_a_line_per_edit_and_reports_the_final_generation(converged, heard):
+def test_watch_mode_with_the_json_flag_prints_a_line_per_edit_and_reports_the_final_generation(
+    converged, heard
+):
     watched, cluster = converged("--json")
     for text, said in (
         (with_count("two"), "not used"),
@@ -269,7 +275,7 @@ def test_the_watch_report_says_when_the_last_edit_has_not_converged(converged, h
     assert told == (2, False, 2)
 
 
-def test_watch_quiet_hides_the_plan_but_shows_warnings_and_errors(watch, heard):
+def test_watch_mode_with_the_quiet_flag_hides_the_plan_but_shows_warnings_and_errors(watch, heard):
     watched, cluster = watch("-q")
     watched.save(with_count(2, SWARM))
     until(lambda: asked(cluster) == [(2, 2)])

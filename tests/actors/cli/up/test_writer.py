@@ -75,7 +75,7 @@ def test_lines_that_nobody_reads_are_dropped_and_counted(stalled, monkeypatch, f
 
 
 @pytest.mark.parametrize(("flags", "last"), [(["--json"], [as_json(REPORT)]), ([], [])])
-def test_up_prints_nothing_after_its_final_report(stalled, flags, last):
+def test_up_command_prints_nothing_after_its_final_report(stalled, flags, last):
     screen, output = stalled(*flags)
     output.flows.set()
     assert screen.end(REPORT)

@@ -70,7 +70,9 @@ def ended_service(user):
     return run
 
 
-def test_an_ended_service_is_found_only_by_its_id(user, ended_service):
+def test_status_command_finds_an_ended_run_of_services_only_when_given_the_runs_id(
+    user, ended_service
+):
     status = user.json(f"status {ended_service['id']}")
 
     assert (status["run"]["state"], status["nodes"][0]["state"]) == ("ended", "stopped")

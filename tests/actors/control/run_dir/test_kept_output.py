@@ -215,7 +215,7 @@ def texts(reader):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["yes", "\x1b" * 99, "ü" * 50, "two\nlines"])
-def test_the_log_size_limit_counts_printed_bytes(tmp_path, line):
+def test_the_stored_logs_size_limit_is_measured_in_the_bytes_that_the_node_printed(tmp_path, line):
     size = len(line.encode()) + 1
     store(Journal(tmp_path), [line] * (count := int(2.1 * DOCUMENTED / size)))
 
@@ -253,7 +253,9 @@ def print_in(kept, node, attempt, lines, seconds=0):
 
 
 @pytest.mark.process
-def test_logs_streams_in_time_order_with_bounded_memory_even_while_the_run_ends(user, stored):
+def test_logs_command_streams_in_time_order_with_bounded_memory_even_while_the_run_ends(
+    user, stored
+):
     run, kept = stored
     for index in 0, 1:
         print_in(kept, f"w-{index}", 9, [f"{n:4000}" for n in range(index, 4000, 2)], index)
@@ -273,7 +275,7 @@ def test_logs_streams_in_time_order_with_bounded_memory_even_while_the_run_ends(
 
 
 @pytest.mark.process
-def test_logs_selects_the_latest_the_previous_or_all_stored_attempts(user, stored):
+def test_logs_command_selects_the_latest_the_previous_or_all_stored_attempts(user, stored):
     run, kept = stored
     for attempt in range(10, 35):
         print_in(kept, "w-0", attempt, [str(attempt)], attempt)
@@ -357,7 +359,7 @@ def test_the_event_reader_estimates_how_many_events_were_lost_to_rotation(
     assert {one.kind for one in rest} == {"progress"}
 
 
-def test_an_output_tap_receives_lines_published_before_it_was_attached():
+def test_a_listener_for_node_output_also_receives_lines_published_before_it_was_attached():
     subscriptions, tapped = Subscriptions(2, 2), []
     events = [event(number, "") for number in range(10)]
     for one in events[:-1]:

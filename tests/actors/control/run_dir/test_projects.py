@@ -112,7 +112,9 @@ def test_a_run_is_found_from_the_folder_where_it_was_started_with_another_projec
     assert not list_runs()
 
 
-def test_down_ends_the_projects_run_and_mentions_another_run_started_in_its_folder(user, go):
+def test_down_command_ends_the_projects_run_and_mentions_another_run_started_in_its_folder(
+    user, go
+):
     for name in "ab":
         user.write(f"{name}/cluster.toml", top=f'name = "{name}"', count=1)
     go("b")
@@ -127,7 +129,9 @@ def test_down_ends_the_projects_run_and_mentions_another_run_started_in_its_fold
     assert "still up" not in user("down")
 
 
-def test_a_group_is_not_mistaken_for_another_projects_run(user, go):
+def test_stop_command_does_not_mistake_a_group_name_for_another_projects_run_of_the_same_name(
+    user, go
+):
     user.write("a/cluster.toml", top='name = "a"')
     user.write("b/cluster.toml", top='name = "w"', count=1)
     user("up -d b/cluster.toml")
@@ -149,7 +153,7 @@ def test_down_in_a_moved_project_does_not_claim_success(user, go):
     assert "nothing is left" in user("down")
 
 
-def test_init_names_the_run_after_the_directory(user, go):
+def test_init_command_names_the_run_after_the_directory(user, go):
     def name_in(place):
         go(place)
         user("init")

@@ -38,7 +38,7 @@ def test_drain_reports_an_unowned_machine_until_it_is_removed(lease_check):
     assert cluster.possibly_left() == ()
 
 
-def test_destroyed_machines_still_in_the_final_listing_cause_only_a_warning():
+def test_destroyed_machines_that_the_provider_still_lists_after_a_drain_cause_only_a_warning():
     # given a reclaimed machine and that of a node, which both stay listed
     provider = MemoryProvider()
     make(provider, 1)
@@ -51,7 +51,9 @@ def test_destroyed_machines_still_in_the_final_listing_cause_only_a_warning():
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_a_final_listing_that_fails_or_hangs_causes_only_a_warning(hangs, monkeypatch):
+def test_a_drain_succeeds_with_a_warning_when_its_check_for_leftover_machines_fails_or_hangs(
+    hangs, monkeypatch
+):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0 if hangs else NEVER_S)
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
@@ -65,7 +67,9 @@ def test_a_final_listing_that_fails_or_hangs_causes_only_a_warning(hangs, monkey
     assert warning.startswith("provider memory could not list its machines at the end: ")
 
 
-def test_a_refused_final_listing_shows_the_providers_message_verbatim(monkeypatch):
+def test_a_provider_error_in_the_check_for_leftover_machines_is_quoted_verbatim_in_the_warning(
+    monkeypatch,
+):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
@@ -75,7 +79,9 @@ def test_a_refused_final_listing_shows_the_providers_message_verbatim(monkeypatc
     assert "could not list its machines at the end: log in again;" in warning
 
 
-def test_a_close_without_a_drain_ends_the_wait_for_the_listing(monkeypatch):
+def test_closing_the_cluster_unblocks_a_drain_that_waits_for_a_hanging_check_for_leftover_machines(
+    monkeypatch,
+):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider = MemoryProvider()
     cluster = started(provider)
@@ -93,7 +99,7 @@ def test_a_close_without_a_drain_ends_the_wait_for_the_listing(monkeypatch):
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("finds_right", [False, True])
-def test_a_machine_created_under_another_nodes_id_is_destroyed_or_reported_as_left(
+def test_a_create_that_returns_another_nodes_machine_never_leaks_a_machine_silently(
     made, finds_right
 ):
     # given a create, and perhaps a look, that is answered with the machine of g-0
@@ -129,7 +135,9 @@ def test_a_destroyed_machine_still_listed_after_the_settle_time_is_reported_as_l
     cluster.close(drain=False)
 
 
-def test_a_drain_whose_last_machine_ends_during_the_listing_is_complete(monkeypatch):
+def test_a_timed_out_drain_succeeds_if_its_last_machine_is_destroyed_during_the_check_for_leftovers(
+    monkeypatch,
+):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
     provider, listing = MemoryProvider(), threading.Event()
     with started(provider) as cluster:
@@ -165,7 +173,9 @@ def test_a_late_reply_to_an_older_listing_does_not_clear_leftover_machines():
     assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
 
 
-def test_a_second_drain_waits_less_for_a_listing_that_still_hangs(monkeypatch):
+def test_a_second_drain_waits_half_as_long_for_a_providers_machine_list_that_still_hangs(
+    monkeypatch,
+):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)
     provider, answer = MemoryProvider(), threading.Event()
     with started(provider, count=0) as cluster:

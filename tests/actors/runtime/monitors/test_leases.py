@@ -44,7 +44,7 @@ class Checking:
         return found
 
 
-def test_a_machine_that_stays_missing_is_reported_again_at_every_fourth_listing():
+def test_a_machine_that_stays_absent_is_reported_missing_at_the_2nd_4th_and_8th_provider_listing():
     missing, one = MissingLeases(timedelta(0)), identity("g-0", 1)
     verdicts = [missing.judge(at(n), [one], [], lambda _identity: False) for n in range(1, 10)]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.missing] == [2, 4, 8]

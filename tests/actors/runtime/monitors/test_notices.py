@@ -14,7 +14,7 @@ class Telling(MemoryProvider):
         self.notices = notices
 
 
-def test_an_unreachable_node_is_not_shown_as_running_until_its_wait_ends():
+def test_status_shows_a_node_as_unreachable_instead_of_running_until_its_provider_clears_the_report():
     with started(provider := Telling(), count=2) as cluster:
         one, other = cluster.status().nodes
         wait = Wait("its host to answer", 600, unreachable=True)

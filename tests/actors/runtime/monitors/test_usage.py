@@ -103,7 +103,7 @@ def test_cpu_usage_needs_only_one_reading_for_a_recently_started_command(meter, 
         ("known", 0.0, (IDLE_GPU, GpuReading()), False),
     ],
 )
-def test_a_paid_node_or_one_with_gpus_is_idle_after_five_minutes(
+def test_a_paid_or_gpu_node_is_flagged_as_idle_after_five_minutes_of_low_usage(
     meter, prices, cores, gpus, is_idle
 ):
     meter.price(prices)
@@ -188,7 +188,7 @@ def test_cpu_activity_resets_the_idle_time(meter):
 
 
 @pytest.mark.parametrize("known", [{}, {"cpu_seconds": 1.0, "computes": True}])
-def test_a_node_is_not_idle_when_its_cpu_counter_is_missing_or_misses_work(meter, known):
+def test_a_node_gets_no_idle_time_when_its_cpu_time_reading_is_missing_or_unreliable(meter, known):
     meter.fault = lambda identities: dict.fromkeys(identities, Reading(meter.now, **known))
 
     assert meter.run(400).usage.idle_for is None

@@ -103,7 +103,9 @@ def test_a_store_from_a_newer_release_fails_the_takeover_and_changes_nothing(run
 
 
 @pytest.mark.parametrize("content", [b"", b'{"version": 1}'])
-def test_a_damaged_store_is_set_aside_and_machines_are_matched_by_digest(run, content):
+def test_takeover_renames_a_damaged_state_file_and_keeps_the_machines_whose_spec_checksum_matches(
+    run, content
+):
     run.left_with(shape(group("a"), group("b")))
     run.file.write_bytes(content)
 
@@ -120,7 +122,7 @@ def test_a_damaged_store_is_set_aside_and_machines_are_matched_by_digest(run, co
     ("listed", "is_kept"),
     [({"digest": "3-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
 )
-def test_a_takeover_keeps_a_machine_with_an_unknown_digest_and_replaces_a_dead_machine(
+def test_takeover_keeps_a_machine_with_an_unrecognized_spec_checksum_but_replaces_a_dead_machine(
     run, listed, is_kept
 ):
     run.left_with(nodes(1), store=None)
@@ -213,7 +215,7 @@ def test_a_takeover_keeps_a_running_node_despite_an_unreadable_secret_and_timeou
     assert run.attempts() == [1]
 
 
-def test_a_node_that_cannot_be_reattached_is_replaced_after_the_unattended_time(run):
+def test_takeover_replaces_a_node_it_cannot_reconnect_to_once_the_unattended_timeout_expires(run):
     run.left_with(nodes(1))
     run.provider.unattended = 5 * SHORT
     run.provider.script.start("g-0", attempt=1).refuse(times=None)

@@ -26,7 +26,7 @@ def half_done_sweep(user):
 
 
 @pytest.mark.process
-def test_apply_refuses_to_change_the_kind_of_a_provider(user, half_done_sweep):
+def test_apply_command_refuses_to_change_the_kind_of_a_provider(user, half_done_sweep):
     run = half_done_sweep
     generation = run.status().generation
 
@@ -60,7 +60,9 @@ def test_changing_state_dir_of_a_live_run_is_refused_for_slurm_but_not_for_proce
     assert live_settings._moving_key(old, new) == refused
 
 
-def test_plan_shows_provider_options_by_their_short_keys(user):
+def test_plan_command_shows_a_changed_provider_option_by_its_file_key_and_not_its_internal_path(
+    user,
+):
     text = '[providers.lab]\nkind = "slurm"\ntime = "{}"\n[groups.t]\ncommand = "x"\n' + JOB
     Path("old.toml").write_text(text.format("1h"))
     Path("new.toml").write_text(text.format("2h"))

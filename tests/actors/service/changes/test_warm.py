@@ -46,7 +46,7 @@ WARM = RunStatus(RUN, NOW, nodes=(DONE, IDLE), finished=True, ends_with_jobs=Tru
         ("curl -d @a.json $URL", "a.json", True),
     ],
 )
-def test_a_setup_is_repeated_unless_it_cannot_have_read_the_edited_files(
+def test_after_a_code_edit_the_setup_command_reruns_only_if_it_may_have_read_an_edited_file(
     tmp_path, setup, edited, is_repeated
 ):
     (tmp_path / "requirements.txt").write_text("torch==2.5\n")
@@ -79,7 +79,9 @@ KEPT = 'reuse = true\nidle_timeout = "10m"\nrestart = "never"\n'
 
 
 @pytest.mark.process
-def test_back_to_back_up_commands_on_a_kept_machine_each_send_a_notification(user, shop):
+def test_two_consecutive_up_commands_that_reuse_one_rented_machine_each_send_a_notification(
+    user, shop
+):
     # given a reconciler that never looks for news by itself, as if the next `up` came before that
     with (user.folder / "shop_kind.py").open("a") as plug_in:
         plug_in.write(f"import {notifier.__name__} as notifier\nnotifier.LOOK_S = 3600\n")
@@ -119,7 +121,7 @@ def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(shop):
         ("provider = 'slurm'", "PATH", False),
     ],
 )
-def test_only_variables_that_reach_a_node_prevent_reuse_of_a_kept_run(
+def test_a_changed_environment_variable_prevents_reusing_an_idle_run_only_if_nodes_inherit_it(
     tmp_path, monkeypatch, keys, name, counts
 ):
     (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\ncommand = 'true'\n{keys}")

@@ -115,7 +115,7 @@ def test_declining_the_rent_prompt_rents_and_stores_nothing(shop, line, answer, 
     ],
     ids=["key", "machine", "gang", "no price"],
 )
-def test_up_exits_2_before_renting_when_there_is_no_offer_within_the_budget(
+def test_up_command_exits_2_before_renting_when_there_is_no_offer_within_the_budget(
     user, shop, group, budget, knobs, cause
 ):
     shop.write(group, budget=budget)
@@ -179,7 +179,9 @@ def test_the_rent_prompt_mentions_the_spot_bid_limit_and_the_unattended_setting(
 
 
 @pytest.mark.process
-def test_the_quoted_price_accounts_for_parallel_after_and_the_hourly_budget(shop):
+def test_the_price_shown_before_renting_reflects_the_parallel_limit_job_dependencies_and_hourly_budget(
+    shop,
+):
     later = f'[groups.later]\nprovider = "shop"\ncount = 4\nafter = ["w"]\n{JOB}'
     shop.write(f"{JOB}\nparallel = 3\n{later}", count=10, budget="per_hour = 1.75")
 
@@ -233,7 +235,9 @@ def test_jobs_stopped_by_the_budget_resume_from_their_outputs_when_it_is_raised(
 
 
 @pytest.mark.process
-def test_a_served_cluster_ends_when_its_budget_is_spent_and_needs_yes_to_start_again(user, shop):
+def test_a_cluster_started_from_python_ends_at_its_budget_and_starting_it_again_needs_the_yes_flag(
+    user, shop
+):
     shop.write(JOB, count=1, budget="total = 2")
     shop.knobs(price=DOLLAR_A_SECOND)
 
@@ -255,7 +259,9 @@ def test_a_served_cluster_ends_when_its_budget_is_spent_and_needs_yes_to_start_a
 
 @pytest.mark.process
 @pytest.mark.parametrize(("line", "group", "quota"), [("up", SERVICE, 0), ("up -d", GANG, 1)])
-def test_a_first_start_without_quota_ends_and_leaves_nothing(user, shop, line, group, quota):
+def test_up_command_exits_2_and_leaves_no_machine_or_stored_run_when_the_cloud_quota_is_used_up(
+    user, shop, line, group, quota
+):
     shop.write(group)
     shop.knobs(quota=quota)
 
@@ -264,7 +270,9 @@ def test_a_first_start_without_quota_ends_and_leaves_nothing(user, shop, line, g
 
 
 @pytest.mark.slow
-def test_a_first_start_whose_machines_never_start_ends_and_leaves_nothing(user, shop):
+def test_up_command_exits_2_and_leaves_no_machine_or_stored_run_when_rented_machines_cannot_boot(
+    user, shop
+):
     shop.knobs(never_starts="no such image")
 
     assert "no machine: its machine cannot start: no such image" in user("up", 2)
@@ -272,7 +280,7 @@ def test_a_first_start_whose_machines_never_start_ends_and_leaves_nothing(user, 
 
 
 @pytest.mark.process
-def test_watch_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget(user, shop):
+def test_watch_mode_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget(user, shop):
     user("up -d --watch")
 
     shop.write(count=3, budget="per_hour = 0.4")
@@ -285,7 +293,9 @@ def test_watch_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget(user
 
 
 @pytest.mark.process
-def test_up_takes_over_from_a_reconciler_that_is_only_retrying_its_drain(user, shop, monkeypatch):
+def test_up_command_takes_over_from_a_reconciler_that_is_only_retrying_its_drain(
+    user, shop, monkeypatch
+):
     monkeypatch.setattr(earlier_run, "RETRY_TIMEOUT_S", 1.0)
     user("up -d --drain-timeout 1s")
     shop.knobs(undeletable="w")
@@ -300,7 +310,9 @@ def test_up_takes_over_from_a_reconciler_that_is_only_retrying_its_drain(user, s
 
 
 @pytest.mark.process
-def test_a_partly_running_cluster_stays_up_without_quota_and_converges_when_it_returns(user, shop):
+def test_a_cluster_partly_blocked_by_a_cloud_quota_keeps_running_and_converges_once_the_quota_grows(
+    user, shop
+):
     shop.knobs(quota=1)
 
     said = user("up -d", 4)
@@ -384,7 +396,7 @@ def test_gc_destroys_machines_of_a_lost_state_directory_only_when_they_are_named
 @pytest.mark.process
 @pytest.mark.parametrize("lifecycle", ['restart = "never"', ""], ids=["job", "service"])
 @pytest.mark.parametrize("rest", ["", "; exec sleep 300"], ids=["ended", "running"])
-def test_down_saves_output_printed_while_no_reconciler_ran(user, shop, lifecycle, rest):
+def test_down_command_saves_output_printed_while_no_reconciler_ran(user, shop, lifecycle, rest):
     # given a command that has printed its last lines while no reconciler ran
     last = "echo accuracy 0.93; echo careful >&2; touch FOLDER/printed"
     line = f"echo up; until [ -e FOLDER/go ]; do sleep 0.1; done; {last}{rest}"
@@ -402,7 +414,9 @@ def test_down_saves_output_printed_while_no_reconciler_ran(user, shop, lifecycle
 
 
 @pytest.mark.process
-def test_status_apply_and_up_suggest_up_failed_to_keep_succeeded_jobs(user, shop):
+def test_status_apply_and_up_commands_suggest_the_failed_flag_to_avoid_rerunning_succeeded_jobs(
+    user, shop
+):
     # given a run that has ended with one of its two jobs done
     shop.write(CHECKPOINTS, count=1)
     user("up -d")
@@ -419,7 +433,7 @@ def test_status_apply_and_up_suggest_up_failed_to_keep_succeeded_jobs(user, shop
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_late", [False, True], ids=["in its drain", "after its drain"])
-def test_a_second_down_retries_with_the_credentials_of_its_own_terminal(
+def test_a_second_down_command_destroys_the_machines_with_the_credentials_of_its_own_environment(
     user, shop, monkeypatch, is_late
 ):
     # given a reconciler whose environment lacks the key
@@ -436,7 +450,7 @@ def test_a_second_down_retries_with_the_credentials_of_its_own_terminal(
 
 
 @pytest.mark.process
-def test_down_does_not_replace_a_reconciler_that_runs_under_a_service_manager(user, shop):
+def test_down_command_does_not_replace_a_reconciler_that_runs_under_a_service_manager(user, shop):
     service = shop.command("up --service --drain-timeout 1s")
     until(lambda: shop.machines == 2 and connect().status(details=False).converged)
     shop.knobs(undeletable="w")
@@ -484,7 +498,7 @@ def test_without_a_reconciler_spend_and_remaining_time_are_capped_by_the_budget(
 
 
 @pytest.mark.process
-def test_down_reports_the_spend_of_a_run_killed_at_the_end_of_its_drain(user, shop):
+def test_down_command_reports_the_spend_of_a_run_killed_at_the_end_of_its_drain(user, shop):
     shop.write(JOB, count=0, budget="total = 25")
     user("up -d --keep --yes")
     user.kill()
@@ -496,7 +510,7 @@ def test_down_reports_the_spend_of_a_run_killed_at_the_end_of_its_drain(user, sh
 
 
 @pytest.mark.process
-def test_down_reports_no_spend_when_the_state_file_is_lost(user, shop):
+def test_down_command_reports_no_spend_when_the_state_file_is_lost(user, shop):
     shop.write(JOB, count=1, budget="total = 25")
     user("up -d --yes")
     user.kill()

@@ -101,7 +101,7 @@ def test_a_second_crash_loop_does_not_count_the_failures_of_the_first():
     )
 
 
-def test_a_notification_counts_the_suppressed_repeats():
+def test_a_notification_says_how_many_repeated_alerts_were_suppressed_before_it():
     held = {"crash_loop": 4, "job_failed": 1}
     sent = notification_of(Alert("stopped", ("ended",)), RUN, START, held)
     assert sent.message.endswith("to limit repeats: 4 failed starts, 1 failed job")
@@ -127,7 +127,7 @@ def test_a_sweep_in_which_a_thousand_tasks_fail_gives_a_few_notifications():
     assert night.told == [(0, "job_failed", 0), (10, "job_failed", 225), (30, "job_failed", 475)]
 
 
-def test_an_ongoing_condition_is_notified_once_even_across_a_takeover():
+def test_a_node_that_stays_idle_causes_only_one_notification_even_across_a_reconciler_restart():
     night = Night()
     for minute in range(200):
         if minute == 100:
@@ -136,7 +136,7 @@ def test_an_ongoing_condition_is_notified_once_even_across_a_takeover():
     assert night.told == [(0, "idle", 0)]
 
 
-def test_a_recurring_condition_is_notified_again_only_after_the_backoff():
+def test_a_problem_that_clears_and_returns_causes_a_second_notification_only_after_the_backoff():
     night = Night()
     for minute in range(20):
         night.look(node(), blocked=None if minute == 3 else "no credit")
@@ -169,7 +169,7 @@ def test_a_low_budget_is_notified_early_enough_to_raise_it(hours, minutes_before
     assert (told(minutes_before + 1), told(minutes_before)) == ([], ["budget_low"])
 
 
-def test_a_low_budget_is_notified_once_per_budget_total_regardless_of_backoff():
+def test_the_low_budget_notification_is_sent_once_and_again_as_soon_as_the_total_budget_changes():
     deduplicator = Deduplicator()
 
     def told(total, stops_in=1.0):

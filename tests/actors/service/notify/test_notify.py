@@ -260,7 +260,9 @@ def test_a_webhook_http_error_is_reported_without_the_url(user, hook, monkeypatc
     assert [one["Authorization"] for one in hook.headers] == ["Basic YWRhOmEgYg=="]
 
 
-def test_doctor_checks_notify_targets_and_sends_a_test_only_when_asked(user, hook, monkeypatch):
+def test_doctor_command_checks_notify_targets_and_sends_a_test_only_when_asked(
+    user, hook, monkeypatch
+):
     write(user, 'notify = ["env:HOOK", { command = "cat >> notifications", on = ["idle"] }]', QUICK)
     assert "`doctor --notify` sends a test notification" in user("doctor")
     assert (hook.got, notifications(user)) == ([], [])
@@ -274,7 +276,7 @@ def test_doctor_checks_notify_targets_and_sends_a_test_only_when_asked(user, hoo
     assert user("doctor", 1).count("the variable HOOK is not set") == 1
 
 
-def test_apply_adds_a_webhook_without_showing_or_storing_its_url(user, hook):
+def test_apply_command_adds_a_webhook_without_showing_or_storing_its_url(user, hook):
     # given a run without `notify`
     user.write(count=1)
     user("up -d --trace trace")

@@ -150,7 +150,9 @@ def test_a_dependent_job_in_a_workdir_neither_reads_nor_overwrites_another_runs_
     assert "holds what run b fetched" in said and Path("outputs/make-0/who").read_text() == "b\n"
 
 
-def test_a_job_without_files_does_not_claim_the_folder_of_another_run(user):
+def test_a_job_that_writes_no_outputs_leaves_an_existing_output_folder_attributed_to_the_earlier_run(
+    user,
+):
     fix("a")
     train(user, "a")
 
@@ -160,7 +162,7 @@ def test_a_job_without_files_does_not_claim_the_folder_of_another_run(user):
     assert origin_of(user, "outputs/job-0")["run"] == "a"
 
 
-def test_origin_shows_the_code_and_variables_of_outputs_without_the_state_directory(
+def test_origin_command_shows_the_code_and_variables_of_outputs_without_the_state_directory(
     user, monkeypatch
 ):
     # given a repository with an edit, and a secret in each form
@@ -240,7 +242,9 @@ def write_sweep(count, script, value=1):
     )
 
 
-def test_an_empty_outputs_list_silences_the_notice_and_written_files_are_still_kept(user):
+def test_an_empty_outputs_setting_silences_the_advice_to_declare_outputs_but_job_files_are_still_kept(
+    user,
+):
     write_sweep(1, "echo weights > model")
 
     said = user("up")
@@ -269,7 +273,9 @@ def test_results_mark_jobs_that_succeeded_with_older_code_or_an_older_command(us
     assert older(user) == [(True, True), (False, True), (False, False)]
 
 
-def test_restarting_a_job_with_new_code_marks_the_other_successes_as_older(user):
+def test_restarting_one_job_with_edited_code_marks_the_other_succeeded_jobs_as_run_with_older_code(
+    user,
+):
     write_sweep(2, "true")
     user("up -d --keep")
     user("wait")
@@ -318,7 +324,7 @@ def test_kept_folders_of_jobs_without_outputs_are_limited_in_number_and_size(
 
 
 @pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
-def test_a_job_with_only_a_summary_keeps_its_folder_like_a_job_without_outputs(
+def test_a_job_whose_only_output_is_its_summary_file_has_its_working_folder_kept_after_it_ends(
     user, monkeypatch, outputs, kept
 ):
     monkeypatch.setattr(files, "KEPT_MAX", 2)

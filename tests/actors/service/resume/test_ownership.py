@@ -79,7 +79,7 @@ def test_a_project_selects_a_run_started_in_it_but_not_the_run_of_a_nested_proje
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
-def test_a_run_of_a_secondary_file_is_selected_only_where_it_was_started():
+def test_a_run_of_a_non_default_cluster_file_is_the_default_run_only_in_the_project_it_was_started_from():
     write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
     stored("a/train.toml", "visitor", started_in="b")
     stored("c/train.toml", "resident", started_in="c/src")
@@ -97,7 +97,9 @@ def test_several_runs_started_in_the_same_folder_are_ambiguous_without_a_name(us
 
 
 @pytest.mark.parametrize("own", ["b/cluster.toml", "b/train.toml"])
-def test_another_projects_run_is_selected_only_if_started_after_the_local_run_ended(own):
+def test_a_foreign_run_started_in_a_project_is_its_default_only_if_begun_after_its_own_run_ended(
+    own,
+):
     stored("a/cluster.toml", "earlier", started_in="b")
     archive(stored(own, "own", started_in="b"))
     assert chosen_in("b") is None
@@ -110,7 +112,7 @@ def test_another_projects_run_is_selected_only_if_started_after_the_local_run_en
     assert find_run(None, ended=True).origin().name == "later"
 
 
-def test_a_second_down_outside_of_projects_does_not_reach_a_run_that_was_started_elsewhere():
+def test_a_non_project_folder_whose_run_has_ended_does_not_default_to_a_run_started_elsewhere():
     stored("a/cluster.toml", "unrelated", started_in="a")
     started = stored("b/cluster.toml", "started", started_in="plain")
     assert chosen_in("plain") == "started"
@@ -118,7 +120,7 @@ def test_a_second_down_outside_of_projects_does_not_reach_a_run_that_was_started
     assert chosen_in("plain") is None
 
 
-def test_down_exits_2_and_names_an_older_run_whose_start_folder_is_unknown(user):
+def test_down_command_exits_2_and_names_an_older_run_whose_start_folder_is_unknown(user):
     write("b/cluster.toml", name="b")
     stored("a/cluster.toml", "old", released=True)
     os.chdir("b")
@@ -144,7 +146,9 @@ def test_a_folder_whose_run_has_ended_does_not_fall_back_to_the_only_live_run():
 
 
 @pytest.mark.parametrize("file", ["a/cluster.toml", "a/cluster.yaml", "a/cluster.json"])
-def test_a_new_project_at_an_old_path_selects_the_old_run_only_with_the_same_name(file):
+def test_a_new_project_at_a_moved_projects_path_defaults_to_the_old_run_only_if_the_run_name_matches(
+    file,
+):
     stored(file)
     write(file, name="renamed")
     assert chosen_in("a") == "job"
@@ -209,7 +213,7 @@ def test_a_run_transferred_to_another_project_belongs_only_to_that_project(user)
 
 
 @pytest.mark.process
-def test_plan_suggests_a_dry_run_of_apply_if_the_file_is_already_up(user):
+def test_plan_command_suggests_a_dry_run_of_apply_if_the_file_is_already_up(user):
     user.write("a/cluster.toml", count=0)
     with chdir("a"):
         user("up -d")
@@ -218,7 +222,7 @@ def test_plan_suggests_a_dry_run_of_apply_if_the_file_is_already_up(user):
 
 
 @pytest.mark.process
-def test_up_warns_if_the_file_is_already_up_under_another_name(user):
+def test_up_command_warns_if_the_file_is_already_up_under_another_name(user):
     user.write("a/cluster.toml", count=0)
     with chdir("a"):
         user("up -d")
@@ -260,7 +264,9 @@ def test_nodes_of_an_exited_python_program_are_reserved_for_its_next_start(user)
 
 
 @pytest.mark.process
-def test_a_served_cluster_derives_its_run_id_from_its_name(user):
+def test_a_cluster_started_with_the_serve_option_gets_the_same_run_id_as_a_file_with_that_run_name(
+    user,
+):
     user.write("job.toml")
     with start(serve="job") as one, start(serve="other"), start(trace="trace") as plain:
         assert one.shape.run_id == load_shape(b"job.toml").shape.run_id

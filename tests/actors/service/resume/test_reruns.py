@@ -22,7 +22,7 @@ command = "cat outputs/task-*/score > all"
 
 
 @pytest.mark.smoke
-def test_a_job_resumes_from_fetched_outputs_only_with_up_failed(user):
+def test_a_job_resumes_from_fetched_outputs_only_when_the_up_command_has_the_failed_flag(user):
     # given a job that has saved a step, and then failed
     line = "echo step >> saved; test -e {here}/fixed"
     write_jobs(user, line, NEVER + 'outputs = ["saved"]')
@@ -39,7 +39,7 @@ def test_a_job_resumes_from_fetched_outputs_only_with_up_failed(user):
 
 
 @pytest.mark.process
-def test_down_and_plain_up_suggest_up_failed_to_resume_from_fetched_outputs(user):
+def test_down_and_up_commands_suggest_the_failed_flag_to_resume_from_fetched_outputs(user):
     # given a job that has saved a step
     line = "echo 7 >saved; touch {here}/begun; exec sleep 1000"
     write_jobs(user, line, NEVER + 'outputs = ["saved"]')
@@ -62,7 +62,9 @@ def test_repeating_a_failed_run_command_suggests_the_failed_flag(user):
 
 
 @pytest.mark.server
-def test_run_failed_on_ssh_hosts_resumes_from_fetched_outputs(user, monkeypatch):
+def test_run_command_with_the_failed_flag_on_ssh_hosts_resumes_from_fetched_outputs(
+    user, monkeypatch
+):
     with Lab(user.folder / "lab", QUICK) as lab:
         # given two hosts in the user's SSH configuration, and a job that fails on them
         hosts = ",".join(lab.host().name for _ in range(2))
@@ -104,7 +106,7 @@ def test_adding_tasks_reruns_the_dependent_job_and_keeps_earlier_logs(user):
 
 
 @pytest.mark.process
-def test_run_failed_refuses_a_different_node_count(user):
+def test_run_command_with_the_failed_flag_refuses_a_different_node_count(user):
     user("run --name a -n 2 -- false", code=5)
 
     assert "the earlier run had -n 2" in user("run --name a --failed -- true", code=2)
@@ -144,7 +146,9 @@ def write_project(script, batch=512, count=1):
 
 @pytest.mark.process
 @pytest.mark.parametrize("again", ["restart --failed", "restart t-0"])
-def test_restarting_a_failed_job_also_gives_skipped_dependents_the_edited_code(user, again):
+def test_restarting_a_failed_job_after_a_code_edit_also_runs_its_skipped_dependents_with_the_new_code(
+    user, again
+):
     write_project("exit 1")
     user("up -d --keep")
     user("wait", code=5)
@@ -160,7 +164,7 @@ def test_restarting_a_failed_job_also_gives_skipped_dependents_the_edited_code(u
 
 
 @pytest.mark.process
-def test_restart_failed_refuses_when_the_group_has_unapplied_edits(user):
+def test_restart_with_the_failed_flag_refuses_when_the_group_has_unapplied_edits(user):
     script = 'echo start >> o; test "${BATCH:-32}" = 32'
     write_project(script)
     user("up -d --keep")
@@ -241,7 +245,7 @@ def test_validate_notes_groups_that_write_the_same_output_file_concurrently(user
 
 
 @pytest.mark.process
-def test_logs_all_includes_every_run_of_a_resumed_job(user):
+def test_logs_command_with_the_all_flag_includes_every_run_of_a_resumed_job(user):
     write_jobs(user, "echo step >> saved; wc -l < saved; false", NEVER + 'outputs = ["saved"]')
     user("up", code=5)
 

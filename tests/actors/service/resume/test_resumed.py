@@ -44,7 +44,9 @@ def unattended_commands(user, monkeypatch):
 
 
 @pytest.mark.process
-def test_up_refuses_takeovers_that_would_harm_the_nodes(user, monkeypatch, unattended_commands):
+def test_up_command_refuses_takeovers_that_would_harm_the_nodes(
+    user, monkeypatch, unattended_commands
+):
     assert "would end the nodes" in user("up --once", 2)
 
     monkeypatch.delenv("KEY")
@@ -58,7 +60,7 @@ def test_up_refuses_takeovers_that_would_harm_the_nodes(user, monkeypatch, unatt
 
 
 @pytest.mark.process
-def test_up_ends_the_nodes_of_a_replaced_provider_despite_a_damaged_store(
+def test_up_command_ends_the_nodes_of_a_replaced_provider_despite_a_damaged_store(
     user, unattended_commands
 ):
     write_with_provider(user, "new", "there")

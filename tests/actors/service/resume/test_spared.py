@@ -55,7 +55,9 @@ def spared(shape, *runs, continues=False):
     return sorted(with_spared(folders, status, shape)[1])
 
 
-def test_successes_survive_two_aborted_runs_but_the_dependent_job_reruns(shape):
+def test_task_successes_from_before_two_aborted_runs_are_reused_but_their_dependent_job_reruns(
+    shape,
+):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b"), success(shape, "best-0")]
 
     assert spared(shape, first, begun(), begun()) == ["t-0", "t-1"]
@@ -71,7 +73,9 @@ def test_an_earlier_success_is_not_reused_with_other_code_or_missing_outputs(sha
 
 
 @pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
-def test_an_earlier_success_is_not_reused_if_a_later_run_failed_or_left_files(shape, left):
+def test_a_tasks_earlier_success_is_discarded_if_the_task_failed_or_saved_files_in_a_later_run(
+    shape, left
+):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
 
     assert spared(shape, first, begun(**left), begun()) == ["t-1"]
@@ -83,7 +87,9 @@ def test_successes_are_not_reused_when_a_fully_successful_run_is_repeated(shape)
     assert spared(shape, first, begun()) == []
 
 
-def test_older_successes_are_ignored_when_the_last_run_was_itself_a_continuation(shape):
+def test_successes_of_older_runs_are_ignored_if_the_latest_run_already_continued_an_earlier_run(
+    shape,
+):
     assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
 
 
@@ -108,7 +114,7 @@ def test_gang_successes_are_not_combined_from_two_runs(shape):
     assert spared(shape, first, [success(shape, "t-0"), job("t-1"), job("u-0")]) == []
 
 
-def test_a_success_in_a_workdir_is_not_kept_since_its_code_may_have_been_edited(shape):
+def test_an_older_runs_success_is_not_reused_for_a_job_with_the_workdir_setting(shape):
     shape = shape_with("[groups.t]\nJOB\nworkdir = 'code'\ncount = 2")
     first = [success(shape, "t-0", code=None), job("t-1", result="failed")]
 

@@ -58,14 +58,14 @@ def test_a_street_address_in_env_gets_no_warning():
     assert warned(FILE.replace(" }", ', TO = "address: 1 Main St" }')) == []
 
 
-def test_plan_starts_a_node_after_the_node_whose_address_it_uses():
+def test_plan_command_shows_a_node_starting_after_the_node_whose_address_it_uses():
     report = plan_report(None, read(FILE))
     assert [*node_lines(report)][-1] == "    started after scheduler-0"
     made = [wave["steps"][-1]["nodes"] for wave in report.waves]
     assert made == [["scheduler-0"], ["worker-0", "worker-1"]]
 
 
-def test_plan_lists_kept_nodes_that_restart_if_an_address_changes():
+def test_plan_command_lists_kept_nodes_that_restart_if_an_address_changes():
     old = FILE + '[groups.c]\ncount = 1\ncommand = "ask"\nenv.W = "address:worker-1"\n'
     assert "restarts" not in str([*node_lines(plan_report(read(old), read(old)))])
     assert [*node_lines(plan_report(read(old), read(old.replace("serve", "serve 2"))))][2:] == [

@@ -33,7 +33,9 @@ def test_checkpoints_are_added_to_outputs_and_need_store_version_5(tmp_path):
     ("keys", "shares"),
     [({}, True), ({"restart_on": "same-machine"}, False), ({"workdir": "."}, False)],
 )
-def test_a_gang_shares_checkpoints_unless_it_has_same_machine_restarts_or_a_workdir(keys, shares):
+def test_gang_members_share_checkpoints_unless_set_to_restart_on_the_same_machine_or_to_use_a_workdir(
+    keys, shares
+):
     group = Group("w", command="go", count=2, together=True, checkpoints="ckpt", **keys)
 
     assert group.boot.lifecycle.shares_checkpoints == shares

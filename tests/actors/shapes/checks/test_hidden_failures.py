@@ -80,7 +80,9 @@ def test_the_suggested_fix_makes_a_hidden_shell_failure_fail_the_command(command
         "python -c 'a = 1 | 2; b()'",
     ],
 )
-def test_a_command_that_hides_no_failure_gets_no_notice(command):
+def test_a_shell_command_that_propagates_its_failures_gets_no_notice_about_ignored_exit_codes(
+    command,
+):
     assert notices(command=command) == []
 
 
@@ -121,5 +123,5 @@ def test_only_the_setup_of_a_service_is_checked_for_hidden_failures():
 
 
 @pytest.mark.parametrize("shell", ["bash -leo pipefail", "fish", "python3"])
-def test_a_strict_or_unknown_shell_gets_no_hidden_failure_notice(shell):
+def test_a_command_run_by_a_strict_or_unknown_shell_gets_no_notice_about_ignored_exit_codes(shell):
     assert notices(command="a | b; c", shell=shell) == []

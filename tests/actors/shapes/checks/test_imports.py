@@ -30,7 +30,9 @@ def notices(project, providers=(), **keys):
 
 
 @pytest.mark.parametrize("line", ["{}/src", "import finder; finder.install()"])
-def test_an_editable_install_gets_a_notice_unless_pythonpath_prefers_the_copy(project, line):
+def test_an_editable_install_of_the_project_gets_a_notice_unless_pythonpath_points_to_the_copied_code(
+    project, line
+):
     (project / SITE / "__editable__.mine-1.pth").write_text(line.format(project))
     record = {"url": project.as_uri(), "dir_info": {"editable": True}}
     (project / SITE / "mine-1.dist-info/direct_url.json").write_text(json.dumps(record))

@@ -87,7 +87,7 @@ def test_invalid_input_keys_are_refused_with_the_cause(keys, cause):
         'inputs."base.pt" = "base.pt"\noutputs = "**/*.json"',
     ],
 )
-def test_inputs_that_overlap_neither_the_copy_nor_outputs_are_accepted(keys):
+def test_input_paths_separate_from_the_copied_code_and_the_output_paths_pass_validation(keys):
     assert loading(keys).faults == ()
 
 
@@ -141,7 +141,9 @@ def test_groups_share_a_single_time_limited_symlink_search_of_an_input(monkeypat
         ("", 'setup_time = "3h"', "kept, changed in place", 'setup_time: nothing -> "3h"'),
     ],
 )
-def test_plan_shows_the_effect_of_changing_inputs_env_file_or_setup_time(old, new, effect, reason):
+def test_plan_command_shows_the_effect_of_changing_inputs_env_file_or_setup_time(
+    old, new, effect, reason
+):
     report = plan_report(*(loading(f'setup = "go"\n{keys}') for keys in (old, new)))
 
     first, second = node_lines(report)

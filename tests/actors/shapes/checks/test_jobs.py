@@ -50,7 +50,7 @@ def test_job_keys_set_to_their_defaults_create_no_lifecycle():
     assert written.boot.lifecycle is None
 
 
-def test_any_job_key_makes_restart_on_default_to_same_machine():
+def test_any_job_related_setting_makes_a_group_restart_on_the_same_machine_by_default():
     each = dict(restart="never", setup="a", time_limit=9, together=True, outputs="a", after="b")  # noqa: C408
 
     for key, value in each.items():
@@ -138,7 +138,9 @@ GANG_ON_HOSTS = (
         (GANG_ON_HOSTS.format("a") + GANG_ON_HOSTS.format("b"), "room for 2 of 4 nodes"),
     ],
 )
-def test_slots_are_needed_only_by_nodes_that_run_at_the_same_time(keys, warning):
+def test_validation_warns_of_too_few_host_slots_only_for_nodes_that_must_run_at_the_same_time(
+    keys, warning
+):
     on_hosts = 'provider = "ssh"\n'
     loading = read(f"{JOB}{on_hosts}count = 50\n{keys}\n{PREPARE}{on_hosts}count = 2\n{HOSTS}")
 
@@ -162,7 +164,7 @@ def test_slots_are_needed_only_by_nodes_that_run_at_the_same_time(keys, warning)
              "+ w-2: added"]),
     ],
 )  # fmt: skip
-def test_plan_restarts_nodes_in_place_unless_the_change_needs_a_new_machine(
+def test_plan_command_shows_nodes_restarting_in_place_unless_the_change_needs_a_new_machine(
     old, new, summary, lines
 ):
     report = plan_report(read(old), read(new))
@@ -171,7 +173,7 @@ def test_plan_restarts_nodes_in_place_unless_the_change_needs_a_new_machine(
     assert sum(node.restarted for node in report.nodes) == report.restarted
 
 
-def test_plan_puts_a_dependent_job_in_the_wave_after_its_dependencies():
+def test_plan_command_puts_a_dependent_job_in_the_wave_after_its_dependencies():
     new = f'{JOB}count = 3\nparallel = 2\nafter = "prepare"\n{PREPARE.replace("go", "again")}'
 
     report = plan_report(read(PREPARE), read(new))

@@ -73,5 +73,7 @@ def test_the_suggested_accelerate_flags_match_the_recipe_and_remove_the_notice()
         "python x.py --note 'accelerate launch'",
     ],
 )
-def test_a_possibly_correct_launcher_command_gets_no_notice(command):
+def test_a_distributed_training_launcher_command_that_may_be_correct_gets_no_validation_notice(
+    command,
+):
     assert notices(command) == []

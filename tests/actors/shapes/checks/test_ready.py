@@ -77,7 +77,9 @@ def test_an_invalid_ready_setting_gives_a_single_error_at_its_position(text, pla
         ('ready.output = "is\xa0up"', "no-break space"),
     ],
 )
-def test_a_suspicious_ready_setting_gets_a_warning(text, words):
+def test_a_readiness_check_that_is_probably_misconfigured_loads_with_exactly_one_warning(
+    text, words
+):
     loading = read(HEAD + text)
 
     assert loading.loaded
@@ -100,7 +102,7 @@ def test_a_suspicious_ready_setting_gets_a_warning(text, words):
         ("", "repair_share = 0.5", ["repair_share: 0.333 -> 0.5"]),
     ],
 )
-def test_plan_ignores_ready_and_stop_settings_that_equal_their_defaults(old, new, changes):
+def test_plan_command_ignores_ready_and_stop_settings_that_equal_their_defaults(old, new, changes):
     report = plan_report(read(HEAD + old), read(HEAD + new))
 
     assert [line.strip() for line in node_lines(report)][1:] == changes
@@ -149,7 +151,7 @@ def test_stop_time_in_python_accepts_plain_seconds():
     assert shape_of(stop_time=0.5) == shape_of(stop_time=timedelta(milliseconds=500))
 
 
-def test_only_settings_that_are_not_defaults_change_a_checksum():
+def test_stop_and_readiness_settings_change_a_traced_calls_checksum_only_at_non_default_values():
     boots = {}, {"stop_time": 10}, {"stop_time": 0}, {"verify_time": 1}, {"ready": ReadyCheck(1)}
 
     plain, *sums = (effect_mark(cluster(shape_of(**boot)).drive()[0]).sum for boot in boots)

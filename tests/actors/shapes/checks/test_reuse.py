@@ -33,7 +33,9 @@ def test_reuse_and_idle_timeout_are_refused_where_machines_cannot_be_shared(tmp_
     assert cause in str(refusal.value)
 
 
-def test_a_reused_setup_may_use_a_variable_that_only_shares_a_prefix_with_a_matrix_key(tmp_path):
+def test_a_setup_command_shared_by_tasks_may_use_a_variable_whose_name_merely_starts_with_a_matrix_key(
+    tmp_path,
+):
     keys = f"{REUSED}\nsetup = 'get $all'\nmatrix = {{ a = [1, 2] }}"
 
     [group] = load_shape(write(tmp_path, keys)).shape.groups

@@ -60,7 +60,9 @@ def as_nobody():
 
 
 @pytest.mark.process
-def test_first_process_runs_a_command_with_its_own_environment_and_the_callers_streams(stack, name):
+def test_batch_entrypoint_runs_a_requested_command_with_its_own_environment_and_the_callers_streams(
+    stack, name
+):
     first = first_process(stack, name)
     script = 'cat; echo "$PPID $HELD $0" >&2; exit 7'
 
@@ -71,7 +73,9 @@ def test_first_process_runs_a_command_with_its_own_environment_and_the_callers_s
 
 
 @pytest.mark.process
-def test_first_process_returns_shell_exit_codes_for_a_signal_and_a_missing_program(stack, name):
+def test_batch_entrypoint_returns_shell_style_exit_codes_for_a_killed_command_and_a_missing_program(
+    stack, name
+):
     first_process(stack, name)
 
     killed, missing = hand_over(name, "sh", "-c", "kill -PIPE $$"), hand_over(name, "nothing")
@@ -81,7 +85,7 @@ def test_first_process_returns_shell_exit_codes_for_a_signal_and_a_missing_progr
 
 
 @pytest.mark.process
-def test_first_process_ends_a_command_when_the_calling_step_is_killed(stack, name):
+def test_batch_entrypoint_ends_a_command_when_the_process_that_requested_it_is_killed(stack, name):
     command = [*words.handover_words(PYTHON, name), "sh", "-c", "echo; exec sleep 1000"]
     step = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
     stack.callback(step.kill)
@@ -94,7 +98,7 @@ def test_first_process_ends_a_command_when_the_calling_step_is_killed(stack, nam
 
 
 @pytest.mark.process
-def test_first_process_exits_if_no_reconciler_connects_before_the_timeout(stack, name):
+def test_batch_entrypoint_exits_if_no_reconciler_connects_before_the_timeout(stack, name):
     first = first_process(stack, name, timeout=0.1)
 
     assert first.wait(DEADLINE_S) == program.UNATTENDED
@@ -103,7 +107,9 @@ def test_first_process_exits_if_no_reconciler_connects_before_the_timeout(stack,
 
 
 @pytest.mark.process
-def test_first_process_uses_the_latest_reconcilers_timeout_after_all_peers_disconnect(stack, name):
+def test_batch_entrypoint_exits_after_the_newest_reconcilers_timeout_once_all_clients_disconnect(
+    stack, name
+):
     first, address = first_process(stack, name), address_of(name)
     earlier, latest = connected(stack, address, b"r600"), connected(stack, address, b"r0")
     keeper = connected(stack, address, b"k")
@@ -118,7 +124,9 @@ def test_first_process_uses_the_latest_reconcilers_timeout_after_all_peers_disco
 
 
 @pytest.mark.process
-def test_first_process_exits_soon_after_a_keeper_releases_the_machine(stack, name):
+def test_batch_entrypoint_exits_soon_after_the_node_supervisor_reports_the_machine_as_unneeded(
+    stack, name
+):
     first, address = first_process(stack, name), address_of(name)
     keeper, agent = connected(stack, address, b"k"), connected(stack, address, b"r600")
     for packet in (b"wdone\n", b"i0.01"):
@@ -142,7 +150,7 @@ def test_first_process_exits_soon_after_a_keeper_releases_the_machine(stack, nam
         ([b"r259200", b"k", b"i60", b"k"], 72 * 60),
     ],
 )
-def test_first_process_timeout_follows_the_messages_from_reconciler_and_keeper(
+def test_batch_entrypoint_sets_its_idle_timeout_from_the_messages_of_reconciler_and_node_supervisor(
     stack, packets, minutes
 ):
     first = program.FirstProcess("waits", 900)
@@ -160,7 +168,9 @@ def test_first_process_timeout_follows_the_messages_from_reconciler_and_keeper(
 
 
 @pytest.mark.process
-def test_first_process_restarted_after_a_kill_keeps_the_stored_timeout(stack, name, tmp_path):
+def test_batch_entrypoint_restarted_after_a_kill_keeps_its_stored_idle_timeout(
+    stack, name, tmp_path
+):
     command = [*words.first_command(PYTHON, name, 900), str(tmp_path / "wait")]
     first = stack.enter_context(subprocess.Popen(command))
     stack.callback(first.kill)
@@ -174,7 +184,9 @@ def test_first_process_restarted_after_a_kill_keeps_the_stored_timeout(stack, na
 
 
 @pytest.mark.process
-def test_first_process_notifies_peers_of_sigterm_and_serves_until_they_disconnect(stack, name):
+def test_batch_entrypoint_tells_its_clients_of_sigterm_and_keeps_serving_until_they_disconnect(
+    stack, name
+):
     first, address = first_process(stack, name), address_of(name)
     peers = connected(stack, address, b"k"), connected(stack, address, b"r600")
 
@@ -188,7 +200,7 @@ def test_first_process_notifies_peers_of_sigterm_and_serves_until_they_disconnec
 
 
 @needs_root
-def test_first_process_closes_a_connection_from_another_user(stack, name):
+def test_batch_entrypoint_closes_a_connection_from_another_user(stack, name):
     first_process(stack, name)
     address, peer = address_of(name), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     stack.enter_context(peer).settimeout(DEADLINE_S)
@@ -200,7 +212,9 @@ def test_first_process_closes_a_connection_from_another_user(stack, name):
 
 
 @needs_root
-def test_command_handover_ignores_another_users_socket_and_waits_for_its_own(stack, name):
+def test_a_client_of_the_batch_entrypoint_skips_another_users_socket_and_waits_for_its_own_users(
+    stack, name
+):
     other = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
     step = [*words.handover_words(PYTHON, name), "true"]
     with as_nobody():
@@ -217,7 +231,7 @@ def test_command_handover_ignores_another_users_socket_and_waits_for_its_own(sta
     assert running.wait(DEADLINE_S) == 0
 
 
-def test_first_process_socket_name_and_command_stay_compatible_with_running_machines():
+def test_batch_entrypoint_socket_name_and_command_line_stay_compatible_with_already_running_machines():
     """Kubernetes would also replace `$(NAME)` and `$$`."""
     command = words.first_command("python3", "web-0", 5)
 

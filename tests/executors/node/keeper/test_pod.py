@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from cluster_reconciler.executors.node.keeper import pod
 
 
-def test_replacement_home_of_a_pod_exposes_the_old_files_and_accepts_new_caches(
+def test_a_pod_with_a_read_only_home_gets_a_writable_home_that_still_shows_the_original_files(
     tmp_path, monkeypatch
 ):
     old, new = tmp_path / "old", tmp_path / "new"

@@ -175,7 +175,7 @@ def test_keeper_survives_a_disconnect_and_resumes_output_from_the_requested_posi
     assert host.last_state()["reason"] is None
 
 
-def test_an_attached_keeper_allows_takeover_only_by_the_same_owner_with_a_later_epoch(host):
+def test_a_connected_node_can_be_taken_over_only_by_a_newer_reconciler_of_the_same_owner(host):
     first = host.start(orphan_after=1000)
     first.until(stage="ready")
 

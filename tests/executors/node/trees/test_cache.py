@@ -117,7 +117,9 @@ def test_upload_cache_can_be_removed_on_nfs_because_its_lock_is_closed_first(tmp
     assert os.listdir(tmp_path) == []
 
 
-def test_shared_code_stays_while_its_run_has_a_node_or_may_be_queued(tmp_path):
+def test_code_on_a_shared_disk_is_kept_only_for_runs_that_still_have_a_node_or_may_have_queued_jobs(
+    tmp_path,
+):
     for run in ("ended", "queued", "forgotten", "long"):
         shared_code.share(str(tmp_path), run)
         (tmp_path / "code" / run / "key").touch()

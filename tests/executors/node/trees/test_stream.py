@@ -60,7 +60,7 @@ def test_an_interrupted_tree_transfer_resends_only_the_missing_bytes(tmp_path):
     assert send(tree, tmp_path / "to")[0].wanted == {}
 
 
-def test_a_file_that_was_written_to_after_its_arrival_is_sent_again(tmp_path):
+def test_a_repeated_folder_transfer_resends_a_file_that_was_modified_at_the_destination(tmp_path):
     source(tmp_path, a=b"right")
     os.utime(tmp_path / "from/a", (1e9, 1e9))
     tree = tree_of(tmp_path / "from")

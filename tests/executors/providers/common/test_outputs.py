@@ -242,7 +242,7 @@ def fetch_as(run, lease, unreadable=()):
 
 @pytest.mark.parametrize("has_attributes", [True, False])
 @pytest.mark.parametrize("log", ["first", "second try"])
-def test_a_complete_fetch_removes_its_incomplete_folder_and_archives_differing_files(
+def test_a_complete_fetch_removes_an_earlier_partial_download_and_archives_its_files_that_differ(
     tmp_path, monkeypatch, log, has_attributes
 ):
     if not has_attributes:
@@ -324,7 +324,9 @@ def header(name, kind=tarfile.REGTYPE, size=0, link=""):
     ],
     ids=["path", "depth", "name", "size", "headers"],
 )
-def test_a_tar_stream_beyond_a_limit_is_refused_at_its_header(tmp_path, first, why):
+def test_a_fetched_tar_entry_exceeding_a_path_or_size_limit_is_refused_before_anything_is_written(
+    tmp_path, first, why
+):
     with pytest.raises(ProviderError, match=why):
         Transfer(str(tmp_path / "n-0")).run(lambda one: one.receive([first]))
 

@@ -25,7 +25,7 @@ SERVER = "trap 'echo TERM; exit' TERM; echo on; sleep 1000 & wait"
         "bash",
     ],
 )
-def test_docker_before_stop_runs_before_sigterm_with_the_node_env_and_its_failure_is_logged(
+def test_docker_before_stop_hook_runs_before_sigterm_with_the_node_env_and_its_failure_is_logged(
     make, engine, shell
 ):
     provider = make(image=engine.add_image(f"localhost/with:{shell}", root_files(shell)))
@@ -43,7 +43,7 @@ def test_docker_before_stop_runs_before_sigterm_with_the_node_env_and_its_failur
 
 
 @pytest.mark.parametrize("has_lives", [False, True])
-def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(
+def test_a_hanging_docker_before_stop_hook_is_killed_in_time_to_send_sigterm(
     make, has_lives, tmp_path, monkeypatch
 ):
     # Given a container whose clock moves only when `before_stop` steps it past its own time limit
@@ -67,7 +67,7 @@ def test_a_hanging_docker_before_stop_is_killed_in_time_to_send_sigterm(
     assert "TERM" in node.lines
 
 
-def test_before_stop_in_a_container_from_an_older_release_warns_of_being_unsupported(
+def test_before_stop_hook_in_a_container_from_an_older_release_warns_of_being_unsupported(
     make, monkeypatch
 ):
     earlier = lives.FIRST_PROCESS.replace("cr_start_before_stop", "cr_other_name")

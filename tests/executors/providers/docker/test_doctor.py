@@ -15,7 +15,7 @@ def levels(provider, **keys):
     return {one.topic: one.level for one in findings}
 
 
-def test_doctor_reports_an_unreachable_docker_engine_as_an_error():
+def test_doctor_command_reports_an_unreachable_docker_engine_as_an_error():
     with closing(DockerProvider(image="a")) as provider:
         [found] = provider.diagnose([])
 
@@ -23,7 +23,9 @@ def test_doctor_reports_an_unreachable_docker_engine_as_an_error():
 
 
 @pytest.mark.server
-def test_doctor_reports_missing_docker_gpus_networks_and_mount_sources(make, engine, tmp_path):
+def test_doctor_command_reports_missing_docker_gpus_networks_and_mount_sources(
+    make, engine, tmp_path
+):
     assert levels(make()) == {"engine": "ok", "image": "ok"}
 
     found = levels(make(), gpus=1, network="absent", mounts=[f"{tmp_path}/absent:/in"])
@@ -33,7 +35,7 @@ def test_doctor_reports_missing_docker_gpus_networks_and_mount_sources(make, eng
 
 
 @pytest.mark.server
-def test_doctor_checks_an_image_in_the_registry_without_pulling(make, tmp_path):
+def test_doctor_command_checks_an_image_in_the_registry_without_pulling(make, tmp_path):
     provider = make()
     # Podman cannot ask a registry.
     is_podman = "Podman" in provider.diagnose([])[0].text

@@ -114,7 +114,7 @@ def test_a_docker_node_survives_an_engine_disconnect_without_losing_output(
 
 @pytest.mark.server
 @pytest.mark.usefixtures("fast_heartbeats")
-def test_a_disconnected_container_stops_after_lost_after_and_reports_why_on_reconnect(
+def test_a_disconnected_container_stops_after_the_lost_after_timeout_and_reports_why_on_reconnect(
     relay, make, engine
 ):
     Node(make(unattended=2 * NEVER)).start().ready().provider.close()

@@ -49,7 +49,9 @@ def test_a_secret_reaches_the_container_command_but_not_docker_inspect_or_the_lo
     assert "second-line" not in str(shown)
 
 
-def test_a_group_overrides_the_settings_of_the_provider(make, engine, tmp_path):
+def test_a_groups_container_settings_override_the_defaults_of_its_docker_provider(
+    make, engine, tmp_path
+):
     provider = make(memory="1g", cpus=0.5, shm_size="8m", mounts=["data:/a", "data:/b"])
     options, mount = {"memory": "64m", "user": "1234"}, ProviderMount(str(tmp_path), "/b", True)
 
@@ -204,7 +206,7 @@ def test_lines_of_a_stderr_sources_file_appear_in_the_container_nodes_output(mak
     Node(make(), verify_commands=("echo a >log",), stderr_sources=("log",)).start().prints("a")
 
 
-def test_a_second_session_does_not_get_the_log_of_the_first(make):
+def test_restarting_a_command_in_a_container_does_not_repeat_the_output_of_its_first_start(make):
     node = Node(make(), f"echo $LIFE; {IDLE}").start(LIFE="one").prints("one")
     node.provider.cancel_bootstrap(node.identity, 1)
 

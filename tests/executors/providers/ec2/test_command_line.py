@@ -102,7 +102,7 @@ def test_a_spot_job_saves_on_the_preemption_notice_and_resumes_on_a_new_instance
     assert len(cloud.instances) == 2 and not cloud.billing()
 
 
-def test_a_preemption_notice_during_setup_does_not_count_as_a_try(project):
+def test_a_preemption_notice_during_setup_does_not_use_up_a_retry(project):
     cloud = project.cloud
     cloud.on_boot = cloud.serve_metadata
     project.write(
@@ -120,7 +120,9 @@ def test_a_preemption_notice_during_setup_does_not_count_as_a_try(project):
     assert project.said().count("| ran") == 1 and not cloud.billing()
 
 
-def test_spot_instances_survive_a_price_rise_within_their_share_of_the_budget(project):
+def test_spot_instances_keep_running_when_their_price_rises_but_stays_within_the_hourly_budget(
+    project,
+):
     cloud = project.cloud
     project.write(f"budget.per_hour = 0.16\n{SERVICE}\ncount = 2\nspot = true")
     project.up()
@@ -235,7 +237,7 @@ def test_the_ec2_example_passes_doctor(project):
     assert not project.cloud.instances
 
 
-def test_up_reports_missing_aws_credentials(project):
+def test_up_command_reports_missing_aws_credentials(project):
     copy_example(project)
     del os.environ["AWS_ACCESS_KEY_ID"]
 

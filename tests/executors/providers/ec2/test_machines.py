@@ -150,7 +150,9 @@ def test_ec2_rent_uses_the_configured_subnet_security_groups_image_and_profile(c
     assert "packages" not in one.user_data
 
 
-def test_a_half_made_security_group_is_completed_and_a_narrowed_rule_stays(cloud, new):
+def test_ec2_adds_the_missing_rule_to_a_half_created_security_group_and_keeps_a_rule_the_user_narrowed(
+    cloud, new
+):
     cloud.faults["AuthorizeSecurityGroupIngress"].append("lost")
     assert failure(rent, new()).error.disposition is Disposition.DEFINITE
     our_group(cloud).ingress_rules[0].ip_range["CidrIp"] = "203.0.113.0/24"
@@ -230,13 +232,15 @@ def test_ec2_on_the_free_plan_tries_the_next_type_then_suggests_the_paid_plan(cl
     assert "upgrade to the paid plan" in need(rent, ec2, shape, offer=-1)
 
 
-def test_ec2_reports_a_lost_login_key(cloud, ec2):
+def test_the_ec2_machine_list_reports_that_the_local_ssh_key_file_has_been_deleted(cloud, ec2):
     os.unlink(ec2.address(running(cloud, ec2)).key_file)
 
     assert "login-key is lost; put it back" in ec2.list(TAGS)[0].waiting
 
 
-def test_ec2_lists_the_aws_secret_among_its_account_keys(cloud, ec2):
+def test_ec2_provider_lists_the_aws_secret_key_among_the_credentials_to_withhold_from_nodes(
+    cloud, ec2
+):
     running(cloud, ec2)
 
     assert ec2.account_keys() == [fake_ec2.SECRET]
@@ -530,7 +534,7 @@ def test_an_ec2_instance_missed_by_the_tag_search_stays_in_the_listing(cloud, ec
     assert f"belongs to the AWS account {cloud.account}" in need(ec2.list, TAGS)
 
 
-def test_an_ec2_instance_counts_as_stopped_or_unbilled_only_in_known_states(cloud, ec2):
+def test_an_ec2_instance_in_an_unrecognized_state_is_assumed_to_be_alive_and_billed(cloud, ec2):
     states = ec2._api._client("ec2").meta.service_model.shape_for("InstanceStateName").enum
     assert {*states} == {"pending", "running", *KEPT, *ENDED}
     one = cloud.instances[running(cloud, ec2)]

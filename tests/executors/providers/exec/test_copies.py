@@ -86,7 +86,7 @@ def test_cp_refuses_a_named_pipe_as_source_or_target(tmp_path):
         Packed(pipe)
 
 
-def test_a_folder_can_be_copied_into_itself_while_a_file_vanishes(tmp_path):
+def test_cp_copies_a_folder_into_itself_and_skips_a_file_deleted_during_the_copy(tmp_path):
     for name in ("stays", "goes"):
         (tmp_path / name).write_text(name)
     packed = Packed(str(tmp_path))

@@ -246,7 +246,9 @@ def test_cp_round_trips_files_with_unusual_names(node, tmp_path):
 
 
 @pytest.mark.usefixtures("either")
-def test_cp_copies_into_an_existing_folder_or_creates_the_target_name(node, tmp_path):
+def test_cp_puts_the_source_inside_an_existing_target_folder_and_otherwise_gives_it_the_targets_name(
+    node, tmp_path
+):
     (tmp_path / "d/inner").mkdir(parents=True)
     (tmp_path / "d/inner/.f").write_text("12345")
 

@@ -175,7 +175,9 @@ def test_node_stop_kills_detached_exec_processes_after_their_supervisor_was_kill
         assert not sleepers()
 
 
-def test_exec_helper_can_still_send_its_error_after_sigterm_follows_a_complete_frame(monkeypatch):
+def test_the_node_side_exec_process_still_reports_its_error_if_sigterm_arrives_right_after_a_send(
+    monkeypatch,
+):
     class Interrupted(socket.socket):
         def sendall(self, *given):
             super().sendall(*given)

@@ -26,7 +26,7 @@ def holders():
 
 
 @pytest.mark.process
-def test_gpu_survey_detects_outside_use_from_processes_or_used_memory(machine):
+def test_gpu_discovery_detects_outside_use_from_processes_or_used_memory(machine):
     machine.set(0, processes=[{"pid": 7, "process_name": "/opt/a, b/python"}])
     machine.set(1, **{"memory.used": 3000})
     machine.set(2, **{"memory.used": 3000, "display_active": "Enabled"})
@@ -59,7 +59,7 @@ def test_cuda_visible_devices_uses_uuids_when_another_gpu_is_unusable(machine, c
 
 
 @pytest.mark.process
-def test_gpu_survey_works_with_a_driver_that_predates_mig(machine):
+def test_gpu_discovery_works_with_a_driver_that_predates_mig(machine):
     machine.set(unknown_fields=["mig.mode.current"])
 
     assert [one["uuid"] for one in Ledger().survey()["devices"]] == machine.uuids
@@ -138,7 +138,7 @@ def test_desktop_processes_and_an_idle_mps_server_do_not_mark_a_gpu_as_used(
     assert bool(device["user"]) == is_used
 
 
-def test_a_gpu_survey_error_is_temporary_only_if_devices_were_listed_before():
+def test_a_failure_to_list_a_hosts_gpus_counts_as_temporary_only_if_listing_them_worked_before():
     site, surveys = mock.Mock(), Surveys()
     nonsense = nvidia_smi.read(answers(index="9" * 5000))
     site.survey.side_effect = [ValueError("odd"), nvidia_smi.read(answers()), nonsense]
@@ -156,7 +156,7 @@ def test_a_gpu_survey_error_is_temporary_only_if_devices_were_listed_before():
 
 @pytest.mark.usefixtures("bench")
 @pytest.mark.parametrize(("failing", "is_there"), [("write_file", False), ("lock_within", True)])
-def test_a_node_reclaims_its_own_gpus_even_when_the_ledger_disk_is_full(
+def test_a_node_gets_its_own_gpus_back_even_when_the_disk_that_stores_gpu_reservations_is_full(
     tmp_path, monkeypatch, failing, is_there
 ):
     ledger, own = Ledger(), claim(tmp_path / "node")

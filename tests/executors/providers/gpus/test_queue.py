@@ -91,7 +91,7 @@ def test_a_stopped_gang_waiting_for_more_gpus_lends_its_gpus_to_other_runs(run, 
 
 
 @pytest.mark.process
-def test_gpu_assignment_obeys_both_cuda_visible_devices_settings_and_prefers_equal_models(
+def test_gpu_assignment_obeys_the_callers_and_the_groups_cuda_visible_devices_and_prefers_equal_models(
     machine, run, monkeypatch
 ):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", f"0,2,{machine.uuids[3][:12]},-1,1")
@@ -147,6 +147,8 @@ def test_a_hanging_nvidia_smi_blocks_no_provider_call_and_is_started_only_once(
     until(lambda: made.ask() == "0", "it answers")
 
 
-def test_a_group_without_gpu_neither_runs_nvidia_smi_nor_writes_the_ledger(bench, machine, run):
+def test_a_group_that_requests_no_gpu_skips_nvidia_smi_and_writes_no_reservation_file(
+    bench, machine, run
+):
     assert run("run").ask() == ""
     assert (machine.calls(), [*bench.home.iterdir()]) == ([], [])

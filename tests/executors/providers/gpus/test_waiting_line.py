@@ -87,7 +87,9 @@ def test_of_two_large_gpu_requests_the_earlier_is_served_first(run):
     assert early.ask() == "0,1,2,3"
 
 
-def test_ignore_gpu_use_takes_busy_gpus_last_and_never_those_of_another_node(run, programs):
+def test_the_ignore_gpu_use_setting_assigns_externally_used_gpus_last_and_never_those_of_another_node(
+    run, programs
+):
     programs.append("GPU-0, 7, 9000, python")
     assert run("other", gpu=2).ask() == "1,2"
     sharing = run("sharing", ignore_gpu_use=True)
@@ -97,7 +99,7 @@ def test_ignore_gpu_use_takes_busy_gpus_last_and_never_those_of_another_node(run
 
 
 @pytest.mark.usefixtures("bench", "programs")
-def test_gpu_wait_message_names_a_suitable_drained_host_and_the_gangs_needs():
+def test_the_waiting_for_gpus_message_names_a_drained_host_that_has_them_and_how_many_a_gang_needs():
     survey, requirement = ledger.Ledger().survey(), Requirement("A100", "A100", 1, None)
     surveys = {"h1": {**survey, "devices": []}, "h2": survey}
     barred = {name: f"{name} is drained" for name in surveys}

@@ -30,7 +30,7 @@ def test_restart_creates_a_new_pod_for_a_job_after_its_start_timeout(project):
     project.says("| started", 2)
 
 
-def test_apply_updates_the_fetch_timeout_of_a_running_pod(project):
+def test_apply_command_updates_the_fetch_timeout_of_a_running_pod(project):
     clock, keys = project.stepped_clock()
 
     def write(timeout):

@@ -321,7 +321,7 @@ def test_pods_wait_for_a_full_quota_without_blocking_other_groups(project):
          "code 3: no data (in 3 pods)") for keys in ("", "outputs = ['o']")),
     ],
 )  # fmt: skip
-def test_up_ends_with_the_cause_if_no_pod_can_start(project, keys, spec, cause):
+def test_up_command_ends_with_the_cause_if_no_pod_can_start(project, keys, spec, cause):
     project.cluster.add_image("localhost/empty:1", bytes(1024))
     project.cluster.admin("create", "quota", "gpus", "--hard=requests.nvidia.com/gpu=1")
     project.write(w=f"{JOB}\ncount = 3\ncommand = 'true'\n{keys}\n{project.template(**spec)}")
@@ -515,7 +515,7 @@ def test_pods_support_cp_and_port_forward(project):
 
 
 @proof
-def test_a_watched_template_edit_replaces_the_pod(project):
+def test_editing_the_pod_template_replaces_the_pod_when_up_runs_with_the_watch_flag(project):
     project.write(w=f"{SERVICE}\n{project.template()}")
     project.up("--watch")
     project.shows('"converged":true')

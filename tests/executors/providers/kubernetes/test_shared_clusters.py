@@ -53,7 +53,7 @@ def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
 
 
 @proof
-def test_an_evicted_member_of_a_pod_group_is_replaced(project):
+def test_a_deleted_pod_of_a_kueue_pod_group_is_replaced_and_the_gang_succeeds(project):
     command = f"test -e out && exit; touch out; {UNTIL_GO}"
     write_gang(project, f"restart = 'on-failure'\noutputs = ['out']\ncommand = '{command}'")
     with kueue(project.cluster, 2) as excess:
@@ -132,7 +132,9 @@ def left(cluster):
 
 
 @pytest.mark.usefixtures("owners_only")
-def test_doctor_suggests_wrap_in_job_where_a_policy_refuses_ownerless_pods(project):
+def test_doctor_command_suggests_the_wrap_in_job_setting_where_a_policy_refuses_ownerless_pods(
+    project,
+):
     job = f"{JOB}\ncount = 3\noutputs = ['out']\ncommand = 'echo $CLUSTER_RECONCILER_NODE >out'"
     project.write(w=job)
     assert WRAPPED in project.run("doctor", code=1)
@@ -148,7 +150,7 @@ def test_doctor_suggests_wrap_in_job_where_a_policy_refuses_ownerless_pods(proje
 
 @proof
 @pytest.mark.usefixtures("owners_only")
-def test_wrap_in_job_reports_a_quota_that_is_too_small_or_used_up(project):
+def test_a_too_small_or_used_up_quota_is_reported_for_pods_wrapped_in_a_kubernetes_job(project):
     project.cluster.admin("create", "quota", "gpus", "--hard=requests.nvidia.com/gpu=1")
     project.write(provider=WRAPPED, w=f"{JOB}\ngpu = 2\ncommand = 'true'")
     assert "the quota gpus is too small for one node" in project.run("up", code=None)
@@ -164,7 +166,9 @@ def test_wrap_in_job_reports_a_quota_that_is_too_small_or_used_up(project):
 
 
 @pytest.mark.usefixtures("owners_only")
-def test_wrap_in_job_keeps_the_checkpoint_when_the_container_is_killed(project):
+def test_a_pod_wrapped_in_a_kubernetes_job_keeps_its_checkpoint_when_its_container_is_killed(
+    project,
+):
     command = f"test -e out && echo second >>out && exit; echo saved >out; {UNTIL_GO}"
     project.write(
         provider=WRAPPED, w=f"restart = 'on-failure'\noutputs = ['out']\ncommand = '{command}'"
@@ -210,7 +214,9 @@ def test_takeover_does_not_adopt_a_replacement_pod_created_by_a_kubernetes_job(p
 
 @proof
 @pytest.mark.usefixtures("owners_only")
-def test_takeover_without_wrap_in_job_keeps_the_pod_and_removes_its_job_at_the_end(project):
+def test_takeover_without_the_wrap_in_job_setting_keeps_the_pod_and_removes_its_job_at_the_end(
+    project,
+):
     job = f"{JOB}\ncommand = '{UNTIL_GO}'"
     project.write("unattended = 'finish'", WRAPPED, w=job)
     project.up()

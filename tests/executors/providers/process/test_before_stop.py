@@ -28,7 +28,7 @@ def started(ground, before_stop, command=SERVER, stop_time=NEVER, **boot):
 
 
 @pytest.mark.process
-def test_before_stop_runs_before_sigterm_in_the_nodes_folder_and_environment(ground):
+def test_before_stop_hook_runs_before_sigterm_in_the_nodes_folder_and_environment(ground):
     line = "sleep 1000 & ls; rm mine; echo $CLUSTER_RECONCILER_NODE $KEY"
     secret = {"env": {"KEY": "env:K"}, "resolved": {"KEY": "s3cr3t-value"}}
     node = started(ground, line, f"touch mine; {SERVER}", **secret)
@@ -41,7 +41,7 @@ def test_before_stop_runs_before_sigterm_in_the_nodes_folder_and_environment(gro
 
 
 @pytest.mark.process
-def test_a_failed_before_stop_is_logged_and_the_stop_signal_is_still_sent(new):
+def test_a_failed_before_stop_hook_is_logged_and_the_stop_signal_is_still_sent(new):
     ground = new()
     command = SERVER.replace("TERM", "USR1")
     node = started(ground, "echo no luck >&2; exit 3", command, stop_signal="USR1")
@@ -54,7 +54,7 @@ def test_a_failed_before_stop_is_logged_and_the_stop_signal_is_still_sent(new):
 
 
 @pytest.mark.process
-def test_a_hanging_before_stop_is_killed_in_time_to_send_the_stop_signal(monkeypatch, new):
+def test_a_hanging_before_stop_hook_is_killed_in_time_to_send_the_stop_signal(monkeypatch, new):
     # Its share of the stop time is short here, and the command gets all the rest.
     monkeypatch.setattr(node_spec, "time_before_stop", lambda _boot: timedelta(seconds=0.1))
     ground = new()
@@ -74,14 +74,14 @@ def test_before_stop_limit_reserves_the_end_of_stop_time_for_the_command(stop_ti
     assert time_before_stop(boot) == timedelta(seconds=limit)
 
 
-def test_before_stop_is_rejected_when_stop_time_is_zero():
+def test_before_stop_hook_is_rejected_when_stop_time_is_zero():
     with pytest.raises(ShapeError, match="before_stop runs within stop_time, which is 0"):
         ClusterShape(groups=[Group("g", command=SLEEP, before_stop="true", stop_time=0)]).expand()
 
 
 @pytest.mark.process
 @pytest.mark.parametrize("case", ["exit", "verify", "setup", "forced"])
-def test_before_stop_is_skipped_after_an_exit_during_verify_or_setup_and_on_a_forced_stop(
+def test_before_stop_hook_is_skipped_after_an_exit_during_verify_or_setup_and_on_a_forced_stop(
     new, tmp_path, case
 ):
     ground, waits = new(), f"echo up; {SLEEP}"
@@ -105,7 +105,7 @@ def test_before_stop_is_skipped_after_an_exit_during_verify_or_setup_and_on_a_fo
 
 
 @pytest.mark.process
-def test_a_forced_stop_kills_a_running_before_stop(new):
+def test_a_forced_stop_kills_a_running_before_stop_hook(new):
     ground = new()
     node = started(ground, STUBBORN + SLEEP)
     with ThreadPoolExecutor() as threads:
@@ -118,7 +118,7 @@ def test_a_forced_stop_kills_a_running_before_stop(new):
 
 
 @pytest.mark.process
-def test_before_stop_runs_when_the_keeper_receives_sigterm(new):
+def test_before_stop_hook_runs_when_the_keeper_receives_sigterm(new):
     node = started(new(), "echo before")
 
     os.kill(node.pids()["keeper"], signal.SIGTERM)
@@ -128,7 +128,7 @@ def test_before_stop_runs_when_the_keeper_receives_sigterm(new):
 
 
 @pytest.mark.process
-def test_status_shows_that_a_node_is_waiting_for_before_stop(tmp_path):
+def test_status_shows_that_a_node_is_waiting_for_its_before_stop_hook(tmp_path):
     line = f"until [ -e {tmp_path}/go ]; do sleep 0.01; done"
     keys = {"command": f"echo up; {SLEEP}", "ready": {"output": "up"}, "stop_time": "1m"}
     shape = lambda count: ClusterShape(groups=[Group("g", count=count, before_stop=line, **keys)])

@@ -164,7 +164,9 @@ def test_node_logs_and_folders_are_readable_only_by_their_owner(ground):
 
 
 @pytest.mark.process
-def test_a_command_inherits_three_descriptors_and_has_its_own_session(ground):
+def test_a_nodes_command_inherits_only_the_standard_streams_and_runs_in_a_separate_process_session(
+    ground,
+):
     ground.start(name="first").wait_joined()
     inherited = os.open(os.devnull, os.O_RDONLY)
     os.set_inheritable(inherited, True)
@@ -258,7 +260,7 @@ def test_node_processes_are_found_when_the_state_dir_is_a_symlink(tmp_path):
 
 
 @pytest.mark.parametrize("given", ["/elsewhere", "relative", "~/state", "", None])
-def test_a_state_home_that_is_not_absolute_is_ignored(monkeypatch, given):
+def test_the_xdg_state_home_variable_is_used_only_if_it_is_an_absolute_path(monkeypatch, given):
     """As the XDG base directory specification asks."""
     monkeypatch.setenv("HOME", "/of-somebody")
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)

@@ -114,7 +114,9 @@ def test_a_nodes_exit_code_is_reported_when_sigchld_is_ignored(ground, sigchld_i
 
 @pytest.mark.process
 @pytest.mark.parametrize("part", ["keeper", "shim"])
-def test_term_to_the_keeper_or_its_parent_stops_the_node_with_a_reason(ground, part):
+def test_sigterm_to_a_nodes_supervisor_or_its_parent_stops_the_node_and_is_reported_as_the_reason(
+    ground, part
+):
     node = ground.start()
     node.wait_joined()
     os.kill(node.pids()[part], signal.SIGTERM)

@@ -58,7 +58,9 @@ def test_find_lookup_and_list_return_exactly_the_existing_local_leases(ground):
     assert provider.list_leases(8) == []
 
 
-def test_without_a_local_lease_start_fails_while_cancel_and_destroy_succeed(ground):
+def test_starting_a_local_node_whose_folder_is_missing_fails_but_cancelling_and_destroying_it_succeed(
+    ground,
+):
     node = ground.node()
     with pytest.raises(ProviderError, match="is gone: there is no"):
         ground.bootstrap(node)
@@ -179,7 +181,9 @@ def test_a_crash_looping_node_evicts_only_its_own_kept_logs(ground, monkeypatch,
 
 
 @pytest.mark.parametrize(("machine", "state"), [("lab2", "live"), (None, "dead"), ("", "dead")])
-def test_a_lease_from_another_boot_is_dead_unless_owned_by_another_machine(ground, machine, state):
+def test_a_node_folder_with_another_boot_id_is_listed_as_dead_unless_it_belongs_to_another_host(
+    ground, machine, state
+):
     node = ground.create()
     file = node.directory / "identity.json"
     record = json.loads(file.read_text())
@@ -208,7 +212,9 @@ def test_a_reused_attempt_number_does_not_overwrite_kept_logs(ground, monkeypatc
 @pytest.mark.parametrize(
     "name", ["../../etc", "a/b", "ünïcode ☃", "x" * 300, ".", "..", "new\nline", "'; rm -rf /"]
 )
-def test_any_node_id_makes_a_safe_directory(ground, name):
+def test_a_node_name_with_slashes_or_special_characters_gets_a_folder_directly_inside_the_runs_folder(
+    ground, name
+):
     node = ground.create(name)
     assert node.directory.resolve().parent == ground.state_dir / "run-7"
     assert ground.listed() == [node.identity]
@@ -278,7 +284,9 @@ def test_node_files_replaced_by_named_pipes_do_not_block_the_provider(ground):
 
 
 @pytest.mark.process
-def test_a_tree_that_is_too_deep_for_a_path_or_a_stack_is_removed(tmp_path, monkeypatch):
+def test_remove_tree_deletes_folders_nested_beyond_the_path_length_and_recursion_limits(
+    tmp_path, monkeypatch
+):
     with monkeypatch.context() as patch:
         patch.chdir(tmp_path)
         for _ in range(120):  # More than the 4096 bytes that a path may have.

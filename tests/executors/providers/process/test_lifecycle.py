@@ -191,7 +191,9 @@ def test_all_output_of_a_verify_command_is_reported(ground):
     assert node.said[-1] == "10000"
 
 
-def test_a_command_that_ends_after_the_join_leaves_the_swarm(ground):
+def test_a_joined_node_whose_command_exits_leaves_the_cluster_with_the_exit_code_as_its_reason(
+    ground,
+):
     node = ground.start("while [ ! -e go ]; do sleep 0.01; done; echo bye; exit 5")
     node.wait_joined()
     (node.directory / "work" / "go").touch()
@@ -234,7 +236,9 @@ def test_sigkill_of_the_command_keeper_or_shim_ends_the_whole_node(ground, stopp
 
 
 @pytest.mark.parametrize("stopped", ["nothing", "command", "agent", "shim"])
-def test_a_destroy_ends_a_node_that_ignores_term_or_is_stopped(ground, stopped):
+def test_destroying_a_local_node_kills_its_processes_even_if_they_ignore_sigterm_or_are_paused(
+    ground, stopped
+):
     node = stubborn_node(ground, "trap '' TERM; while :; do sleep 1; done")
     if stopped != "nothing":
         os.kill(node.pids()[stopped], signal.SIGSTOP)

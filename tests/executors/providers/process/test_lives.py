@@ -55,7 +55,9 @@ def work(node):
 
 
 @pytest.mark.process
-def test_restarts_share_the_folder_and_continue_the_line_numbers(ground):
+def test_a_restarted_local_command_keeps_its_working_folder_and_continues_the_log_line_numbering(
+    ground,
+):
     command = "echo x >> count; wc -l < count; echo file >> app.log; test $(wc -l < count) = 2"
     boot = {"stderr_sources": ("app.log",)}
     first = live(ground, 1, command, **boot)
@@ -74,7 +76,9 @@ def test_restarts_share_the_folder_and_continue_the_line_numbers(ground):
 
 
 @pytest.mark.process
-def test_a_repeated_outdated_or_already_stopped_start_runs_nothing(ground):
+def test_a_start_request_that_is_a_duplicate_outdated_or_already_cancelled_does_not_run_the_command(
+    ground,
+):
     # given that start 3 has succeeded, and that all starts up to 5 were stopped
     node = live(ground, 3, "echo ran")
     assert node.wait_end().is_success
@@ -227,7 +231,9 @@ def test_the_result_file_of_a_job_with_many_outputs_fits_its_preallocated_size(t
     assert record.read_life(str(tmp_path))["results"][0] == "é0"
 
 
-def test_keeper_refuses_a_start_number_that_was_already_stopped_or_used(tmp_path):
+def test_the_node_supervisor_refuses_a_start_request_whose_sequence_number_was_cancelled_or_used(
+    tmp_path,
+):
     life = {"number": 2, "digest": "d", "may_end": True, "results": [], "in_gang": False}
     record.fence(str(tmp_path), 2)
     assert record.begin(str(tmp_path), life)["cause"] == "stopped"
@@ -259,7 +265,7 @@ def test_a_local_command_inherits_gpu_variables_bash_functions_and_gang_variable
     assert node.said == ["2,3 9 2 lo"]
 
 
-def test_the_interface_of_a_host_name_is_one_of_this_machines_interfaces():
+def test_looking_up_the_network_interface_for_localhost_returns_an_existing_interface():
     assert interface_of("localhost") in dict(socket.if_nameindex()).values()
 
 
@@ -306,7 +312,9 @@ def test_local_outputs_are_fetched_by_hard_link_and_undeclared_files_get_a_warni
 
 @pytest.mark.process
 @pytest.mark.parametrize("removal", ["destroy", "sweep"])
-def test_outputs_that_were_not_fetched_are_kept(new, tmp_path, warnings, removal):
+def test_removing_a_local_node_moves_its_unfetched_outputs_to_the_state_folder_with_a_warning(
+    new, tmp_path, warnings, removal
+):
     job = Lifecycle("never", outputs=("*.pt",), outputs_to=str(tmp_path))
     (node := live(new(), 1, "echo 1 > model.pt", job)).wait_end()
     ground = new()

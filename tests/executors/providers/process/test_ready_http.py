@@ -52,11 +52,13 @@ def serving():
         ("/raw/HTTP/1.1%20500%20a%1B[2Jb%0D%0A%0D%0A", "500 a[2Jb"),
     ],
 )
-def test_ready_http_judges_statuses_and_redirects_like_a_kubernetes_probe(serving, path, fault):
+def test_http_readiness_check_judges_statuses_and_redirects_like_a_kubernetes_probe(
+    serving, path, fault
+):
     assert fault_of(f"http://localhost:{serving()}{path}", connect_here) == fault
 
 
-def test_ready_http_sends_the_literal_path_with_basic_auth_and_ignores_proxies(
+def test_http_readiness_check_sends_the_literal_path_with_basic_auth_and_ignores_proxies(
     serving, port, monkeypatch, capsys
 ):
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
@@ -68,7 +70,7 @@ def test_ready_http_sends_the_literal_path_with_basic_auth_and_ignores_proxies(
     assert capsys.readouterr().out == request
 
 
-def test_ready_http_drops_credentials_on_a_redirect_to_another_port(serving, capsys):
+def test_http_readiness_check_drops_credentials_on_a_redirect_to_another_port(serving, capsys):
     other = f"localhost:{serving()}"
 
     fault_of(f"http://ada:pw@localhost:{serving()}/302/http:%2F%2F{other}%2F200", connect_here)
@@ -76,7 +78,7 @@ def test_ready_http_drops_credentials_on_a_redirect_to_another_port(serving, cap
     assert capsys.readouterr().out.endswith(f"GET /200 {other} None\n")
 
 
-def test_ready_http_on_localhost_also_tries_the_ipv6_loopback(serving):
+def test_http_readiness_check_on_localhost_also_tries_the_ipv6_loopback(serving):
     try:
         number = serving("::1")
     except OSError:
@@ -91,7 +93,7 @@ def test_ready_http_on_localhost_also_tries_the_ipv6_loopback(serving):
 
 
 @pytest.mark.process
-def test_ready_http_accepts_any_certificate_and_suggests_http_for_a_server_without_tls(
+def test_http_readiness_check_accepts_any_certificate_and_suggests_http_for_a_server_without_tls(
     serving, tmp_path
 ):
     pem = tmp_path / "server.pem"
@@ -104,7 +106,7 @@ def test_ready_http_accepts_any_certificate_and_suggests_http_for_a_server_witho
 
 
 @pytest.mark.process
-def test_ready_http_admits_a_healthy_node_and_fails_the_node_once_unhealthy(ground, port):
+def test_http_readiness_check_admits_a_healthy_node_and_fails_the_node_once_unhealthy(ground, port):
     # Given a server that is still loading
     ready = ReadyCheck(http=f"http://localhost:{port}/file", every=SHORT, failures=2)
     node = ground.start(serve(port), ready=ready)
@@ -124,7 +126,7 @@ def test_ready_http_admits_a_healthy_node_and_fails_the_node_once_unhealthy(grou
 
 @pytest.mark.process
 @one_containment
-def test_ready_http_reports_connection_refused_and_masks_the_url_password(
+def test_http_readiness_check_reports_connection_refused_and_masks_the_url_password(
     keeper_clock, ground, port
 ):
     url = f"http://ada:hunter22@localhost:{port}/"
@@ -142,7 +144,7 @@ def test_ready_http_reports_connection_refused_and_masks_the_url_password(
 @pytest.mark.process
 @one_containment
 @pytest.mark.parametrize("path", ["silent", "trickle"])
-def test_ready_http_retries_an_unanswered_request_after_check_time(ground, port, path):
+def test_http_readiness_check_retries_an_unanswered_request_after_check_time(ground, port, path):
     url = f"http://localhost:{port}/{path}"
 
     node = ground.start(serve(port), ready=ReadyCheck(http=url, check_time=6 * SHORT))
@@ -164,7 +166,7 @@ def test_a_hanging_ready_http_request_delays_neither_output_nor_stop(ground, por
 
 @pytest.mark.process
 @one_containment
-def test_ready_http_fails_the_node_if_another_program_holds_the_port(ground, serving):
+def test_http_readiness_check_fails_the_node_if_another_program_holds_the_port(ground, serving):
     number = serving()
 
     node = ground.start(ready=ReadyCheck(http=f"http://localhost:{number}/200"))
@@ -190,7 +192,7 @@ def test_ready_http_fails_the_node_if_another_program_holds_the_port(ground, ser
     ],
     ids=lambda url: url[:40],
 )
-def test_ready_http_rejects_malformed_and_non_local_urls(url):
+def test_http_readiness_check_rejects_malformed_and_non_local_urls(url):
     with pytest.raises(ShapeFileError, match=r"ready\.http: expected a URL"):
         Group("g", count=1, command="serve", ready={"http": url})
     good = Group("g", count=1, command="serve")

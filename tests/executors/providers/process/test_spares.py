@@ -65,7 +65,9 @@ def test_a_keeper_is_not_reused_until_its_previous_task_is_destroyed(ground):
     assert ran(ground, "n-1") != keeper_of(first)
 
 
-def test_a_keeper_is_reused_only_for_the_same_group_and_secrets(ground):
+def test_a_supervisor_process_is_reused_only_for_a_task_of_the_same_group_with_the_same_secrets(
+    ground,
+):
     secret = {"env": {"KEY": "env:KEY"}, "resolved": {"KEY": "hunter2-hunter2"}}
 
     keepers = [ran(ground, "n-0"), ran(ground, "m-0"), ran(ground, "n-1", **secret)]

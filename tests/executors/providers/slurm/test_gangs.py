@@ -128,9 +128,7 @@ def test_a_slurm_gang_resumes_from_its_outputs_after_a_host_failure(
 
 
 @proof
-def test_a_gang_gets_a_new_slurm_job_when_a_members_first_process_is_killed(
-    project, slurm, submitted
-):
+def test_a_gang_gets_a_new_slurm_job_when_a_members_entrypoint_is_killed(project, slurm, submitted):
     project.write(gang(f"{WAITS}; {FACTS} > result").replace('"never"', '"on-failure"'))
     up = project.start("up")
     until_started(slurm)
@@ -268,7 +266,7 @@ def test_a_gang_waiting_for_a_down_host_suggests_separate_slurm_jobs(project, sl
 
 
 @proof
-def test_up_fails_without_fallback_when_slurm_refuses_a_gangs_account(project, slurm):
+def test_up_command_fails_without_fallback_when_slurm_refuses_a_gangs_account(project, slurm):
     project.write(gang(more='account = "nobody"'))
     assert "check `account`" in project.run("up", code=2)
     assert slurm.jobs() == {}
@@ -402,7 +400,9 @@ def test_slurm_records_completed_when_gang_members_finish_before_and_after_a_tak
     assert (up.wait(), slurm.record(job)) == (0, ("COMPLETED", "0:0"))
 
 
-def test_down_cancels_a_partly_finished_slurm_gang_under_a_long_poll_interval(project, slurm):
+def test_down_command_cancels_a_partly_finished_slurm_gang_under_a_long_poll_interval(
+    project, slurm
+):
     job = with_one_member_done(project, slurm, 'poll_interval = "11s"')
 
     project.run("down")

@@ -49,7 +49,7 @@ def changed(slurm, do, undo):
         slurm.admin(*undo.split())
 
 
-def test_up_fails_if_a_single_slurm_job_exceeds_the_per_user_gpu_limit(project, slurm):
+def test_up_command_fails_if_a_single_slurm_job_exceeds_the_per_user_gpu_limit(project, slurm):
     slurm.limit("MaxTRESPerUser=gres/gpu=1")
     project.write(f'gpu = "A100:2"\n{JOB}')
 
@@ -103,7 +103,7 @@ def test_a_slurm_job_keeps_waiting_if_its_qos_overrides_the_association_limit(sl
     assert ("AssocGrp" in found.waiting, found.never_starts) == (True, False)
 
 
-def test_up_fails_if_the_slurm_partition_excludes_the_users_groups(project, slurm):
+def test_up_command_fails_if_the_slurm_partition_excludes_the_users_groups(project, slurm):
     update = "scontrol update PartitionName=narrow AllowGroups="
     project.write(f'partition = "narrow"\n{JOB}')
     with changed(slurm, f"{update}daemon", f"{update}ALL"):
@@ -111,7 +111,9 @@ def test_up_fails_if_the_slurm_partition_excludes_the_users_groups(project, slur
     assert "`partition`" in said
 
 
-def test_the_qos_of_a_partition_overrides_that_of_the_job(slurm):
+def test_a_slurm_partitions_qos_limit_overrides_the_jobs_own_when_judging_if_the_job_can_ever_start(
+    slurm,
+):
     slurm.limit("MaxTRESPerUser=cpu=1")
     slurm.admin("sacctmgr", "-i", "add", "qos", "roomy", "MaxTRESPerUser=cpu=2")
     slurm.until(lambda: "roomy" in slurm.admin("scontrol", "show", "assoc", "flags=qos"))
@@ -175,7 +177,7 @@ def closed_partitions(slurm):
 
 
 @pytest.mark.usefixtures("closed_partitions")
-def test_doctor_finds_a_partition_that_forbids_the_account_qos_or_group(project):
+def test_doctor_command_finds_a_partition_that_forbids_the_account_qos_or_group(project):
     groups = {
         "a": ("labs", "guest", ""), "b": ("staff", "guest", ""), "c": ("fast", "", "free"),
         "d": ("paid", "", "free"), "e": ("admins", "", ""), "f": ("labs", "", ""),

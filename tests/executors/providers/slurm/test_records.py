@@ -103,7 +103,9 @@ def test_a_renamed_slurm_job_is_recognized_despite_controller_clock_skew(control
     assert [one.id for one in process().list(TAGS)] == ["7"]
 
 
-def test_a_job_whose_sbatch_timed_out_is_found_without_its_comment(controller):
+def test_a_slurm_job_whose_sbatch_timed_out_is_found_even_if_its_comment_field_was_overwritten(
+    controller,
+):
     controller.answers = False
     with pytest.raises(ProviderError):
         submitted()

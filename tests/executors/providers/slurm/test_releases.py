@@ -11,7 +11,9 @@ SLURM = {"hosts": 3}
 
 
 @pytest.mark.parametrize("keys", ["", "cpus = 2\ngpu = 1\nmemory = '300m'"], ids=["bare", "gpu"])
-def test_a_command_can_use_srun(project, keys):
+def test_a_slurm_nodes_command_can_call_srun_and_the_step_gets_the_nodes_host_and_gpus(
+    project, keys
+):
     command = "srun sh -c 'echo $(hostname) $CUDA_VISIBLE_DEVICES' > result.txt"
     project.write(f'{keys}\ncommand = "{command}"\nrestart = "never"\noutputs = ["result.txt"]')
 
@@ -42,7 +44,7 @@ def test_a_killed_slurm_batch_script_is_reported_with_its_signal(project, slurm)
     assert "signal 9" in project.until_failure()
 
 
-def test_a_node_whose_host_fails_moves_to_another(project, slurm):
+def test_a_slurm_node_whose_host_fails_is_restarted_on_another_host(project, slurm):
     project.write(SERVICE)
     project.start("up")
     project.until_ready()

@@ -29,7 +29,9 @@ def sleepers(slurm):
     return slurm.run("pgrep", "-xf", "(/usr/bin/)?sleep 600", check=False).split()
 
 
-def test_srun_starts_a_task_on_each_host_and_a_stop_lets_them_save(project):
+def test_srun_in_a_multi_host_node_starts_a_task_per_host_and_shutdown_gives_each_time_to_save(
+    project,
+):
     facts = (
         "$(uname -n) $SLURM_NTASKS $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $CUDA_VISIBLE_DEVICES"
     )

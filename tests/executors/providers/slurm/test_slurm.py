@@ -62,7 +62,9 @@ def blocker(slurm, *options):
 
 @pytest.mark.server
 @pytest.mark.parametrize("where", ["on a login node", "through ssh"])
-def test_a_job_gets_its_code_and_gpus_and_its_outputs_arrive(project, slurm, where):
+def test_a_slurm_job_receives_its_code_and_gpus_and_its_outputs_are_downloaded_to_the_project(
+    project, slurm, where
+):
     (app := project.folder / "app").mkdir()
     (app / "word").write_text("copied")
     (app / "weights").write_bytes(weights := os.urandom(3_000_000))
@@ -138,7 +140,9 @@ def test_a_slurm_node_shows_its_queue_reason_keeps_its_job_and_reports_scancel(p
         pytest.param('gpu = "H100"', "has H100:1 (Slurm lists a100:4)", marks=proof),
     ],
 )
-def test_up_fails_with_the_cause_when_a_slurm_job_can_never_start(project, slurm, key, told):
+def test_up_command_fails_with_the_cause_when_a_slurm_job_can_never_start(
+    project, slurm, key, told
+):
     project.write(f"{JOB}\n{key}")
     assert told in project.run("up", code=2)
     assert slurm.jobs() == {}
@@ -288,7 +292,9 @@ def test_a_cancelled_command_gets_time_to_stop_and_its_outputs_are_saved(project
 
 
 @proof
-def test_outputs_are_fetched_before_the_wall_time(project, slurm):
+def test_a_slurm_job_nearing_its_wall_time_is_stopped_and_the_outputs_it_saves_are_fetched(
+    project, slurm
+):
     command = "trap 'echo saved > result.txt; exit 1' TERM; sleep 600 & wait"
     project.write(
         f'command = "{command}"\ntime = "1m"\nrestart = "never"\noutputs = ["result.txt"]'
@@ -352,7 +358,9 @@ def test_two_hundred_queued_slurm_nodes_need_at_most_two_ssh_logins(project, slu
 
 
 @proof
-def test_up_works_inside_a_slurm_job_and_a_login_shell_provides_module(project, slurm):
+def test_up_command_works_inside_a_slurm_job_and_a_node_with_a_login_shell_can_run_module_load(
+    project, slurm
+):
     (slurm.home / ".bash_profile").write_text('module() { export LOADED="$2"; }\n')
     command = "module load cuda; echo $LOADED $SLURM_JOB_ID/$CUDA_VISIBLE_DEVICES > result.txt"
     project.write(f'shell = "bash -l"\n{JOB.replace("echo done > result.txt", command)}')
@@ -386,7 +394,7 @@ def test_a_job_that_appears_long_after_its_sbatch_has_failed_is_adopted(project,
 
 
 @proof
-def test_up_reports_a_slurm_state_dir_that_cannot_be_created(project):
+def test_up_command_reports_a_slurm_state_dir_that_cannot_be_created(project):
     project.write(SERVICE, 'state_dir = "/scratch/alice"')
     project.start("up").wait_for("/scratch", "state_dir")
 

@@ -31,7 +31,7 @@ def test_a_slurm_group_without_settings_adds_no_sbatch_options():
     assert options("") == []
 
 
-def test_a_group_overrides_and_clears_the_defaults_of_its_provider():
+def test_a_slurm_group_can_override_its_providers_defaults_and_unset_them_with_an_empty_string():
     provider = 'partition = "a"\naccount = "lab"\nqos = "low"\ntime = "1h30m"'
     group = 'partition = "b,c"\nqos = ""\ncpus = 1.5\nmemory = "1.5g"'
     assert options(group, provider) == [
@@ -128,7 +128,7 @@ def test_squeue_parser_skips_non_job_lines_and_ignores_invalid_comments():
     assert [Job.read(fields + comment).tags for comment in ("(null)|", "{broken|")] == [{}, {}]
 
 
-def test_a_running_job_has_its_tags_address_and_time_left():
+def test_the_squeue_line_of_a_running_job_is_parsed_into_its_tags_address_and_remaining_time():
     found = machine("RUNNING", left="1-02:03:04", more=" added by the site")
     assert (found.tags, found.address, found.time_left) == ({"a": "|"}, ADDRESS, 93_784)
     assert [machine("RUNNING", left=left).time_left for left in ("UNLIMITED", "INVALID")] == [
@@ -160,7 +160,7 @@ def test_only_permanent_pending_reasons_mark_a_slurm_job_as_unable_to_start():
 
 
 @pytest.mark.parametrize("reason", ["Reservation night was deleted", "Reservation a is invalid"])
-def test_a_job_that_has_outlived_its_reservation_never_starts(reason):
+def test_a_queued_slurm_job_whose_reservation_is_gone_is_reported_as_unable_to_ever_start(reason):
     found = machine("RESV_DEL_HOLD", reason)
     assert ("its reservation is gone" in found.waiting, found.never_starts) == (True, True)
 

@@ -25,7 +25,7 @@ def write(user, lab, hosts, count, group=SERVICE):
     )
 
 
-def test_apply_adds_and_removes_ssh_hosts_without_restarting_unaffected_nodes(user, lab):
+def test_apply_command_adds_and_removes_ssh_hosts_without_restarting_unaffected_nodes(user, lab):
     hosts = [lab.host(), lab.host()]
     write(user, lab, "h0", 1)
     user("up -d")
@@ -69,7 +69,7 @@ def test_a_job_on_a_removed_ssh_host_resumes_on_another_host_with_its_outputs(us
     assert_clean(hosts)
 
 
-def test_watch_notices_an_edit_of_the_host_file(user, lab):
+def test_watch_mode_notices_an_edit_of_the_host_file(user, lab):
     hosts = [lab.host(), lab.host()]
     write(user, lab, "h0", 2)
     words = [sys.executable, "-m", "cluster_reconciler", "up", "--watch"]

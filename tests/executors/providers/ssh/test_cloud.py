@@ -86,7 +86,7 @@ def test_a_cloud_machine_whose_host_key_differs_from_the_pinned_key_is_refused(
     assert cloud.machines == {}
 
 
-def test_trust_first_key_refuses_a_later_change_of_the_host_key(lab, cloud, start):
+def test_the_trust_first_key_setting_refuses_a_later_change_of_the_host_key(lab, cloud, start):
     cloud.trust = {"trust_first_key": True}
     cluster = start(workers(1), provider=MachinesProvider(cloud))
     cluster.wait_converged(DEADLINE_S)
@@ -145,7 +145,9 @@ def test_a_plug_in_exception_is_reported_with_method_file_and_line(cloud, start)
         )
 
 
-def test_mapped_ports_reach_the_endpoint(cloud):
+def test_a_cloud_machines_port_mappings_are_included_in_the_endpoint_that_its_provider_returns(
+    cloud,
+):
     cloud.trust["ports"] = ((29500, 41000),)
     provider, identity = MachinesProvider(cloud), AttemptIdentity(1, "w-0", 1)
     lease = provider.create_lease(identity, workers(1).expand()["w-0"]).lease
@@ -157,7 +159,7 @@ def test_mapped_ports_reach_the_endpoint(cloud):
     assert endpoint.peer_ports == ((29500, 41000),)
 
 
-def test_doctor_checks_each_ssh_host_and_gives_advice_for_an_unreachable_host(lab):
+def test_doctor_command_checks_each_ssh_host_and_gives_advice_for_an_unreachable_host(lab):
     good, off = lab.host(), lab.host()
     off.power_off()
     provider = SshProvider([good.name, off.name], ssh_config=lab.config)

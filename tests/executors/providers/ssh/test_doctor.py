@@ -21,7 +21,7 @@ JOB = {"count": 1, "command": "true", "restart": "never"}
         ({"a": JOB, "b": {**JOB, "restart": "always"}}, 1),
     ],
 )
-def test_doctor_warns_of_too_few_ssh_slots_for_services_but_not_for_queued_jobs(
+def test_doctor_command_warns_of_too_few_ssh_slots_for_services_but_not_for_queued_jobs(
     lab, tmp_path, groups, warnings
 ):
     lab.host()

@@ -20,7 +20,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.process
-def test_copy_excludes_gitignored_files_exactly_like_git(tmp_path):
+def test_copying_code_excludes_gitignored_files_exactly_like_git(tmp_path):
     app = tmp_path / "app"
     names = (
         ".env a.log keep.log top out/a x/out a.pyc a.pyx #a b1 bb c/d/e c/e f/g own q/r/s.t q/s.t"
@@ -80,7 +80,9 @@ def test_an_unremovable_node_folder_is_logged_and_the_node_is_still_replaced(
 
 @pytest.mark.server
 @pytest.mark.parametrize("is_attached", [True, False])
-def test_a_node_whose_folder_was_removed_gets_term(lab, start, is_attached):
+def test_an_ssh_node_whose_state_folder_was_deleted_still_gets_sigterm_and_time_to_save_when_stopped(
+    lab, start, is_attached
+):
     host = lab.host()
     line = "trap 'sleep 0.2 && touch ~/saved; exit' TERM; echo on; sleep 1000 & wait"
     cluster = start(workers(1, line, ready=ReadyCheck(output="on")))

@@ -28,7 +28,7 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
     ],
     ids=["same", "renamed", "namesake", "another machine", "never seen", "another state_dir"],
 )
-def test_an_abandoned_node_record_applies_only_to_the_machine_that_ran_the_node(
+def test_the_record_of_a_node_left_on_an_unreachable_host_applies_only_to_that_same_machine(
     root, login, said, is_there
 ):
     Abandoned(GPU1).store("place", {}, root)
@@ -101,7 +101,7 @@ def test_gc_forget_drops_an_abandoned_host(user, lab):
 
 
 @pytest.mark.server
-def test_down_lists_the_outputs_kept_on_an_abandoned_host_that_has_returned(user, lab):
+def test_down_command_lists_the_outputs_kept_on_an_abandoned_host_that_has_returned(user, lab):
     host, mend = give_up(user, lab)
     mend()
     user("up -d")

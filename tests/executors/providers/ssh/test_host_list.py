@@ -176,7 +176,7 @@ def test_validate_reports_unknown_host_selectors_and_too_few_slots(read, groups,
         assert [expected in str(one) for one in found] == [True] * bool(expected), found
 
 
-def test_plan_lists_each_changed_host_and_ignores_host_order(read):
+def test_plan_command_lists_each_changed_host_and_ignores_host_order(read):
     old = read("hosts = ['a', 'b', 'c', 'd']\npython = 'python3'")
 
     report = plan_report(old, read("hosts = ['d', 'e', {host='b', slots=2}, 'a']\npython = 'py'"))

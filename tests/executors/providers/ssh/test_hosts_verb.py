@@ -37,7 +37,7 @@ def await_hint(user):
 
 
 @pytest.mark.server
-def test_hosts_lists_and_drains_hosts_while_the_run_is_not_up(user, lab):
+def test_hosts_command_lists_and_drains_ssh_hosts_even_before_the_run_is_started(user, lab):
     lab.host(), lab.host().power_off()
     write_project(user.folder, lab, {"w": workers(1)})
 
@@ -70,7 +70,7 @@ def test_hosts_table_counts_gpu_nodes_separately_from_slots():
     assert "0/1 +2 on GPUs" in row
 
 
-def test_hosts_rejects_invalid_arguments_with_a_hint(user):
+def test_hosts_command_rejects_invalid_arguments_with_a_hint(user):
     assert "did you mean resume?" in user("hosts uncordon h0", 2)
     assert "a host is missing" in user("hosts gone", 2)
     assert "only with `hosts drain`" in user("hosts gone h0 --force", 2)
@@ -78,7 +78,9 @@ def test_hosts_rejects_invalid_arguments_with_a_hint(user):
 
 
 @pytest.mark.server
-def test_hosts_gone_as_suggested_by_status_moves_the_nodes_off_a_dead_host(user, lab):
+def test_declaring_a_dead_host_gone_with_the_command_that_status_suggests_moves_its_nodes_elsewhere(
+    user, lab
+):
     hosts = up(user, lab, 3, {"w": workers(2)})
     assert "answers" in user("hosts gone h0", 2)
     mend = cut_off(lab, hosts[0])
@@ -95,7 +97,9 @@ def test_hosts_gone_as_suggested_by_status_moves_the_nodes_off_a_dead_host(user,
 
 
 @pytest.mark.server
-def test_up_works_after_down_is_stuck_on_a_dead_host_and_the_old_node_is_cleaned_later(user, lab):
+def test_up_command_works_after_down_is_stuck_on_a_dead_host_and_the_old_node_is_cleaned_later(
+    user, lab
+):
     # given a `down` that waits for a host with unfetched outputs
     command = "echo 1 > model; echo up; exec sleep 1000"
     hosts = up(user, lab, 2, {"w": workers(1, command=command, outputs=["model"])})
@@ -137,7 +141,9 @@ def test_declaring_a_host_gone_without_a_reconciler_lets_down_finish(user, lab):
 
 
 @pytest.mark.server
-def test_replace_after_applies_without_a_restart_and_moves_only_its_own_group(user, lab):
+def test_the_replace_after_setting_applies_without_a_restart_and_moves_only_its_group_off_dead_hosts(
+    user, lab
+):
     hosts = up(user, lab, 3, {"early": workers(1), "safe": workers(1)}, "slots = 2")
     await_commands(hosts, [1, 1, 0])
     before = [host.processes("sleep") for host in hosts]
@@ -157,7 +163,7 @@ def test_replace_after_applies_without_a_restart_and_moves_only_its_own_group(us
 
 
 @pytest.mark.server
-def test_hosts_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
+def test_draining_a_host_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
     # given a service and a job on the only host in use
     hosts = [lab.host(), lab.host()]
     command = "echo more >> state; echo up; exec sleep 1000"
@@ -189,7 +195,9 @@ def test_hosts_drain_moves_services_with_their_outputs_and_waits_for_jobs(user, 
 
 
 @pytest.mark.server
-def test_hosts_drain_keeps_a_service_running_when_no_other_host_has_room(user, lab, monkeypatch):
+def test_draining_a_host_keeps_a_service_running_when_no_other_host_has_room(
+    user, lab, monkeypatch
+):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
     hosts = up(user, lab, 2, {"w": workers(3)}, "slots = 2")
     stays = max(node.node for node in connect().status().nodes if node.host == "h0")
@@ -203,7 +211,7 @@ def test_hosts_drain_keeps_a_service_running_when_no_other_host_has_room(user, l
 
 
 @pytest.mark.server
-def test_hosts_drain_force_restarts_a_job_elsewhere_with_its_outputs(user, lab):
+def test_force_draining_a_host_restarts_a_job_elsewhere_with_its_outputs(user, lab):
     job = {"count": 1, "command": JOB, "restart": "never", "outputs": ["model"]}
     hosts = up(user, lab, 2, {"job": job})
     until(lambda: paths_under(hosts[0].home, "model"), "it has begun")

@@ -126,7 +126,7 @@ def test_a_job_fails_if_its_code_cannot_be_copied_to_any_host(user, lab):
 
 
 @pytest.mark.proof
-def test_hosts_drain_times_out_if_the_moved_service_does_not_start_again(user, lab):
+def test_draining_a_host_times_out_if_the_moved_service_does_not_start_again(user, lab):
     lab.host(), lab.host()
     command = 'test "$(basename ~)" = h0 && echo up && exec sleep 1000'
     write_project(user.folder, lab, {"w": workers(1, command=command)})
@@ -139,7 +139,7 @@ def test_hosts_drain_times_out_if_the_moved_service_does_not_start_again(user, l
 
 
 @pytest.mark.proof
-def test_up_waiting_for_a_drained_host_suggests_hosts_resume(user, lab, monkeypatch):
+def test_up_waiting_for_a_drained_host_suggests_the_hosts_resume_command(user, lab, monkeypatch):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
     lab.host()
     write_project(user.folder, lab, {"w": workers(1)})

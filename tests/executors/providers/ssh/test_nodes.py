@@ -145,7 +145,9 @@ def test_concurrent_claims_on_a_host_never_share_a_slot(tmp_path, monkeypatch):
 
 
 @pytest.mark.server
-def test_a_stop_while_a_copy_is_unpacked_leaves_nothing(lab, start, tmp_path):
+def test_stopping_a_cluster_while_its_code_is_being_unpacked_leaves_nothing_on_the_ssh_host(
+    lab, start, tmp_path
+):
     host = lab.host()
     for number in range(2000):
         (tmp_path / f"app/{number}").mkdir(parents=True)

@@ -40,7 +40,7 @@ def test_a_remote_server_passes_ready_http_and_is_stopped_after_its_client(
     "kind",
     ["hosts", pytest.param("cloud", marks=pytest.mark.proof)],
 )
-def test_remote_before_stop_runs_before_sigterm_and_its_failure_is_logged(
+def test_remote_before_stop_hook_runs_before_sigterm_and_its_failure_is_logged(
     lab, start, tmp_path, kind
 ):
     command = "trap 'echo TERM >>$RECORD; exit' TERM; echo up; sleep 1000 & wait"

@@ -58,7 +58,9 @@ def kill_all(cluster, *hosts):
     until(lambda: not any(host.places() for host in hosts), "their folders are gone")
 
 
-def test_a_slot_is_handed_to_the_next_attempt_without_becoming_free(tmp_path):
+def test_a_restarting_node_keeps_its_host_slot_so_that_another_run_cannot_claim_it_in_between(
+    tmp_path,
+):
     ours, theirs = NodeDirectories(str(tmp_path)), NodeDirectories(str(tmp_path))
     assert [ours.claim(name, {}, 2) for name in ("cr-a-1", "cr-b-1")] == [0, 1]
     assert theirs.claim("cr-more", {}, 3) == 2

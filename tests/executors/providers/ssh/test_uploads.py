@@ -77,7 +77,7 @@ def test_tasks_on_a_host_share_the_upload_cache_and_cannot_corrupt_each_others_c
     until(lambda: not caches(host), "the cache has gone with the run")
 
 
-def test_apply_uploads_only_the_edited_file(user, lab):
+def test_apply_command_uploads_only_the_edited_file(user, lab):
     line = SlowLine(lab, host := lab.host())
     folder = app(user.folder)
     service = {"copy": "app", "command": "cp train.py seen; exec sleep 1000"}

@@ -89,7 +89,9 @@ def test_a_vast_machine_is_not_reported_gone_under_another_accounts_key(fake, re
     assert machines_of(fake).destroy(machine) and not fake.existing()
 
 
-def test_a_new_key_of_the_same_account_sees_that_a_machine_is_gone(fake, tmp_path):
+def test_a_deleted_vast_machine_is_recognized_as_gone_with_a_new_api_key_of_the_same_account(
+    fake, tmp_path
+):
     later, [machine] = taken_over(fake, account=1)
     fake.answer("DELETE", f"/api/v0/instances/{machine}/", {}, {}, KEY)
 

@@ -97,7 +97,7 @@ def test_a_vast_spot_bid_exceeds_the_minimum_bid_and_stays_within_max_price(
     assert vast.list({})[0].price == pytest.approx(best.price) == pytest.approx(bid + 0.005)
 
 
-def test_without_a_model_only_nvidia_cards_on_x86_are_offered(fake, vast):
+def test_vast_offers_are_limited_to_nvidia_gpus_on_x86_unless_a_gpu_model_is_requested(fake, vast):
     amd, arm = {"gpu_arch": "amd", "gpu_name": "MI300X"}, {"cpu_arch": "arm64", "gpu_name": "GB10"}
     fake.offers = [offer(0, **amd), offer(1, **arm), offer(2)]
 
@@ -117,7 +117,7 @@ def test_without_a_model_only_nvidia_cards_on_x86_are_offered(fake, vast):
         ({"inet_up_cost": 0.04}, {"max_traffic_price": 0.05}),
     ],
 )
-def test_a_vast_offer_below_a_default_minimum_is_available_once_the_named_key_is_lowered(
+def test_a_vast_offer_below_a_default_minimum_is_offered_once_the_setting_that_doctor_names_is_lowered(
     fake, vast, lack, keys
 ):
     plain, lowered = (Group("w", provider="vast", image="a", command="a", **k) for k in ({}, keys))
@@ -134,7 +134,7 @@ def test_a_vast_offer_below_a_default_minimum_is_available_once_the_named_key_is
     ("lack", "said"),
     [({"inet_up": 9}, "the default floor min_up_mbps"), ({"dph_base": 9}, "can be met from $9")],
 )
-def test_the_blocking_minimum_or_price_is_named_despite_many_cheaper_unsuitable_offers(
+def test_a_failed_vast_search_names_the_limit_that_excludes_the_only_fit_among_many_cheaper_offers(
     fake, vast, lack, said
 ):
     fake.offers = [*(offer(n) for n in range(150)), offer(150, num_gpus=2, **lack)]
@@ -166,7 +166,7 @@ def test_vast_offers_with_a_negative_or_nan_price_are_skipped(fake, vast):
 # -- renting and destroying -----------------------------------------------------------------------
 
 
-def test_a_machine_is_listed_with_its_tags_price_and_mapped_ports(fake, vast):
+def test_a_rented_vast_machine_is_listed_with_its_tags_price_and_port_mappings(fake, vast):
     rental = running(fake, vast, replace(shape(ports="8000"), provider_labels={".a": "b"}))
 
     [machine] = vast.list(TAGS)
@@ -370,7 +370,9 @@ def test_host_errors_fail_a_loading_vast_machine_but_progress_messages_do_not(me
         ("offline", {}, False),
     ],
 )
-def test_only_a_stopped_on_demand_machine_can_resume(status, others, can_resume):
+def test_a_vast_machine_is_marked_as_resumable_only_if_it_is_stopped_and_rented_on_demand(
+    status, others, can_resume
+):
     machine = machine_of(instances.Instances("key", 600, 60), status, **others)
 
     assert (machine.can_resume, machine.is_offline) == (can_resume, status == "offline")
@@ -477,7 +479,7 @@ def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, cou
     ("finishes", "options", "days"),
     [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
 )
-def test_finishes_jobs_selects_vast_offers_lasting_a_week_unless_min_duration_is_set(
+def test_the_finishes_jobs_option_selects_vast_offers_lasting_a_week_unless_min_duration_is_set(
     fake, finishes, options, days
 ):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]
@@ -517,7 +519,9 @@ def test_validate_rejects_invalid_or_unsupported_vast_settings(text, fault):
     ("reference", "warning"),
     [("w-0", "address:w-0:PORT"), ("w-0:81", "add 81 to the ports"), ("w-0:80", None)],
 )
-def test_validate_warns_of_a_port_that_is_not_mapped(reference, warning):
+def test_validation_warns_when_an_address_reference_to_a_vast_node_lacks_a_published_port(
+    reference, warning
+):
     text = file(f'ports = [80]\n[groups.local]\ncommand = "a"\nenv.AT = "address:{reference}"')
 
     cautions = [str(one) for one in read(text).cautions if "Vast.ai" in str(one)]

@@ -31,7 +31,9 @@ def project(tmp_path):
         yield made
 
 
-def test_a_job_runs_on_the_cheapest_free_offers_and_leaves_only_its_outputs(project):
+def test_vast_jobs_run_on_the_cheapest_available_offers_deliver_their_outputs_and_leave_no_machine(
+    project,
+):
     fake = project.fake
     fake.taken, fake.onstart_delay, fake.env = 1, 1, {"CUDA_HOME": "/opt/the cuda's"}
     (project.folder / "train.py").write_text(TRAIN)
@@ -211,7 +213,7 @@ def test_abandoning_outputs_destroys_a_kept_offline_vast_machine(project):
 
 
 @pytest.mark.parametrize("fault", ["stopped", "unlisted", "lost key", "offline"])
-def test_down_fetches_outputs_from_a_faulty_vast_machine_after_a_reconciler_kill(
+def test_down_command_fetches_outputs_from_a_faulty_vast_machine_after_a_reconciler_kill(
     project, tmp_path, fault
 ):
     rental = with_checkpoint(project)
@@ -260,7 +262,9 @@ def test_an_expired_vast_login_fails_down_while_the_shutdown_timer_keeps_retryin
     assert project.run("down")[0] == 0
 
 
-def test_a_private_image_with_its_python_in_venv_runs_and_its_login_stays_secret(project, tmp_path):
+def test_a_private_vast_image_with_python_in_a_venv_runs_and_its_registry_password_stays_secret(
+    project, tmp_path
+):
     token = "the-token-of-the-registry"
     project.env["LOGIN"] = project.fake.image_login = f"-u me -p {token} docker.io"
     project.fake.prepare = IMAGES["vastai/pytorch"]
@@ -296,7 +300,9 @@ def test_the_vast_account_key_is_masked_in_copied_files(project):
     assert f"| KEY={'*' * len(KEY)}\n" in said
 
 
-def test_up_rents_nothing_if_the_budget_margin_costs_more_than_the_total(project):
+def test_up_command_rents_nothing_if_the_time_reserved_for_shutdown_costs_more_than_the_total_budget(
+    project,
+):
     project.write(SERVICE, "budget = { total = 0.05, margin = '1h' }")
 
     code, said = project.run("up")
@@ -330,7 +336,7 @@ def test_machines_destroy_themselves_when_the_reconciler_never_returns(project):
         (KEY, 5, "RTX 4090:8", "the number of GPUs (8) excludes 60 of 60"),
     ],
 )
-def test_up_fails_before_renting_on_a_wrong_key_no_credit_or_no_matching_offer(
+def test_up_command_fails_before_renting_on_a_wrong_key_no_credit_or_no_matching_offer(
     project, key, credit, gpu, cause
 ):
     project.env["VAST_API_KEY"], project.fake.credit = key, credit
@@ -379,7 +385,7 @@ def test_a_vast_machine_whose_price_rises_above_a_limit_is_replaced(project, gro
     assert (len(project.fake.rentals), project.fake.existing()) == (2, [])
 
 
-def test_up_reports_an_exhausted_vast_search_quota(project):
+def test_up_command_reports_an_exhausted_vast_search_quota(project):
     project.fake.quota = 0
     project.write(SERVICE)
 

@@ -85,7 +85,9 @@ def test_a_gpu_memory_requirement_excludes_the_next_smaller_card_size(fake, gpu,
     assert [one.host for one in machines_of(fake).offers(group(gpu=gpu).shape)] == ["501"]
 
 
-def test_a_gpu_list_is_throttled_up_front_if_too_few_vast_searches_remain(fake):
+def test_a_vast_search_for_several_gpu_models_is_postponed_unless_the_rate_limit_has_room_for_all(
+    fake,
+):
     vast, listed = machines_of(fake, 1), group(gpu=["4090", "L40S:2"])
     for _ in range(9):
         vast.offers(group().shape)
@@ -136,7 +138,7 @@ def test_scheduler_resource_options_reject_a_list_of_gpu_models():
         _ = options.resources
 
 
-def test_gpu_memory_alone_is_a_minimum_but_with_a_model_must_match():
+def test_requested_gpu_memory_is_a_minimum_by_itself_but_must_match_when_a_model_is_also_named():
     assert [is_model("24GB", "A", mib) for mib in (16384, 23034, 81920)] == [False, True, True]
     assert not is_model("A100 40GB", "A100", 81920)
 

@@ -28,7 +28,7 @@ def running_engine():
         ("device=GPU-a", ["amd.com/gpu=1"], ["nvidia.com/gpu=GPU-a", "amd.com/gpu=1"]),
     ],
 )
-def test_podman_from_5_4_is_asked_for_cdi_devices(gpus, others, names):
+def test_gpus_are_requested_as_cdi_devices_on_podman_5_4(gpus, others, names):
     engine = SimpleNamespace(version=lambda: Version(True, "5.4.0-dev", "linux", "amd64"))
 
     request = host_config.for_engine(

@@ -118,7 +118,7 @@ def test_a_job_that_ends_unattended_is_reported_and_fetched_from_its_stopped_con
     assert engine.containers() == []
 
 
-def test_a_killed_container_command_is_lost_and_unfetched_outputs_keep_the_container(
+def test_a_killed_containers_command_is_reported_lost_and_a_container_with_unfetched_outputs_is_kept(
     make, engine, warnings
 ):
     outputs = {"outputs": ("model",)}
@@ -177,7 +177,7 @@ def test_a_job_without_outputs_keeps_its_container_only_after_writing_files(
         ("echo >model", "", True, 0),
     ],
 )
-def test_a_job_whose_only_output_is_its_summary_keeps_a_container_with_unfetched_files(
+def test_the_container_of_a_job_that_declares_only_a_summary_file_is_kept_if_it_holds_unfetched_files(
     make, engine, tmp_path, line, summary, is_fetched, kept
 ):
     node, job = Lives(make()), {"outputs": ("m",), "summary": summary}
@@ -190,7 +190,9 @@ def test_a_job_whose_only_output_is_its_summary_keeps_a_container_with_unfetched
     assert len(engine.containers()) == kept
 
 
-def test_a_container_is_kept_if_only_the_summary_of_its_outputs_was_fetched(make, engine, tmp_path):
+def test_a_container_is_kept_if_its_jobs_summary_file_was_fetched_but_another_output_was_not(
+    make, engine, tmp_path
+):
     node, job = Lives(make()), {"outputs": ("model", "m"), "summary": "m"}
     assert node.live(LifeSpec(1), "echo >model; echo >m", lifecycle=job).end().is_success
 
@@ -229,7 +231,9 @@ def test_a_checkpoint_is_restored_into_a_container_only_once(make, tmp_path):
     assert (tmp_path / "out/step").read_text().split() == ["61", "2"]
 
 
-def test_a_mistyped_output_keeps_the_container(make, engine, tmp_path):
+def test_a_jobs_container_is_kept_when_a_declared_output_path_matches_no_file(
+    make, engine, tmp_path
+):
     node, outputs = Lives(make()), {"outputs": ("step", "modle")}
     assert node.live(1, "echo >step; echo >model", lifecycle=outputs).end().is_success
 
@@ -359,7 +363,9 @@ def test_fetching_a_random_output_tree_from_a_container_matches_rsync(make, tmp_
     assert [os.readlink(out / one) for one in ("c/last", "c/dead", "best")] == ["1", "0", "c/1"]
 
 
-def test_a_copy_never_overwrites_a_mounted_working_folder(make, tmp_path):
+def test_copying_code_into_a_container_is_refused_when_its_working_folder_is_mounted_from_the_host(
+    make, tmp_path
+):
     app, mounted = write(tmp_path / "app", {"a": "new"}), write(tmp_path / "host", {"a": "old"})
 
     end = Lives(make(mounts=[f"{mounted}:/work"])).live(LifeSpec(1, copy=str(app))).end()
@@ -411,7 +417,9 @@ def test_a_docker_gang_retries_in_the_same_containers_and_its_outputs_are_fetche
 
 
 @pytest.mark.usefixtures("fast_heartbeats")
-def test_a_container_command_without_a_reconciler_ends_as_orphaned(make, engine):
+def test_a_container_stops_after_losing_its_reconciler_and_reports_that_cause_to_the_next_reconciler(
+    make, engine
+):
     first = make(unattended=NEVER)
     abandoned = Lives(first).live(1, POLITE).prints("on")
     first.close()

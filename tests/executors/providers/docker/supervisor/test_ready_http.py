@@ -45,7 +45,7 @@ def test_a_container_is_ready_while_its_server_is_healthy(make, engine, program)
     ],
     ids=["no server", "a server that hangs"],
 )
-def test_ready_http_timeout_in_a_container_reports_the_last_connection_error(
+def test_http_readiness_check_timeout_in_a_container_reports_the_last_connection_error(
     make, command, fault, monkeypatch
 ):
     clock, check, results = SteppedClock(), session.Session._check, []

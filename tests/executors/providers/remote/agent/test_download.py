@@ -126,7 +126,7 @@ def test_an_interrupted_small_fetch_resumes_with_the_missing_files(machine, tmp_
     assert (machine.sent, machine.logins) == ([2], 1)
 
 
-def test_a_connection_carries_only_a_single_small_fetch_at_a_time(monkeypatch):
+def test_an_agent_connection_downloads_only_one_set_of_small_outputs_at_a_time(monkeypatch):
     async def ask(what, **_request):
         asked.append(what)
         await arrives.wait()
@@ -223,7 +223,7 @@ def test_incremental_fetch_hashes_a_file_modified_shortly_before_the_previous_fe
     assert (tmp_path / "out/2/model").samefile(tmp_path / "out/1/model")
 
 
-def test_hard_linked_fetch_keeps_the_previous_copys_modes_and_keeps_distinct_files_apart(
+def test_incremental_fetch_keeps_the_previous_downloads_permissions_and_never_hard_links_distinct_files(
     machine, tmp_path
 ):
     write(machine.work, {"a": "1", "mode": "22"}).joinpath("mode").chmod(0o600)

@@ -46,7 +46,9 @@ def test_an_upload_is_intact_even_if_the_machine_loses_the_partial_file(tmp_path
 
 
 @pytest.mark.parametrize(("stalled_s", "limit"), [(math.inf, math.inf), (0, None)])
-def test_only_a_stalled_upload_shows_a_time_limit(tmp_path, monkeypatch, stalled_s, limit):
+def test_an_uploads_progress_status_shows_a_deadline_only_while_the_upload_is_stalled(
+    tmp_path, monkeypatch, stalled_s, limit
+):
     monkeypatch.setattr(upload, "STALLED_S", stalled_s)
     name, tree = tree_in(write(tmp_path / "app", {"a": "all of it"}))
     shown = []

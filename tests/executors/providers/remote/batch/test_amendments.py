@@ -112,7 +112,9 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, delivered_timeouts, be
     assert pods.starts() == ["x"]
 
 
-def test_a_jobs_files_are_kept_when_an_update_reduces_its_outputs_to_the_summary(pods):
+def test_a_running_jobs_other_files_are_saved_when_an_edit_leaves_its_summary_file_as_the_only_output(
+    pods,
+):
     command = f"touch state m model; {WAITS}"
     with pods.running(command, outputs=("state", "m"), summary="m") as cluster:
         pods.await_starts(1)

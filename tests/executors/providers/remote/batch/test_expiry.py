@@ -94,7 +94,7 @@ def test_a_job_resumes_from_its_outputs_on_a_new_machine_when_its_wall_time_is_s
     ],
     ids=["no progress", "never"],
 )
-def test_a_job_without_progress_or_with_restart_never_fails_at_its_wall_time(
+def test_a_job_fails_at_its_wall_time_if_it_saved_no_progress_or_its_restarts_are_disabled(
     site, command, keys, cause
 ):
     with site.running(command, **keys) as cluster:
@@ -201,7 +201,7 @@ def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_machine_ends(sit
 
 
 @pytest.mark.process
-def test_reaching_the_wall_time_unattended_does_not_count_as_a_try(site):
+def test_reaching_the_wall_time_unattended_does_not_use_up_a_retry(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
         site.await_starts(1)

@@ -38,7 +38,7 @@ def events_until(cluster, kind):
     ("unattended", "poll_interval", "seconds"),
     [(0, 0, 300), (600, 0, 600), (72 * HOUR, 0, 900), (72 * HOUR, 600, 1500)],
 )
-def test_an_unused_scheduler_machine_has_a_timeout_of_minutes_even_with_long_unattended(
+def test_a_scheduler_machine_that_runs_nothing_times_out_in_minutes_despite_a_long_unattended_setting(
     unattended, poll_interval, seconds
 ):
     assert words.unused_timeout(unattended, poll_interval) == seconds
@@ -122,7 +122,7 @@ def test_an_unattended_gangs_machines_are_released_only_after_the_last_member_en
 
 
 @pytest.mark.process
-def test_a_machine_that_ends_before_running_the_command_does_not_count_as_a_try(jobs):
+def test_a_machine_that_ends_before_running_the_command_does_not_use_up_a_retry(jobs):
     jobs.batch.is_holding = True
     with jobs.running("touch state") as cluster:
         until(lambda: any("its turn" in str(one) for one in cluster.status().nodes), "queued")

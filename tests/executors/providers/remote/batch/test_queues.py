@@ -137,7 +137,7 @@ def test_scaling_down_cancels_a_queued_node_without_waiting_for_the_next_poll(
         until(lambda: len(scheduler.held()) == 1, "one is cancelled")
 
 
-def test_a_group_at_the_submit_limit_retries_with_a_single_node_and_blocks_no_other_group(
+def test_at_the_schedulers_submit_limit_only_one_node_of_the_group_retries_and_other_groups_proceed(
     paused_clock, tmp_path
 ):
     scheduler, told = Scheduler(tmp_path, is_full=True), Told()
@@ -216,7 +216,9 @@ def test_gc_lists_the_scheduler_only_once_under_a_long_poll_interval(tmp_path):
     assert (scheduler.held(), scheduler.calls["list"]) == ([], 1)
 
 
-def test_an_ambiguous_submission_stays_undecided_until_the_next_scheduler_listing(tmp_path):
+def test_whether_a_crashed_job_submission_succeeded_stays_unknown_until_the_scheduler_is_next_polled(
+    tmp_path,
+):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
     scheduler.create = lambda *_: 1 / 0
     with providing(scheduler) as provider:
@@ -245,7 +247,7 @@ def test_a_finished_scheduler_job_is_neither_listed_nor_destroyed_as_a_duplicate
 
 
 @pytest.mark.proof
-def test_the_listings_for_200_queued_nodes_are_no_more_than_for_2(tmp_path):
+def test_the_scheduler_is_polled_no_more_often_for_200_queued_nodes_than_for_2(tmp_path):
     def listings(count):
         scheduler, began = Scheduler(tmp_path, is_full=True), monotonic()
         with running(scheduler, workers(count), debug_invariants=False):
@@ -368,7 +370,7 @@ def test_a_scheduler_outage_gives_a_single_warning_and_replaces_no_machine(tmp_p
 
 
 @pytest.mark.process
-def test_a_suspended_machine_is_kept_beyond_lost_after(clock, tmp_path, hasty):
+def test_a_suspended_machine_is_kept_beyond_the_lost_after_timeout(clock, tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)

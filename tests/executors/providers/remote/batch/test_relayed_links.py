@@ -73,7 +73,7 @@ def test_machine_termination_stops_the_command_gracefully_and_is_reported_as_a_f
     until((tmp_path / "saved").exists, "the command has had its time")
 
 
-def test_closing_the_provider_ends_the_machines_first_process(held):
+def test_closing_the_provider_makes_the_entrypoint_process_of_its_batch_machine_exit(held):
     cluster = running(held)
 
     cluster.close(drain=False)
@@ -100,7 +100,9 @@ def die_with_a_node(folder, python, lifecycle, work="true"):
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
 
 
-def test_the_machine_of_a_dead_reconciler_ends_after_unattended(held, keeper_clock):
+def test_a_batch_machine_exits_once_its_reconciler_has_been_dead_for_the_unattended_timeout(
+    held, keeper_clock
+):
     python = keeper_clock.python()
     machine = first_process(held, str(held.folder / "m0"), python=python)
 

@@ -52,7 +52,9 @@ def test_twenty_nodes_under_a_rate_limit_get_twenty_machines():
     assert (len(cloud.made), cloud.machines, cloud.calls["offers"]) == (20, {}, 1)
 
 
-def test_orders_follow_each_other_at_the_pace_of_the_service_and_none_is_refused(paused_clock):
+def test_rental_requests_are_spaced_to_match_the_clouds_rate_limit_so_that_all_are_accepted(
+    paused_clock,
+):
     cloud = Seller(create=5)
 
     with providing(cloud) as provider:
@@ -136,7 +138,9 @@ def test_a_rate_limited_drain_continues_past_its_timeout_while_making_progress(m
     ("deleted", "wasted"),
     [((), 0), ((3,), 0), ((3, 4), 0), (range(3, 20, 2), 0), (range(3, 17), orders.TURNS_MAX)],
 )
-def test_rental_throttle_reassigns_the_slots_of_deleted_nodes(paused_clock, deleted, wasted):
+def test_the_rental_rate_limiter_gives_the_time_slots_of_deleted_nodes_to_the_nodes_still_waiting(
+    paused_clock, deleted, wasted
+):
     queue = orders.Throttle(SimpleNamespace(seconds=4.5, free_at=0))
     due, given, questions = dict.fromkeys(range(20), monotonic()), [], 0
 
@@ -156,7 +160,9 @@ def test_rental_throttle_reassigns_the_slots_of_deleted_nodes(paused_clock, dele
     assert questions < 20 * 7
 
 
-def test_a_rental_deferred_for_its_price_consumes_no_rate_limit_slot_or_offer(paused_clock):
+def test_a_rental_postponed_as_too_expensive_leaves_its_offer_and_rate_limit_slot_to_the_next_node(
+    paused_clock,
+):
     cloud = Seller(create=30)
     with providing(cloud) as provider:
         assert provider.prepare_lease(attempt(0), spec(), 0) == CreateDeferred(price=0.1)
@@ -300,7 +306,7 @@ def test_an_unknown_price_is_refused_under_a_budget(paused_clock):
 
 
 @pytest.mark.process
-def test_billing_rate_follows_the_listing_until_the_machine_is_reachable_then_is_full_price():
+def test_a_machine_costs_the_clouds_reported_current_rate_while_booting_and_full_price_once_reachable():
     cloud, told = Seller(), Told()
     with providing(cloud, told) as provider:
         lease = rent(provider, 0)
@@ -314,7 +320,9 @@ def test_billing_rate_follows_the_listing_until_the_machine_is_reachable_then_is
 
 @pytest.mark.process
 @pytest.mark.parametrize("base", [object, Spending])
-def test_a_spending_object_with_the_older_interface_keeps_a_machine_whose_price_rose(base):
+def test_a_budget_tracker_with_the_older_interface_is_told_of_a_price_rise_and_the_machine_is_kept(
+    base,
+):
     class Released(base):
         def is_limited(self):
             return True
@@ -336,7 +344,7 @@ def test_a_spending_object_with_the_older_interface_keeps_a_machine_whose_price_
     assert rates == [0.12]
 
 
-def test_unrelated_attributes_of_an_older_plug_in_are_not_mistaken_for_traits():
+def test_an_older_plug_in_still_works_if_its_own_attributes_are_named_like_newer_optional_features():
     class Released(Cloud):
         traits, pace, offers = {"sells": True}, 3, property(lambda self: 1 / 0)
 
@@ -364,7 +372,7 @@ def test_plug_in_proxy_forwards_prices_findings_and_errors_with_secrets_masked(p
         assert raised.value.error.needs_user
 
 
-def test_doctor_checks_a_plug_in_without_diagnose_by_listing_its_machines():
+def test_doctor_command_checks_a_plug_in_without_diagnose_by_listing_its_machines():
     cloud = Cloud()
     with providing(cloud) as provider:
         [good] = provider.diagnose([])
@@ -376,7 +384,9 @@ def test_doctor_checks_a_plug_in_without_diagnose_by_listing_its_machines():
     assert bad.advice
 
 
-def test_a_named_owner_finds_its_machines_without_the_state_directory(tmp_path, monkeypatch):
+def test_a_provider_with_the_owner_setting_finds_its_machines_even_from_a_new_state_directory(
+    tmp_path, monkeypatch
+):
     cloud, found = Cloud(), []
     for number, owner in enumerate(["ada", "ada", ""]):
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / str(number)))
@@ -388,7 +398,9 @@ def test_a_named_owner_finds_its_machines_without_the_state_directory(tmp_path, 
     assert found == [0, 1, 0]
 
 
-def test_an_avoided_host_is_rented_only_if_the_group_has_no_other_machine_to_wait_for(paused_clock):
+def test_a_known_bad_host_is_rented_only_as_a_last_resort_when_the_group_has_no_other_machine(
+    paused_clock,
+):
     cloud, told = Seller(stock=2), Told()
     with providing(cloud, told) as provider:
         provider.watch_avoided_hosts(lambda _node: frozenset({"h0"}))

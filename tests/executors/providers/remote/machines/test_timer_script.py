@@ -58,7 +58,9 @@ def test_timer_script_accepts_a_long_self_destruct_command_and_rejects_an_oversi
         script("x" * 2000)
 
 
-def test_a_keeper_extends_the_shutdown_timer_only_up_to_its_limit(tmp_path, monkeypatch):
+def test_the_node_supervisor_postpones_a_machines_shutdown_only_up_to_the_latest_allowed_time(
+    tmp_path, monkeypatch
+):
     orders = tmp_path / "orders"
     orders.touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
@@ -76,7 +78,7 @@ def test_a_keeper_extends_the_shutdown_timer_only_up_to_its_limit(tmp_path, monk
     assert orders.read_text() == torn
 
 
-def test_an_unfetched_result_shortens_the_timer_only_on_a_machine_that_can_stop_itself(
+def test_a_finished_unfetched_job_brings_the_shutdown_forward_only_if_its_machine_can_power_itself_off(
     tmp_path, monkeypatch
 ):
     orders, mark = tmp_path / "orders", tmp_path / "owed"
@@ -96,7 +98,7 @@ def test_an_unfetched_result_shortens_the_timer_only_on_a_machine_that_can_stop_
     assert (end_after(300), end_after(None)) == (300, HOUR)
 
 
-def test_a_keeper_does_not_extend_the_shutdown_timer_when_a_required_limit_is_missing(
+def test_a_shutdown_timer_extension_that_requires_an_upper_bound_is_ignored_when_none_is_set(
     tmp_path, monkeypatch
 ):
     (orders := tmp_path / "orders").touch()

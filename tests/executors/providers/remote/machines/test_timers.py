@@ -107,7 +107,7 @@ class Stopping(Cloud):
     ],
     ids=["a time limit", "only a budget", "spot", "no self_stop"],
 )
-def test_with_finishes_jobs_machine_lifetime_and_disk_retention_depend_on_self_stop(
+def test_lifetime_and_disk_retention_of_an_unattended_jobs_machine_depend_on_whether_it_can_power_off(
     machines, keys, lasts, keeps_disk, after
 ):
     spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
@@ -118,7 +118,7 @@ def test_with_finishes_jobs_machine_lifetime_and_disk_retention_depend_on_self_s
         assert provider.left_alone(spec) == Alone(True, keeps_disk, timedelta(seconds=after))
 
 
-def test_renting_with_finishes_jobs_is_refused_without_a_time_limit_or_budget():
+def test_renting_for_a_job_that_may_finish_unattended_requires_a_time_limit_or_a_budget():
     spec = shape(restart="never").expand()["w-0"]
 
     provider = MachinesProvider(Stopping(), finishes_jobs=True)

@@ -250,7 +250,9 @@ def test_a_dropped_connection_triggers_a_listing_that_explains_the_machines_loss
 
 
 @pytest.mark.process
-def test_an_offline_machine_is_kept_if_reachable_again_within_lost_after(clock, tmp_path, hasty):
+def test_an_offline_machine_is_kept_if_reachable_again_within_the_lost_after_timeout(
+    clock, tmp_path, hasty
+):
     cloud = Cuttable(tmp_path)
     provider = MachinesProvider(cloud, lost_after=LOST_AFTER_S)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY, lease_check=600) as cluster:
@@ -324,7 +326,7 @@ def test_a_job_that_ends_while_its_machine_is_offline_succeeds_when_the_machine_
 @pytest.mark.parametrize(
     "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 1000}], ids=str
 )
-def test_an_offline_jobs_machine_is_destroyed_if_billed_in_a_gang_or_past_fetch_timeout(
+def test_an_offline_machine_is_destroyed_if_it_costs_money_or_belongs_to_a_gang_or_its_fetch_times_out(
     clock, tmp_path, hasty, terms
 ):
     with offline_job(tmp_path, **terms) as (cloud, _):
@@ -525,7 +527,9 @@ def test_files_of_a_job_without_outputs_are_rescued_within_a_time_limit(
 
 @pytest.mark.process
 @pytest.mark.parametrize("reuse", [False, True])
-def test_a_job_with_only_a_summary_has_its_other_files_rescued(tmp_path, reuse):
+def test_a_job_whose_only_output_is_its_summary_file_has_its_other_files_saved_to_the_state_folder(
+    tmp_path, reuse
+):
     out = tmp_path / "out"
     job = Lifecycle("never", outputs=("m",), summary="m", outputs_to=str(out), reuse=reuse)
     shape = workers(2, "touch m model", lifecycle=job)

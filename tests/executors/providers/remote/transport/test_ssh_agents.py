@@ -106,7 +106,7 @@ def test_a_newly_offered_ssh_agent_triggers_an_immediate_login_retry(
         assert restarts(cluster) == 0
 
 
-def test_a_caller_without_a_live_ssh_agent_does_not_replace_the_offered_agent(
+def test_a_run_keeps_its_working_ssh_agent_when_a_later_cli_call_has_a_dead_or_missing_agent(
     lab, monkeypatch, tmp_path
 ):
     with agent_with(lab.key) as good, agent_with(lab.key) as killed:

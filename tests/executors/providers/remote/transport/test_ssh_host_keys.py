@@ -143,7 +143,7 @@ def test_a_pinned_host_key_works_on_a_server_with_several_keys(site):
     assert refusal(address, configured(site, "", "")) == ""
 
 
-def test_trust_first_key_returns_the_host_key_without_changing_known_hosts(site):
+def test_the_trust_first_key_setting_returns_the_host_key_without_changing_known_hosts(site):
     dialer = Dialer(SshAddress("h2", trust_first_key=True), configured(site, "", ""), lambda: None)
 
     assert (said_by(dialer), said_by(dialer)) == ("", "")

@@ -65,7 +65,7 @@ def test_a_second_factor_prompt_is_reported_without_an_answer_or_another_login_a
     assert host.log.read_text().count("Postponed keyboard-interactive") == 1
 
 
-def test_trust_first_key_works_with_an_old_ssh_that_lacks_accept_new(lab, monkeypatch):
+def test_the_trust_first_key_setting_works_with_an_old_ssh_that_lacks_accept_new(lab, monkeypatch):
     lab.host()
     (old := lab.folder / "ssh").write_text(
         f'#!/bin/sh\ncase $* in *accept-new*) exit 255;; esac; exec {shutil.which("ssh")} "$@"\n'
@@ -102,7 +102,7 @@ def test_nodes_survive_the_loss_of_a_control_master_when_a_new_master_is_opened(
 
 
 @pytest.mark.parametrize("has_own_login", [True, False])
-def test_a_hung_control_master_is_bypassed_or_reported_but_not_killed(
+def test_a_hung_ssh_control_master_is_left_running_and_reported_unless_a_direct_login_works(
     lab, start, monkeypatch, has_own_login
 ):
     monkeypatch.setattr(ssh_program, "MASTER_S", 0.5)
