@@ -23,7 +23,7 @@ exec "$@" < <(echo $BASHPID >> "$0/streams"; exec cat)
 """
 
 
-def first_process(stack, name, timeout=600, python=PYTHON):
+def first_process(stack, name, timeout=600):
     """It ends with the stack, and so does all that it has started."""
 
     def kill_all():
@@ -31,7 +31,7 @@ def first_process(stack, name, timeout=600, python=PYTHON):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
-    words, env = first_command(python, name, timeout), {**os.environ, "HELD": name}
+    words, env = first_command(PYTHON, name, timeout), {**os.environ, "HELD": name}
     process = stack.enter_context(
         subprocess.Popen(words, env=env, stderr=subprocess.PIPE, start_new_session=True)
     )
@@ -78,8 +78,8 @@ class Held(ExitStack):
     def close(self):
         """The provider calls it, and machines outlive providers."""
 
-    def start(self, command, count=1, lifecycle=None, python=PYTHON, **settings):
-        self.provider = provider = MachinesProvider(self, kind="held", python=python, **settings)
+    def start(self, command, count=1, lifecycle=None, **settings):
+        self.provider = provider = MachinesProvider(self, kind="held", python=PYTHON, **settings)
         self.callback(provider.close)
         group = RunNodeGroupSpec(
             group_id="w", count=count, provider="held",

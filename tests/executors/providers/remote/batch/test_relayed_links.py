@@ -12,14 +12,11 @@ from cluster_reconciler.executors.node.keeper.presence import MACHINE_ENDS
 from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.messages import Lifecycle
-from tests.kits.clocks import keeper_clock
 from tests.kits.process.process_kit import SLEEP, command_line
 from tests.kits.schedulers.held_kit import Held, first_process
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.ssh.ssh_kit import first, restarts, states
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
-
-__all__ = ["keeper_clock"]
 
 pytestmark = pytest.mark.process
 
@@ -82,17 +79,16 @@ def test_closing_the_provider_makes_the_entrypoint_process_of_its_batch_machine_
     assert held.processes["m0"].wait(DEADLINE_S) == UNATTENDED
 
 
-def die_with_a_node(folder, python, lifecycle, work="true"):
+def die_with_a_node(folder, lifecycle):
+    """Kill a reconciler once its node runs.  Only that starts the short `unattended` timeout."""
     program = f"""if True:
         import os
-        from datetime import timedelta
         from cluster_reconciler import EventKind
         from cluster_reconciler.messages import Lifecycle
         from tests.kits.schedulers.held_kit import Held
         held = Held("{folder}", starts_machines=False)
         cluster = held.start(
-            "{work}; echo; {SLEEP}", unattended={NEVER_S}, python="{python}",
-            lifecycle={lifecycle},
+            "echo; {SLEEP}", unattended=0.05, lost_after={NEVER_S}, lifecycle={lifecycle}
         )
         next(event for event in cluster.events(past=True) if event.kind is EventKind.OUTPUT)
         os.kill(os.getpid(), 9)
@@ -100,31 +96,22 @@ def die_with_a_node(folder, python, lifecycle, work="true"):
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
 
 
-def test_a_batch_machine_exits_once_its_reconciler_has_been_dead_for_the_unattended_timeout(
-    held, keeper_clock
-):
-    python = keeper_clock.python()
-    machine = first_process(held, str(held.folder / "m0"), python=python)
+def test_a_batch_machine_exits_once_its_reconciler_has_been_dead_for_the_unattended_timeout(held):
+    machine = first_process(held, str(held.folder / "m0"))
 
-    die_with_a_node(held.folder, python, None)
-    keeper_clock.advance_until(lambda: machine.poll() is not None, step=NEVER_S)
+    die_with_a_node(held.folder, None)
 
-    assert machine.returncode == UNATTENDED
-    assert machine.stderr.read() == b"no reconciler was there for 3600 s\n"
+    assert machine.wait(DEADLINE_S) == UNATTENDED
+    assert machine.stderr.read() == b"no reconciler was there for 0.05 s\n"
 
 
-def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(held, keeper_clock):
-    name, python = str(held.folder / "m0"), keeper_clock.python()
-    machine = first_process(held, name, python=python)
-    keys = f'outputs=("a",), outputs_to="{name}", fetch_timeout=timedelta(days=7)'
+def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(held):
+    name = str(held.folder / "m0")
+    machine = first_process(held, name)
 
-    die_with_a_node(held.folder, python, f'Lifecycle("never", {keys})', work="touch a")
-    # The steps are so small that all of them together stay below `fetch_timeout`.
-    keeper_clock.advance_until(
-        lambda: marked([name], "HELD")[name] == [machine.pid], step=NEVER_S / 4
-    )
-    keeper_clock.advance(2 * NEVER_S)
+    die_with_a_node(held.folder, f'Lifecycle("never", outputs=("a",), outputs_to="{name}")')
 
+    until(lambda: marked([name], "HELD")[name] == [machine.pid], "the keeper has ended")
     with pytest.raises(subprocess.TimeoutExpired):
         machine.wait(0.2)
 
