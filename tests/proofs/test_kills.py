@@ -17,8 +17,13 @@ ONE_KILL = replace(one_node(faults=1), kills=1)
 
 
 def without(**facts):
+    """Return the arguments of `setattr` that make a takeover forget these facts of each node."""
     real = first_state.InheritedNode
-    return first_state, "InheritedNode", lambda *values: replace(real(*values), **facts)
+
+    def forgetful(*values, **keywords):
+        return replace(real(*values, **keywords), **facts)
+
+    return first_state, "InheritedNode", forgetful
 
 
 FAULTS = {

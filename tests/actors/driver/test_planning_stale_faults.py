@@ -72,7 +72,7 @@ def _drawn(chance):
 
 
 def simulation():
-    for seed in range(60):
+    for seed in (*range(60), 331):  # Seed 331 is the first that depends on a cancel's deadline.
         failure = run(draw(seed), Mode.SAFETY, plans_alone=True).failure
         assert failure is None, failure
 
