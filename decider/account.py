@@ -79,11 +79,12 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     def after_absence(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
-        """Return the bill with a charge for the time from `self.since` to `now`, in which no
-        reconciler was running.
+        """Return the bill with a charge for the time without a reconciler, from `self.since` to
+        `now`.
 
-        If `lasts` is given, the machine can have run for at most that long, and the remaining time
-        is charged at `then` dollars per hour.
+        The machine is charged at its full price, or at its current rate if `keeps_rate` is set.
+        `lasts` is the longest time that the machine can have kept running.  Any time beyond `lasts`
+        is charged at the hourly rate given in `then`.
         """
         away = hours_between(self.since, now)
         hours = away if lasts is None else min(away, lasts / HOUR)
@@ -123,7 +124,8 @@ class Account(Struct, frozen=True, gc=False):
     groups: dict[NodeGroupId, Share] = {}
     stop: Stop | None = None
     used_up: float = 0.0
-    """The spending limit (`total`) at which the budget has stopped this run, or 0 if it has not.
+    """The value that the budget's `total` had when the run was stopped for lack of money, or 0 if
+    that has not happened.
 
     The run can continue only with a higher limit, even under a new reconciler.
     """
@@ -132,9 +134,10 @@ class Account(Struct, frozen=True, gc=False):
     up, because the downloads share one network link.
     """
     doubt: float = 0.0
-    """The dollars charged for periods in which unobserved machines may have been switched off.
+    """The unconfirmed part of the spend, in dollars.  It was charged for time in which machines may
+    have been switched off.
 
-    This is 0 unless the estimated spend is high enough to stop the run.
+    It is computed only when the budget is about to stop the run, and is 0 otherwise.
     """
 
     def spent(self, now: datetime) -> float:

@@ -56,12 +56,14 @@ def addresses_for(
 
 
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
-    """Return the host name or IP address of the node `named`, or None if that node is not ready or
-    is about to be replaced.
+    """Return the host name or IP address of the node with the id `named`.  Return None if that node
+    is not ready or is about to be replaced.
 
-    A node that still waits to be replaced in a rolling update keeps its address, because two nodes
-    could otherwise wait for each other.  Ports are left out: they change only with the machine, and
-    the result is None in between.
+    In a rolling update, the address is returned until the node's turn comes.  Otherwise two nodes
+    could wait for each other.
+
+    Callers can detect a change without the ports: those change only with the machine, and the
+    result is None while the machine is replaced.
     """
     node = observed.nodes.get(named)
     spec = desired.nodes.get(named)
@@ -101,10 +103,10 @@ def awaited(
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Return the reason to restart this node if another node, whose address it was given, has
-    moved.  Return "" if there is no reason.
+    """Return why `node` must restart because of a peer whose address it was given, or "".
 
-    For a node that is lost, it is reason enough that the other node is not running.
+    A node restarts if the peer's address has changed.  A lost node also restarts if the peer is not
+    running.
     """
     if not node.addresses:
         return ""

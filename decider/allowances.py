@@ -30,11 +30,10 @@ _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_F
 
 
 def start_allowance(node: ManagedNode) -> timedelta:
-    """Return how much to extend the node's startup deadline for its setup, its readiness checks or
-    its wait in a queue.
+    """Return the extra time that a starting node gets for waiting in a queue, running its setup, or
+    passing its readiness checks.
 
-    Each of these is included unless it is known to be over, because providers need not report
-    progress.
+    Providers need not report progress, so a step gets its time until it is known to be over.
     """
     record = node.record
     boot = record.desired.boot

@@ -98,12 +98,13 @@ def price_share(
 ) -> float:
     """Return the highest hourly price that the budget allows for each machine of this spec.
 
-    The limit `per_hour` must also cover the other groups on the `paid` providers, each at its
-    `max_price`.  If one of them sets none, the result is 0.
+    `paid` names the providers that charge money.  Other groups on those providers have their
+    `max_price` deducted from the hourly budget first.  If such a group has no `max_price`, nothing
+    of the hourly budget is left.
 
-    The unspent part of `total` must pay for twice the shutdown time (`margin`), or the run would
-    stop at once.  Unless the user has set `max_price`, it must also pay for `alone`, the time for
-    which machines keep running without a reconciler.
+    The rest of the total budget must last for twice the shutdown time (`margin`), or the run would
+    stop at once.  For a spec without `max_price`, it must also last as long as machines keep
+    running without a reconciler.  The argument `alone` gives that time.
 
     The price is rounded down to whole cents, so that a repeated rental request has the same limit.
     """
@@ -159,11 +160,12 @@ def budget_step(
 
 
 def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """Return the run's cost totals with an updated sum of unconfirmed costs: charges for time in
-    which unobserved machines may have been switched off.
+    """Return the run's cost totals with the unconfirmed part recomputed.  That part was charged for
+    time in which machines may have been switched off.
 
-    If only those charges exhaust the budget, the run continues, without renting, until the machines
-    report how long they really ran.  The sum is 0 while any machine is known to be working.
+    Unconfirmed costs alone do not stop a run.  The run just rents nothing until the machines report
+    how long they really ran.  But if any machine is known to be working, all costs count as
+    confirmed.
     """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
@@ -212,7 +214,8 @@ def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
     """Return the time to reserve for shutting the run down before its total budget is spent.
 
-    A small budget normally shortens this time, but not if it is already exceeded at `now`.
+    The time is normally capped to fit a small budget.  A run that is already over budget gets the
+    full time.
     """
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
     return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)

@@ -64,8 +64,8 @@ from cluster_reconciler.messages.pools import is_pool, served_by
 Key = TypeVar("Key", datetime, Turn)
 
 STALE_MIN = 64
-"""The slack before a heap of nodes is purged of stale entries: that happens when its size reaches
-twice the number of cached decisions plus this number.
+"""The smallest size at which a heap of nodes is purged of stale entries.  Each cached decision
+raises that threshold by two.
 """
 
 
@@ -152,8 +152,8 @@ class IncrementalReconciler:
         self._trials: _Heap[datetime] = _Heap(self._on_trial)
         self._order, self._ordered_until = StopOrder(), END_OF_TIME
         self._stopping: dict[LogicalNodeId, NodeDecision] = {}
-        """For each node that must stop before others may, a decision to wake up when those others
-        give up waiting for it.
+        """A scheduled wake-up for each stopping node that other nodes wait for.  The wake-up is due
+        when their wait times out.
         """
         self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()

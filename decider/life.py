@@ -124,17 +124,17 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     unwatched_s: int = 0
     """The seconds for which the reconciler was suspended during the node's cleanup."""
     origin: str = ""
-    """The id of the download that brought the node's outputs to the local folder `fetched_to` (or
-    `resumes`, if that is empty).
+    """The id of the fetch that downloaded the node's outputs.  The id locates the files if another
+    run has moved them.
 
-    It is used to find the files after another run has moved them.  It is empty for a fetch by an
-    older release.
+    The files were saved in `self.fetched_to`, or else in `self.resumes`.  Older releases left the
+    id empty.
     """
     version: Version | None = None
-    """The code and command with which the job succeeded in an earlier run, if `up --failed` has
-    carried that result into this run.
+    """The code and command with which the job succeeded in an earlier run.  This is set when `up
+    --failed` keeps the job's result instead of running the job again.
 
-    The node's spec cannot show them, because it is the spec of the new run.
+    The node's spec describes the new run, so its code and command may differ.
     """
     saved_to: str = ""
     """The local folder with the newest checkpoints that were copied while the command ran.  It is
@@ -177,8 +177,8 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     is_overtaken: bool = False
     """Whether the job must run again because the jobs that it depends on (`after`) have changed.
 
-    It needs a new machine for that, because a machine gets their outputs only once.  See
-    `lives/overtaken.py`.
+    The job then needs a new machine, because the outputs of those jobs are uploaded to each machine
+    only once.  See `lives/overtaken.py`.
     """
     place: Place | None = None
     """The reusable machine that is assigned to this task, if its group sets `reuse`.  The

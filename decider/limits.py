@@ -44,10 +44,11 @@ CHANGE: Final = "change"
 PARALLEL: Final = "parallel"
 
 Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, Literal["change", "parallel"] | None]
-"""The key of a concurrency limit.
+"""The key that identifies a concurrency limit.
 
-A provider has one limit for cleanup calls (True) and one for other calls (False).  A group has
-limits for repairs (None), rolling updates ("change") and machines ("parallel").
+`(provider, True)` limits a provider's cleanup calls, and `(provider, False)` its other calls.
+`(group, None)` limits a group's repairs, `(group, "change")` its rolling update, and `(group,
+"parallel")` its number of machines.
 """
 
 Turn = tuple[int, int, LogicalNodeId]

@@ -49,10 +49,11 @@ class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     reason: str = ""
-    """The explanation for the deletion in two cases: a node whose address this node uses has moved
-    or is down, or the user has restarted this node while it was lost.  Otherwise it is "".
+    """The explanation of why the node is deleted, or "" for an ordinary deletion.
 
-    A deletion with a reason does not count against the limit on repairs.
+    It is set if the node uses the address of a peer that has moved or is down.  It is also set if
+    the user has restarted a lost node.  These deletions do not count against the limit on
+    concurrent repairs.
     """
     in_turn: bool = False
     """Whether this deletion takes down a running node in a rolling update or restart, and so must
@@ -77,11 +78,11 @@ class Restart(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     new_attempt: NodeAttemptId
     desired: LogicalNodeSpec
     cause: Literal["", "change", "repair"] = ""
-    """Why the node restarts: "change" after a changed configuration or a user's request, or else
-    "repair".
+    """Why the node restarts.  "change" means a changed configuration or a user's request, and
+    "repair" means any other cause.
 
-    It is "" where the difference does not matter: outside rolling updates and restarts, unless a
-    node with a `Lifecycle` was changed.
+    The cause is set for nodes that are replaced a few at a time, and for changed nodes that have a
+    `Lifecycle`.  For all other nodes it is "".
     """
 
 

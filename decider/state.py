@@ -109,8 +109,8 @@ JOIN = ProgressWait.JOIN
 class ProgressDeadline(Struct, frozen=True, gc=False):
     """The deadline by which a starting node must get an address or join the cluster.
 
-    Until the node's command has started, the deadline is checked only when the provider answers a
-    call, so that a node cannot fail just by waiting under a concurrency limit ‡.
+    A node must not time out just because a concurrency limit holds it back.  So before its command
+    has started, the deadline is checked only when a provider call returns ‡.
     """
 
     wait: ProgressWait
@@ -192,13 +192,12 @@ class ManagedNode(Struct, frozen=True, gc=False):
     attach_until: datetime | None = None
     """The deadline for reattaching to a node that was ready under an earlier reconciler.
 
-    The node probably still runs, so until then neither a timeout nor a failed start ends the
-    attempt.
+    The node is probably still running.  So before this deadline, timeouts and failed start requests
+    do not make it give up its machine.
     """
     trial_time: timedelta | None = None
-    """How long the node must stay ready before a rolling update moves on to the next node.
-
-    A `Restart` with a cause sets it.
+    """How long this restarted node must stay ready before a rolling update moves on to the next
+    node.
     """
     exited: bool = False
     """Whether the node failed because its command was seen to exit, rather than because it stopped
@@ -218,9 +217,10 @@ class ManagedNode(Struct, frozen=True, gc=False):
     The count is reset when the user changes or restarts the node, or a new reconciler takes over.
     """
     stopped_by: datetime | None = None
-    """The time by which this node's command should have stopped, set when the stop is requested.
+    """The deadline for this node's command to stop, set when the stop is requested.
 
-    The nodes whose addresses it uses delay their own stop until then at the latest.
+    If this node uses a peer's address, the peer waits for this node to stop first, but not beyond
+    this deadline.
     """
     in_queue: InQueue | None = None
     """For a gang member that waits for a machine, the last reported status of its request in the
@@ -235,8 +235,10 @@ class Gathering(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     since: Annotated[datetime, Meta(tz=True)] | None = None
-    """The start of the gang's current wait: the time since which it has held an incomplete set of
-    machines or, after it has released them, the time at which the last one was gone.
+    """The time at which the gang began to wait for its missing machines.
+
+    If the gang has released its machines, this is instead the time at which the last machine was
+    gone.
     """
     is_overlong: bool = False
     """Whether the gang has waited for its remaining machines longer than a normal start takes."""
@@ -302,11 +304,11 @@ def is_lost(node: ManagedNode) -> bool:
 
 
 def needs_repair(node: ManagedNode) -> bool:
-    """Return whether the node is lost, and falls under `repair_share`, the limit on how much of a
-    group is replaced at once.
+    """Return whether the node is lost and its replacement counts against `repair_share`, the
+    fraction of a group that may be replaced at once.
 
-    That limit protects services against false reports of losses.  It does not apply to jobs, gangs
-    or commands that have exited, whose nodes may wait for each other.
+    That limit protects services from false reports of lost nodes.  Jobs, gang members and nodes
+    whose command has exited are exempt, because such nodes may wait for each other.
     """
     if not is_lost(node) or node.exited:
         return False
@@ -331,8 +333,8 @@ def assignment_of(node: ManagedNode) -> Place | None:
 
 
 def is_spoiled(node: ManagedNode) -> bool:
-    """Return whether the task could not be cleaned off its reusable machine, so that the machine
-    must be destroyed.
+    """Return whether cleaning up after this task has failed, so that its reusable machine must be
+    destroyed.
     """
     assignment = assignment_of(node)
     return assignment is not None and bool(assignment.spoiled)

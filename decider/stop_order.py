@@ -58,8 +58,8 @@ def unit_of(node: ManagedNode) -> Unit:
 def others_named(node: ManagedNode) -> set[LogicalNodeId]:
     """Return the other nodes whose addresses this node uses.
 
-    They come from the attempt's own spec, which the shape may no longer have.  A gang never refers
-    to its own members.
+    The references are read from the spec that the node runs with, which may be outdated.  The
+    result never includes a member of the node's own gang.
     """
     record = node.record
     return {named for _, named in references_in(record.desired.boot.env)} - {record.logical_node_id}
@@ -140,8 +140,7 @@ class StopOrder:
 
     def __init__(self) -> None:
         self.until: dict[LogicalNodeId, datetime] = {}
-        """For each node that must stop before others may, the time at which those others give up
-        waiting for it.
+        """For each stopping node that other nodes wait for, the time at which their wait times out.
         """
         self._names: dict[LogicalNodeId, set[LogicalNodeId]] = {}
         """For each stopping node, the other nodes whose addresses it uses."""

@@ -38,11 +38,11 @@ class CopyOrder(Struct, frozen=True):
 
 @runtime_checkable
 class CopiesCheckpoints(Protocol):
-    """Optional: a provider that can copy `checkpoints` while their command runs.
+    """Optional: a provider that can copy a node's `checkpoints` while its command runs.
 
-    Without it, checkpoints are fetched only at the end, like other outputs.  The methods may run
-    concurrently with any other call, but not with each other for one life.  They raise
-    ProviderError.
+    Other providers fetch checkpoints only at the end, like any output.  The two methods raise
+    ProviderError.  They never run at the same time for the same running command, but may run
+    concurrently with any other call.
     """
 
     def has_new_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> bool:

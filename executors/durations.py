@@ -10,7 +10,8 @@ EXPECTED = 'a duration such as "500ms", "10s", "2m" or "1h", or a number of seco
 DRAIN_TIMEOUT = timedelta(minutes=2)
 """The default time limit for stopping all nodes and destroying their machines.
 
-Callers compare by identity: this object means that the user gave no limit, so it may be extended.
+Callers test `is DRAIN_TIMEOUT` to see that the user has set no limit.  Only then may they extend
+the time.
 """
 
 FINISH: Final = "finish"

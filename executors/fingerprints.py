@@ -38,7 +38,9 @@ _SHAPE_FILE_SIGNS = (
 )
 
 LISTINGS_MAX, LISTED_PATHS_MAX = 16, 20_000
-"""How many folder versions `changed_between` remembers, and the most paths that each may have."""
+"""The limits of the cache of folder listings: the number of listings, and the paths in each.  The
+function `changed_between` reads that cache.
+"""
 
 _listings: dict[str, dict[str, int]] = {}
 """A cache that maps the hash of each recently scanned folder version to the hashes of its files.

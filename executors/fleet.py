@@ -22,8 +22,9 @@ Cordon = Literal["drained", "gone"]
 HostState = Literal["up", "connecting", "unreachable", "draining", "drained", "gone", "removed"]
 """The state of a host, as the subcommand `hosts` shows it.
 
-A drained host is "draining" while it has nodes of the run.  A "removed" host is no longer in the
-list, and is shown until its nodes are gone.
+A host that the user has taken out of use is "draining" while the run has nodes there, and then
+"drained".  A host that was deleted from the configuration is shown as "removed" until its nodes are
+gone.
 """
 
 
@@ -57,7 +58,7 @@ class HostReport(Struct, frozen=True):
     """
     state: HostState
     cause: str = ""
-    """Why the host does not answer, whatever its state is, or empty if it answers."""
+    """Why the host is unreachable, or "" if it is reachable.  This is independent of `state`."""
     address: str = ""
     """The address at which other nodes reach the host, or empty if that is not known yet."""
     labels: tuple[str, ...] = ()
@@ -147,8 +148,8 @@ Avoided = Callable[[LogicalNodeId], frozenset[str]]
 class AvoidsHosts(Protocol):
     """Optional: a provider that can keep new machines off physical hosts that seem faulty.
 
-    It reports each machine's host in `HostEndpoint.hardware`, and uses an avoided host only if it
-    has no other host to wait for.
+    The provider reports each machine's host in `HostEndpoint.hardware`.  It prefers waiting for a
+    busy host to using a faulty one, which is the last resort.
     """
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:

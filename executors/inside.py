@@ -69,7 +69,8 @@ class Read(Struct, frozen=True, tag="read"):
 class Write(Struct, frozen=True, tag="write"):
     """A request to upload a file or folder to a node; see `Visit.send_files`.
 
-    It goes into `path` if that is a folder, and otherwise gets that name.
+    If `path` is an existing folder, the upload is saved inside it.  Otherwise the upload is saved
+    as `path`.
     """
 
     path: bytes
@@ -123,8 +124,8 @@ class VisitBroken(VisitFailed):
 class Visit:
     """The client's end of an exec, copy or port-forward session with a node.
 
-    One thread reads, and any thread may send or close.  Sending blocks while the node takes
-    nothing, and never raises, because the reader learns of every failure.
+    One thread reads, and any thread may send or close.  Sending blocks until the node accepts the
+    data.  Sending never raises, because all failures are raised in the reading thread.
     """
 
     def __init__(self, connection: socket.socket) -> None:

@@ -61,10 +61,10 @@ class CommandAddress(Struct, frozen=True):
     locally.
     """
     is_relayed: bool = False
-    """Whether the connection to the machine goes through a server that may drop it.
+    """Whether the connection to the machine goes through an intermediate server.
 
-    A lost connection then does not show that the reconciler has died, so nodes wait for
-    `lost_after` before they assume that.
+    Such a server may drop the connection while the reconciler is alive.  So nodes assume that the
+    reconciler has died only after the timeout `lost_after`.
     """
     unset: str = ""
     """A regular expression for the environment variables to remove before running the command that
@@ -228,9 +228,12 @@ class Order(Struct, frozen=True):
     shape: DesiredNodeShape
     offer: Offer
     script: str = ""
-    """A script for /bin/sh that the machine must run as root at every boot.  It starts the timer
-    for `Traits.self_destruct` in the background, and has no secret.  It is at most 2500 bytes long,
-    or 2800 with `keeps_disk` or a command of more than 1300 bytes."""
+    """A /bin/sh script that the machine must run as root at every boot.  It starts a background
+    timer that runs the command `Traits.self_destruct`.
+
+    The script contains no secret, and has at most 2500 bytes.  The limit is 2800 bytes if
+    `keeps_disk` is set or the command exceeds 1300 bytes.
+    """
     keeps_disk: bool = False
     """Whether the machine's shutdown timer may switch it off and keep its disk, instead of
     destroying it.  This is never set for spot machines.
@@ -243,11 +246,13 @@ class Starter(Struct, frozen=True):
     """
 
     script: str
-    """A /bin/sh script that starts the job, and runs beside the machine's first process.
+    """A /bin/sh script that starts the job.  It runs alongside the machine's main process.
 
-    Its arguments are the node's folder, and then a command prefix that makes the first process run
-    a command.  It reads two lines from standard input: the secrets in `private`, and the Unix time
-    at which the machine's time limit ends (empty if there is none).
+    The first argument is the node's folder.  The other arguments are a command prefix, with which
+    the script asks the main process to run a command.
+
+    Standard input has two lines.  The first is the secrets from `Starter.private`.  The second is
+    the Unix time at which the machine expires, or empty if it has no time limit.
     """
     folder: str
     """The path of the node's folder, to which the machine's id must be appended."""
@@ -268,7 +273,8 @@ class OfferGone(ProviderError):
     """Raise this from `rent` if the offer is no longer available and no machine was created.  The
     next offer is then tried.
 
-    Set `needs_user` to also report it to the user, as when several offers fail in the same way.
+    With `needs_user`, the error is also shown to the user.  That helps if several offers fail in
+    the same way.
     """
 
 
@@ -282,10 +288,12 @@ class Throttled(ProviderError):
 
 
 class Machines(Protocol):
-    """The four methods that add a cloud or scheduler: create, list, address and destroy.
+    """The interface that a cloud or scheduler plug-in implements: `create`, `list`, `address` and
+    `destroy`.
 
-    Optional are `settle_time`, the seconds for which a new machine may be missing from `list` (60
-    if there is none); `traits`, a `Traits`; `close()`; and the method of `renting.Diagnoses`.
+    A plug-in may also have `traits` (a `Traits`), `close()`, `diagnose()` (see `renting.Diagnoses`)
+    and `settle_time`.  The last is the seconds that a new machine may take to be listed, 60 by
+    default.
     """
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
@@ -347,7 +355,7 @@ class Avoids(Protocol):
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """Create a machine on none of these hosts, unless there is no other, and return its id."""
+        """Create a machine and return its id.  Use one of `hosts` only if no other host exists."""
 
 
 class StartsAlone(Protocol):
@@ -410,7 +418,7 @@ class HasBootLog(Protocol):
     def boot_log(self, machine: str) -> str:
         """Return the last lines that a machine has printed, without secrets.
 
-        They are shown if a new one allows no login.
+        The user sees these lines if logging in to a new machine fails.
         """
 
 

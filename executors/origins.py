@@ -147,11 +147,11 @@ def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
-    """Return the current location of the outputs that the download with the id `fetch` put into
-    `folder`, or None.  A later run may have moved them.
+    """Return the current path of outputs that were downloaded to `folder`, or None if they are
+    gone.  A later run may have moved them.
 
-    If no folder is labelled with that id, `folder` itself is accepted provided that it has no
-    label, as after the user has created or copied it.
+    `fetch` is the id of the download, with which its folder was labelled.  If no folder has that
+    label and `folder` has no label at all, return `folder`: the user may have created or copied it.
     """
     for candidate in versions_of(folder, listed):
         if (origin := read(candidate)) and fetch in origin.ids:
@@ -181,8 +181,10 @@ class Stamp:
 
     @contextmanager
     def placing(self, staged: str, folder: str) -> Iterator[None]:
-        """Label the temporary folder `staged` with the job that produced it.  The `with` body must
-        then sync it and move it to `folder`, which so never appears unlabelled.
+        """Label the temporary output folder `staged` with the job that produced it.
+
+        The `with` body must sync `staged` and move it to `folder`.  Labelling first ensures that
+        the outputs never appear there without a label.
         """
         write(staged, self._describe(self.id), beside=folder)
         yield
@@ -194,8 +196,8 @@ class Stamp:
     def put(self, folder: str) -> None:
         """Label an output folder that is already at its final path with the job that produced it.
 
-        Do nothing if this object has labelled it before its move, because another run may have
-        reused the path since.
+        Skip a folder that the method `placing` has already labelled, because its path may hold
+        another run's outputs by now.
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()

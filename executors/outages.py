@@ -113,7 +113,7 @@ class HasOutages(Protocol):
 
     def owns(self, directory: GivenUp) -> bool:
         """Return whether a node that was abandoned on an unreachable host has the same owner as
-        this provider, which then reports it in `unchecked`.
+        this provider.  The method `unchecked` reports such nodes.
         """
 
     def tries(self, login: Login) -> bool:

@@ -72,9 +72,9 @@ class ProviderError(PicklableError):
 
     `retry_after` is the least time until the next call, as a timedelta or in seconds.  `needs_user`
     says that no retry helps until somebody acts, as with a wrong key, no credit or no quota.
-    `is_away` says of a fetch or a stop that the machine cannot be destroyed now either, so that
-    `fetch_timeout` and `cancel_timeout` do not run out.  `advice` says what to do.  It follows the
-    reason after a semicolon, and `doctor` shows it apart.
+    `is_away` says that a fetch or stop has failed because the provider is unreachable.  The machine
+    cannot be destroyed then either, so `fetch_timeout` and `cancel_timeout` are extended.  `advice`
+    tells the user what to do.  It is appended after a semicolon, and `doctor` shows it separately.
     """
 
     _advised: Advised | None = None
@@ -241,10 +241,10 @@ class Provider(Protocol):
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """Say how to reach the machine.
+        """Return the machine's address as `EndpointLookup(endpoint)`.
 
-        Answer `EndpointLookup(endpoint)`; `EndpointLookup()` while it cannot be reached yet, and
-        you are asked again; `LeaseAbsent()` if the machine does not exist.
+        If the machine is not reachable yet, return `EndpointLookup()`, and the call is repeated
+        later.  If the machine does not exist, return `LeaseAbsent()`.
         """
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
@@ -371,10 +371,10 @@ class KeepsNodes(Protocol):
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
         """Register a node that an earlier reconciler has created.  This is called before any other
-        method for that node.
+        method for that node, and must not block.
 
-        Its node may be running, so a machine that does not answer must not count as absent.
-        Without a `lease_id` no command was started.  Return at once.
+        The node may still be running, so do not report its machine as absent just because it is
+        unreachable.  If `lease_id` is None, the node's command was never started.
         """
 
 
@@ -416,8 +416,9 @@ class LendsMachines(Protocol):
     Each such machine belongs to a pool node, which has run the `setup` there.  While a task uses
     the machine, the provider gets no calls for the pool node, unless the machine must be destroyed.
 
-    All other methods treat the task as if it owned the machine, and list its lease for as long as
-    the machine's.  Its commands run in the setup's folder, but have their own record.
+    All other methods treat the task as if it owned the machine.  The task's lease is listed for as
+    long as the machine's lease is.  The task's commands run in the folder that the setup ran in,
+    but their starts and results are recorded separately.
 
     For a task, `destroy_lease` restores that folder to its state after the setup, or raises
     `MachineSpoiled`.  It also returns True if the machine is gone.  Until it succeeds, the machine
@@ -520,8 +521,8 @@ class Wait(Struct, frozen=True, gc=False):
     starts_alone: bool = False
     """Whether the command starts when this wait ends, even if no reconciler is running."""
     obstacle: str = ""
-    """The reason why the machine cannot start, if `kind` is NEVER_STARTS.  It is for cases in which
-    no provider call fails and could carry that reason.
+    """The reason why the machine cannot start, if `kind` is NEVER_STARTS.  Set this if no
+    `ProviderError` reports the reason.
     """
 
 

@@ -113,8 +113,8 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
 
     In a shape, the durations here and in `ready` may also be numbers of seconds.
 
-    Two specs are equal if they differ only in the order of their mounts or sources: a file that was
-    sorted anew must replace no node.
+    Comparisons ignore the order of mounts and sources, so that reordering them in a shape file
+    restarts no node.
     """
 
     ssh_user: str = ""
@@ -141,7 +141,8 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     stop_signal: str = ""
     """The signal that stops the command's main process, such as "SIGQUIT" or "INT".
 
-    The other processes get TERM when that has ended.  By default all get TERM at once.
+    The other processes get SIGTERM after the main process has exited.  By default, all processes
+    get SIGTERM at once.
     """
     before_stop: str = ""
     """A shell command line that runs once before the node's command gets its stop signal.

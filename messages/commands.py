@@ -44,8 +44,8 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     def boot_without_addresses(self) -> BootSpec:
         """Return `boot` without the variables that hold other nodes' addresses.
 
-        Secrets are resolved only in the rest.  An address comes from a provider, so it must never
-        be read as the name of a secret.
+        Use the result to resolve secret references.  An address comes from a provider, and must
+        never be interpreted as a reference such as `env:NAME`.
         """
         if not self.addresses:
             return self.boot

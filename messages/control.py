@@ -55,10 +55,10 @@ class Drain(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """A request to shut the cluster down: remove all nodes, and refuse any later configuration."""
 
     wait: timedelta | None = None
-    """The longest time that a node delays its stop so that the nodes that use its address can stop
-    first.
+    """The longest time that a node waits for its dependents to stop first.  Its dependents are the
+    nodes that use its address.
 
-    With None, it waits until those nodes' own time limits for stopping have passed.
+    With None, the node waits for as long as their own stop timeouts allow.
     """
 
 

@@ -96,9 +96,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def shares_checkpoints(self) -> bool:
-        """Return whether each start of the gang gets the checkpoints of all members.
+        """Return whether each member of the gang restarts with the checkpoints of all members.
 
-        This needs new machines, because on a kept machine they would be mixed with newer files.
+        The gang must restart on new machines for this.  On an old machine, the copied checkpoints
+        would be mixed with newer files.
         """
         return self.together and bool(self.checkpoints) and self.restart_on == "new-machine"
 
@@ -107,8 +108,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return how long to wait for a switched-off machine to start again, so that its job's
         result can be read.
 
-        For a job without outputs this is at most 5 minutes, because the user can cut the wait short
-        only by abandoning outputs.
+        The user can normally end the wait by abandoning the job's outputs.  That is impossible for
+        a job without outputs, so its wait is capped at 5 minutes.
         """
         return self.fetch_timeout if self.outputs else min(self.fetch_timeout, timedelta(minutes=5))
 

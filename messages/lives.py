@@ -30,13 +30,17 @@ class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     copy: str = ""
     """The local folder with the node's code, as given by the `copy` key."""
     code: str = ""
-    """The path of a snapshot of the `copy` folder, which is sent in place of the folder.
+    """The path of the code snapshot to send to the node instead of the current `copy` folder.
 
-    The file's name shows whether the machine has this code already.
+    The file name contains a hash of the content, so a provider can tell whether the machine already
+    has this code.
     """
     inputs: tuple[str, ...] = ()
-    """Folders with the fetched outputs of the jobs in `after`.  Each one that exists is copied to
-    `outputs/ITS_NAME` in the working folder, once for each machine."""
+    """The local output folders of the jobs that this node depends on (`after`).
+
+    Each folder that exists is copied into `outputs/` in the node's working folder, once per
+    machine.
+    """
     resumes: str = ""
     """A folder with the outputs of the node's own unfinished work on an earlier machine.  If it
     exists, its content is copied into the working folder, together with the inputs."""

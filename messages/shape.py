@@ -215,8 +215,9 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
         """Return the generated group whose nodes stand for this group's reusable machines, or None
         if `reuse` is off.
 
-        It copies the tasks' settings, so that its machines get the same shutdown timers.  It always
-        has a `setup`, because running that sends the files to the machine.
+        The generated group inherits this group's settings, so that its machines get the same
+        shutdown timers.  Its `setup` defaults to a no-op command, because files are uploaded to the
+        machine when the setup starts.
         """
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
@@ -283,10 +284,14 @@ class ClusterShape(Struct, frozen=True, gc=False):
     `stop_nodes`, `start_nodes` and `restart` to change them.
     """
     restarts: dict[LogicalNodeId, NodeAttemptId] = {}
-    """Nodes whose restart was asked for, each with the attempt that must end."""
+    """The requested restarts.  Each node maps to the id of the attempt (its time on one machine)
+    that the request is meant to end.
+    """
     restart_lives: dict[LogicalNodeId, int] = {}
-    """For each node with a requested restart, the sequence number of the command start that must
-    end.  `ALL_LIVES` and `EVICTED` instead move the node to a new machine.
+    """For each node with a requested restart, which execution of its command to stop, by sequence
+    number.
+
+    The special values `ALL_LIVES` and `EVICTED` move the node to a new machine.
     """
     code: dict[NodeGroupId, str] = {}
     """The path of the latest snapshot of each group's code folder (`copy`).  The cluster fills this

@@ -97,10 +97,10 @@ _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` "
 
 
 def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[[str], str]:
-    """Return a function that rewrites internal failure and status messages in words for users.
+    """Return a function that rewrites internal failure and status messages in plain words.
 
-    The original texts must stay as they are, because older traces hold checksums of the reasons,
-    and programs read `waits_for`.
+    The messages cannot be reworded where they are created.  Older traces hold their checksums, and
+    programs read them in the status field `waits_for`.
     """
     shown = _SHOWN | {
         **{f"the bootstrap failed: {stage}": text for stage, text in stages.items()},

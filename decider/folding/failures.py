@@ -63,8 +63,8 @@ def preempted(node: ManagedNode) -> ManagedNode:
     """Return the node marked as preempted, meaning that it lost its machine while its command ran.
     A node without `checkpoints` is returned unchanged.
 
-    A gang member may be marked after it was asked to stop, because another member can notice the
-    loss first.
+    A gang member may already be stopping when it is marked, because the rest of its gang can notice
+    the lost machine before the reconciler does.
     """
     if node.life is None or not lifecycle_of(node).checkpoints:
         return node
@@ -153,10 +153,10 @@ def retry_at(
 
 
 def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
-    """Return the number of consecutive failures from which the node's backoff continues.
+    """Return the node's number of failures in a row, for computing its next backoff.
 
-    Becoming ready resets the count, but a node that is lost within `stable_after` continues its old
-    count, because a command that crashes after joining must back off too.
+    Earlier failures count until the node has been ready for `retry.stable_after`.  So a command
+    that always crashes soon after becoming ready still backs off.
     """
     if node.ready_at is not None and now < later(node.ready_at, retry.stable_after):
         return node.failures_before_ready

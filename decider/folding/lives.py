@@ -210,9 +210,10 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
 
 
 def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
-    """Return whether a stopped machine should be started to ask if its job has succeeded.
+    """Return whether to switch the node's machine on again, to find out if its job has succeeded.
 
-    For a job that was asked to stop, this holds only if its outputs or result are needed anyway.
+    If the reconciler has stopped the job, the machine is switched on only when outputs or a result
+    remain to be read from it.
     """
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if life.is_setup or not lifecycle_of(node).is_job or type(life.fetch) is NotFetched:
@@ -223,10 +224,10 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
 
 
 def _caught_up(life: Life, end: LifeEnd | None) -> Life:
-    """Update the count of command starts in `life` if the machine reports more starts than the
-    state file knew of.
+    """Return `life` with the machine's count of command starts, if that is higher than the
+    reconciler's count.
 
-    The machine is then assumed to have outputs.
+    A command has then run without the reconciler's knowledge, so the machine may have outputs.
     """
     if end is None or end.life <= life.number:
         return life
@@ -342,8 +343,10 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
 
 
 def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
-    """Return the node with `life` stored in it.  Give up downloading its outputs if that has made
-    no progress for `fetch_timeout`, unless the machine can keep its disk while stopped.
+    """Give up fetching the node's outputs if the fetch has made no progress for `fetch_timeout`.
+    Return the node, updated with `life`.
+
+    The fetch is never given up on a machine that keeps its disk when switched off.
     """
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
     if now < later(since, timeout) or keeps_disk(node):

@@ -203,8 +203,9 @@ def _session_refusal(node: ManagedNode, observation: SessionObservation) -> str 
 
 
 def _with_facts(node: ManagedNode, now: datetime) -> ManagedNode:
-    """Give the node a default record of its startup progress if it has an active startup session
-    but no such record, as a node built by a library user may.
+    """Add an empty record of startup progress to a starting node that has none.
+
+    The record may be missing if a user of the library has constructed the node.
     """
     if node.record.bootstrap is not None or node.active_bootstrap is None:
         return node

@@ -251,11 +251,10 @@ def _absent(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Return the node after the provider has searched for its machine or started command, and found
-    nothing.
+    """Update the node after the provider's search for its machine or command has found nothing.
 
-    A starting node pauses before its next step, unless the search has settled an earlier call of
-    unknown outcome.  The pause prevents a busy loop if every search finds nothing.
+    A starting node then pauses, so that repeated searches do not become a busy loop.  There is no
+    pause if the search proves that an earlier call of unknown outcome created nothing.
     """
     was_ambiguous = node.retry.ambiguous_operation is not None
     if conclusive:
@@ -302,10 +301,10 @@ def _lease_destroyed(node: ManagedNode) -> ManagedNode:
 
 
 def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
-    """Return the task marked so that its reused machine is destroyed, because the task cannot be
-    cleaned off it for the reason `why`.
+    """Record in a task that the cleanup of its reusable machine has failed, so that the machine is
+    destroyed.  `why` is the error message.
 
-    Return None if there is nothing new to record.
+    Return the updated task, or None if there is nothing new to record.
     """
     assignment = assignment_of(node)
     if not why or node.life is None or assignment is None or assignment.spoiled:
@@ -396,8 +395,8 @@ def _failure_of_cleanup(
 ) -> ManagedNode:
     """Record a failed provider call for a node that has already failed or is being deleted.
 
-    The failure is counted, and causes a backoff, only if the cleanup needs that call ‡.  Any other
-    backoff would just keep the machine running longer.
+    If the node's cleanup needs the call, the failure is counted and causes a backoff ‡.  Other
+    failures are ignored, because a backoff would only delay destroying the machine.
     """
     kind = pending.kind
     leaves_ambiguity = kind in _CREATING and node.retry.ambiguous_operation is not None

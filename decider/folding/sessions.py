@@ -222,7 +222,8 @@ def _with_stage(node: ManagedNode, stage: BootstrapStage, now: datetime) -> Mana
 def _moves_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
     """Return whether a newly reported startup stage should replace `facts.last_stage`.
 
-    It does if it is a later step, or a failure or interruption other than the one reported last.
+    A normal step must be later than all steps reported so far.  A failure or interruption only has
+    to differ from the last stage.
     """
     if stage in _RANK:
         return _is_strictly_later(facts, stage)

@@ -56,10 +56,10 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the nodes that are due for replacement, and whose use of other nodes' addresses is
-        therefore not checked.
+        """Return the outdated nodes that the check of `address:` references should skip.
 
-        A node that may stay for now and has yet to be given its addresses is not included.
+        An outdated node is still checked if it may keep running for now and has not been given its
+        peers' addresses yet.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
@@ -84,11 +84,12 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Return copies of the observed state, desired state and plan with rolling updates hidden,
-        so that the general plan checks can be used.
+        """Return copies of the observed state, desired state and plan, adapted for the general plan
+        checks, which know nothing of rolling updates.
 
-        A node that stays appears as wanted with its old spec, a node that goes appears as unwanted,
-        and the successor of an outdated node has no backoff.
+        In the copies, an outdated node that may keep running is desired with its old spec.  A node
+        that must stop now is not desired.  An outdated node that is already destroyed has no
+        backoff.
         """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)

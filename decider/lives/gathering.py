@@ -147,11 +147,11 @@ def _paused(
 
 
 def _shows_free_capacity(gathering: Gathering, now: datetime) -> bool:
-    """Return whether a machine that arrives now shows that the provider has free capacity again,
-    for a gang that has released its machines and is pausing.
+    """Return whether a newly arrived machine is evidence that the provider has free capacity.
 
-    Early in the pause the machine is probably one that the gang has just released.  Keeping it
-    could make two gangs block each other for ever.
+    A gang that cannot get all its machines releases them and pauses.  A machine that arrives early
+    in the pause is no evidence, because the gang has probably just released it.  Keeping that
+    machine could make two gangs block each other for ever.
     """
     if gathering.pause is None:
         return True

@@ -72,8 +72,8 @@ class Condition(Enum):
     EXHAUSTED = auto()
     """The gang member has used up its tries."""
     OVERDRAWN = auto()
-    """The gang member has failed so often that it would have no retry left even if one failure were
-    excused as a preemption.
+    """The gang member has failed more often than its limit on tries.  Not counting one failure, as
+    after a preemption, would still leave it without a retry.
     """
     HAS_PROGRESS = auto()
     WAS_PREEMPTED = auto()
@@ -335,8 +335,8 @@ class Groups:
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
         """Return the jobs that this group depends on (`after`) and that have not succeeded yet.
 
-        The list also includes the group's pool of reusable machines if the setup has failed for
-        good on all of them.
+        If all of the group's reusable machines have failed for good, the name of their pool is
+        listed too.
         """
         pool = desired.pools.get(group)
         unfinished = [pool] if pool and self._has_pool_failed(pool, desired) else []
@@ -538,10 +538,11 @@ def _holding(node: ManagedNode, has_machine: bool) -> list[Condition]:
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether a stopped or removed node must stay in the state for its result or outputs.
+    """Return whether a stopped or removed node must stay in the cluster state, because it has a
+    result or saved work.
 
-    When it is started again, or its `matrix` row comes back, a success must not be repeated and
-    unfinished work must resume.
+    The user may start the node again, or restore its `matrix` row.  A succeeded job must then not
+    run again, and an unfinished job must resume from its saved work.
     """
     life, node_id = node.life or Life(), node.record.logical_node_id
     has_history = life.result or life.has_succeeded or life.goes_on_from

@@ -37,8 +37,10 @@ a job that fails everywhere from retrying for ever.
 
 
 class Standing(Enum):
-    """The reason why a host gets no more jobs: several have failed there (FAILING), or have failed
-    there and then succeeded elsewhere (BAD).
+    """The reason why a host gets no more jobs.
+
+    FAILING means that several jobs have failed on the host.  BAD means that such jobs have then
+    succeeded on other hosts.
     """
 
     FAILING = auto()
@@ -185,10 +187,11 @@ class Judge:
         return may_be_bad and self.has_better(name)
 
     def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
-        """Return the state of a job that is out of retries, with the tries refunded that it lost on
-        suspect hosts.  Return None if no refund is due.
+        """Give a job that is out of retries its tries back, if it lost them on hosts that look
+        faulty.  Return the job's new state, or None if it gets no try back.
 
-        `obeys_zero_retries` is False only to replay a trace of version 0.4.0.
+        With `obeys_zero_retries`, a job that sets `retries = 0` gets none back.  The flag is False
+        only when replaying a trace of version 0.4.0.
         """
         lifecycle = lifecycle_of(node)
         if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):

@@ -143,9 +143,9 @@ def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[Logica
 def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
     """Return whether the task may run on this reusable machine.
 
-    A task that is retried because a host looked faulty avoids the hosts on which it has failed.  A
-    machine created while the task waited is accepted anyway, because the provider would have chosen
-    another host if it had one.
+    A task that is retried because a host looked faulty avoids the hosts on which it has failed.
+    But the task accepts any machine that was created while it waited.  If such a machine is on an
+    avoided host, the provider had no other host.
     """
     life = task.life or Life()
     failed = (setback.host for setback in life.setbacks if life.returned)

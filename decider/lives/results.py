@@ -54,11 +54,11 @@ def results_of(
 ) -> dict[LogicalNodeId, Result]:
     """Return the final results of the finished jobs among `nodes`.
 
-    A job is left out if `desired` no longer has it or would run it again, unless `desired` is empty
-    because the run is shutting down.
+    Jobs that were removed from `desired`, or must run again, are left out.  During a shutdown
+    `desired` is empty, and that filter is skipped.
 
     `until` is the time at which the shutdown began.  Later failures are ignored, because the
-    shutdown may have caused them.  Later successes count.
+    shutdown may have caused them.  A job that succeeds later is still included.
     """
     concluded: list[_Member] = []
     gangs: defaultdict[NodeGroupId, list[_Member]] = defaultdict(list)

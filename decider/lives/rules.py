@@ -317,10 +317,12 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether a gang member is releasing a healthy machine on which it would normally
-        restart.  All files that its command has made must then be saved for the next machine.
+        """Return whether a gang member is giving up a healthy machine, although it is configured to
+        restart on the same machine.
 
-        `is_released` cannot answer this, because it may become false before the download begins.
+        All files that its command has created must then be fetched for the next machine.  The
+        function `is_released` is no substitute, because its result may change before the fetch
+        begins.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):

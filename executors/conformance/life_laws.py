@@ -87,7 +87,7 @@ def law_a_stopped_life_never_starts(trial: Trial) -> None:
 
 
 def law_another_command_is_outdated(trial: Trial) -> None:
-    """Attaching to a machine that ran another command must report OUTDATED, not its result."""
+    """If a machine last ran a different command, a request to attach must report OUTDATED."""
     lease = trial.machine_for_lives("exit 0")
     end = trial.run_life(lease, ANY_LIFE)
     require(end.cause is EndCause.OUTDATED, f"there is no life to attach to, but it reports {end}")

@@ -35,7 +35,7 @@ def law_a_lease_names_its_provider(trial: Trial) -> None:
 
 
 def law_looking_makes_no_machine(trial: Trial) -> None:
-    """find_lease must create nothing, because the reconciler also looks for unwanted machines."""
+    """find_lease must never create a machine, because it is also called during cleanup."""
     identity = trial.identity()
     answer = trial.call("find_lease", identity)
     trial.subject.sleep(trial.settle)
@@ -118,7 +118,7 @@ def law_a_listing_has_no_other_run(trial: Trial) -> None:
 
 
 def law_list_compares_every_tag(trial: Trial) -> None:
-    """list must return only machines that have all the given tags, to protect other machines."""
+    """Machines.list must match all given tags, or unrelated machines may be destroyed."""
     if trial.made is trial.provider:
         raise SkipTest("this law is for the four methods of a Machines")
     trial.listed(trial.create())
@@ -204,7 +204,7 @@ def law_destroy_can_be_repeated(trial: Trial) -> None:
 
 
 def law_destroying_an_unknown_machine_succeeds(trial: Trial) -> None:
-    """Services forget ended machines, so destroying an unknown machine must count as a success."""
+    """Destroying an unknown machine must succeed, because clouds forget ended machines."""
     trial.destroy(Lease(trial.identity(), LeaseFacts(trial.provider.kind, trial.word)))
 
 
@@ -217,7 +217,7 @@ def law_destroy_spares_other_machines(trial: Trial) -> None:
 
 
 def law_a_name_can_be_used_again(trial: Trial) -> None:
-    """Reusing a destroyed machine's name must create a new one, or raise with ATTEMPT_ENDING."""
+    """Given a destroyed machine's name, create_lease must succeed or raise with ATTEMPT_ENDING."""
     old = trial.machine()
     trial.destroy(old)
     trial.unlisted(old)

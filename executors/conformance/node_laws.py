@@ -38,7 +38,7 @@ def law_a_lost_start_is_adopted(trial: Trial) -> None:
 
 
 def law_the_latest_session_is_found(trial: Trial) -> None:
-    """find_bootstrap must answer the newest session, since a cancelled one may precede it."""
+    """find_bootstrap must return the node's newest session, not an earlier, cancelled one."""
     lease = trial.machine()
     trial.cancel(trial.start(lease))
     _require_found(trial, trial.start(lease))
@@ -61,7 +61,7 @@ def law_reports_name_their_session(trial: Trial) -> None:
 
 
 def law_a_start_does_not_wait_for_the_node(trial: Trial) -> None:
-    """start_bootstrap must return early, because a hanging node cannot be cancelled until then."""
+    """start_bootstrap must not wait for the node, or a hanging startup cannot be cancelled."""
     node = trial.node(trial.boot(STAY, verify_commands=(STAY,)))
     require(not node.ends(), f"start_bootstrap returned only after the session's end: {node}")
 
@@ -175,7 +175,7 @@ def law_an_exit_code_is_that_of_the_command(trial: Trial) -> None:
 
 
 def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
-    """A ready node's exit must be noticed, as through context.lost, or it still looks ready."""
+    """The reconciler must learn that a ready node has exited, for example through context.lost."""
     # The command must outlast the join, and only a try tells how long that takes.
     for seconds in (1, 4, 16, 64):
         boot = trial.boot(f"sleep {seconds}; exit 3")
@@ -322,7 +322,7 @@ def law_a_running_node_is_taken_over(trial: Trial) -> None:
 
 
 def law_a_node_with_another_boot_is_lost(trial: Trial) -> None:
-    """On a takeover, a node that runs with outdated start settings must be reported as lost."""
+    """A new provider object must report a running node as lost if its boot settings differ."""
     lease = _left_running(trial)
     node = trial.start(replace(lease, boot=replace(lease.boot, env={"LAW_PEER": "moved"})))
     trial.until(lambda: node.losses or node.joins(), "the node is not reported as lost")

@@ -48,7 +48,8 @@ FIRST = (
 """The conformance checks that run first on rented machines, in case the money runs out.  They show
 that machines can be destroyed, run jobs, and be found again.
 
-The other checks of machines follow.  Checks of nodes come last, because all clouds share that code.
+The other checks of machines follow.  Checks of nodes come last, because the code that runs nodes is
+the same for all clouds.
 """
 
 SKIPPED = dict.fromkeys(

@@ -83,7 +83,7 @@ def law_a_before_stop_that_hangs_leaves_time_for_the_signal(trial: Trial) -> Non
 
 
 def law_before_stop_runs_only_for_its_running_command(trial: Trial) -> None:
-    """before_stop must not run after its command has exited, nor for a later command."""
+    """A command's before_stop hook must never run once that command has exited."""
     trial.need_option("before_stop")
     lease = trial.machine_for_lives("exit 1")
     trial.run_life(_with(lease, "exit 1", before_stop="touch ran"), 1)

@@ -136,8 +136,10 @@ class Trial:
             self.call("expect", lease.identity, spec, lease.facts.lease_id)
 
     def reworded(self, text: str) -> str:
-        """Adapt a failure message for the author of a `Machines` plug-in, by replacing `Provider`
-        method names with theirs.  For other providers, return it unchanged.
+        """Return a failure message with the method names that the tested plug-in implements.
+
+        For a `Machines` plug-in, names such as `create_lease` become names such as `create`.  For a
+        `Provider`, the message is unchanged.
         """
         if not hasattr(self.made, "create_lease"):
             for ours, theirs in _FOR_MACHINES.items():

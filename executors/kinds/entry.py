@@ -130,10 +130,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 
 
 def _stored_kind(table: Values) -> str:
-    """Return the kind of a provider in a stored run.  Add the `PLUG_IN` prefix if the name is built
-    in now, but referred to a plug-in when the run was stored.
+    """Return the provider's kind from its stored settings, `table`.
 
-    A stored table has all settings of its kind, even unset ones, so its keys show which was meant.
+    A name that is now built in may have meant a plug-in when the run was stored.  Such a name gets
+    the `PLUG_IN` prefix.  The table's keys tell the two cases apart, because a built-in kind stores
+    all its settings, even unset ones.
     """
     kind = msgspec.convert(table.get("kind"), str)
     if kind not in ONCE_FREE:

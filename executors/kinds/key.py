@@ -130,9 +130,10 @@ class Key(Struct, frozen=True):
     locates: bool = False
     """Whether changing this setting would keep the provider from finding its existing machines."""
     looks_up: Callable[[Mapping[str, Any]], str | None] | None = None
-    """A function that takes the setting's default from the environment, such as a kube context.
+    """A function that reads the setting's default from the environment, such as a kube context.
 
-    It gets the other settings, and must not connect anywhere.  A run keeps the value of its start.
+    The function receives the other settings, and must not connect anywhere.  Its result at the
+    start of a run is kept for the whole run.
     """
 
     # Filled in by `declared`:

@@ -129,7 +129,9 @@ class Kind(ABC):
     `group_keys` sets them.  An example is "shape.gpu_name".
     """
     opt_in: tuple[str, ...] = ()
-    """The keys that are ignored under `shape.options` unless the option `enable` lists them."""
+    """The names of the options that a group must switch on explicitly.  In `shape.options`, they
+    take effect only if `shape.options["enable"]` lists them.
+    """
     extras: Mapping[str, str] = {}
     """The package extras that this kind needs, each with the library that it installs."""
     variables: tuple[str, ...] = ()
@@ -196,7 +198,8 @@ class Kind(ABC):
     def results_wait(self, group: RunNodeGroupSpec) -> str:
         """Describe where and how long results are kept when jobs finish without a reconciler.
 
-        Return "" if that costs and risks nothing, or if a price quote already says it.
+        Return "" if the user needs no such note: keeping the results is free and safe, or the price
+        quote already explains it.
         """
         return ""
 

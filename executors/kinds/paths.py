@@ -32,7 +32,8 @@ def full_mount(file: str, text: str) -> str:
 def full_reference(file: str, text: str) -> str:
     """Make the path of a `file:` reference absolute.  Other texts stay unchanged.
 
-    Version 0.1.0 looked in the current folder: a secret that is only there is still found.
+    The path is resolved against the folder of the shape file, `file`.  If nothing exists there, the
+    current folder is tried too, for compatibility with version 0.1.0.
     """
     kind, _, path = text.partition(":")
     if kind != "file" or not path:

@@ -98,7 +98,9 @@ class _Slurm(login.SchedulerKind):
         return SlurmProvider(**{**request.settings, **login.provider_arguments(request)})
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        """Warn of a `workdir` that does not exist here, before a job waits in the queue for it."""
+        """Warn if a group's `workdir` does not exist on this machine.  The user would otherwise
+        find out only after the job has waited in the queue.
+        """
         super().check(findings, usage)
         for path, group in () if usage.settings.get("login") else usage.groups.items():
             folder = _text("workdir", group, usage.settings)

@@ -177,8 +177,8 @@ class _Ssh(Kind):
 def _must_fit(groups: Collection[GroupTable]) -> set[str]:
     """Return the names of the groups whose nodes must all fit on the hosts at once.
 
-    Independent jobs can run one after another.  They are included only if there is also a service,
-    which they could keep from starting.
+    If any group is a service, all groups are returned, because jobs could take the service's slots.
+    Otherwise only gangs are returned, because other jobs can run one after another.
     """
     has_service = any(group.count and group.of_lifecycle("restart") == "always" for group in groups)
     return {group.group_id for group in groups if has_service or group.of_lifecycle("together")}

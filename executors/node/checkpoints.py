@@ -101,8 +101,9 @@ class CheckpointScan:
     def has_save_since(self, folder: str, begun: float) -> bool:
         """Return whether the command that started at time `begun` has saved a checkpoint.
 
-        If an earlier start of the command left files, which may be incomplete, writes in the first
-        `START_S` seconds do not count.  They may be only configuration files.
+        A restarted command may find incomplete checkpoints from its previous start.  In that case
+        its writes in the first `START_S` seconds are ignored, because they may be only
+        configuration files.
         """
         with suppress(FileNotFoundError):
             first = _time_of(folder, BEGUN)

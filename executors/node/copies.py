@@ -110,9 +110,11 @@ def unpack(
 ) -> tuple[int, int]:
     """Extract the tar stream, and return the number of files and their total size in bytes.
 
-    The copy goes inside `target` if that is a folder, and otherwise becomes `target`.  Folders are
-    merged.  If the caller gives the copy's `name`, the stream need not be trusted: nothing is
-    written outside the copy or through a link.
+    The content is saved inside `target` if that is a folder, and otherwise as `target`.  Folders
+    are merged.
+
+    `name` overrides the top-level name in the stream.  With it, even an untrusted stream cannot
+    write outside the destination or through a link.
     """
     stream = TarStream(pieces)
     try:

@@ -70,9 +70,9 @@ class NodeDirectories:
     def __init__(self, state_dir: str | None, alias: str = "", known: Collection[str] = ()) -> None:
         """Set up access to the node directories under `state_dir`.
 
-        Several hosts may share that directory.  This host's part is recognized with the help of
-        `alias`, the name used to connect to it, and `known`, the node directories known to be on
-        it.
+        Several hosts may share `state_dir`, each with its own subfolder.  Two arguments help to
+        find this host's subfolder.  `alias` is the name by which the reconciler reached the host.
+        `known` lists node directories that are known to be on the host.
         """
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
         self._held: dict[str, int] = {}
@@ -145,12 +145,14 @@ class NodeDirectories:
     def claim(
         self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
     ) -> int | None:
-        """Create and lock a node's directory.  Return the number of the slot that the node occupies
-        on this host, or None if all `slots` are taken.
+        """Create and lock a node's directory.  Return the number of the node's slot on this host,
+        or None if the host is full.
 
-        `takes` names an earlier directory of the same node, whose slot passes to this one.  It is
-        removed if it was only a placeholder for the slot.  If `slots` is None, there is no limit,
-        and the directory does not count against the limits of other runs.
+        `slots` is the maximum number of nodes on the host.  With None there is no limit, and the
+        node does not count against the limits of other runs.
+
+        The argument `takes` names the node's previous directory, whose slot is reused.  If that
+        directory was only a placeholder, it is removed.
         """
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():

@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 PIECE_BYTES = 256 * 1024
 NAMED_MAX, STRAYS_MAX = 5, 1000
 KEPT_MAX, KEPT_BYTES_MAX = 100, 10 * 10**9
-"""The maximum number and total size of the working folders that a machine preserves after their
-jobs end.
+"""The limits on the working folders that a machine preserves after their jobs end: their number,
+and their total size in bytes.
 
-Beyond either limit, the folders of further jobs without `outputs` are deleted.  The folder that
-crosses the limit is still preserved, so a single result may have any size.
+Once a limit is reached, jobs without `outputs` no longer have their folders preserved.  The limits
+are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
@@ -542,11 +542,11 @@ def _size_of(folder: str, _changed: int) -> int:
 
 
 def _declares_nothing(folder: str) -> bool:
-    """Return whether the node is a successful job without `outputs`, so that any of its files may
-    be a result.
+    """Return whether the node is a succeeded job that declares no `outputs`.  Any file of such a
+    job may be a result.
 
-    The recorded paths to fetch also include the job's summary file.  So a single path does not
-    count as an output, unless it was one when the job started.
+    If only one path is to be fetched, it may be just the job's summary file.  That path counts as
+    an output only if the job declared it as an output when it started.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):

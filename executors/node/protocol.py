@@ -171,11 +171,11 @@ class _SpecOptions(TypedDict, total=False):
     time_limit: float
     """The seconds for which the command may run, counted from its start."""
     hold: float
-    """The seconds by which the machine's self-destruction is postponed, again and again, while the
-    command runs.
+    """The seconds to which the machine's self-destruct timer is repeatedly reset while the command
+    runs.  See `keeper/timer.py`.
 
-    Any positive value also lets the command run on without a reconciler.  Use `loop.FOREVER` for
-    that on a machine without a self-destruct timer.  See `keeper/timer.py`.
+    If this is positive, the command also keeps running without a reconciler.  On a machine without
+    a timer, pass `loop.FOREVER` to get that effect.
     """
     shell: list[str]
     """The shell that runs command lines, with the arguments that come before `-c`."""
@@ -263,7 +263,8 @@ class Hello(TypedDict):
 class _StateOptions(TypedDict, total=False):
     end: End
     """How the node's command ended.  The field is present in the stages "stopping" and "ended".
-    The former is skipped if nothing is left to stop or send.
+
+    A node with no process left to stop and no output left to send goes straight to "ended".
     """
     sets_up: bool
     """Whether the `setup` command is running."""

@@ -30,10 +30,11 @@ if TYPE_CHECKING:
 
 MACHINES = "machines"
 SKEW_S = 2.0
-"""The tolerance in seconds for blaming a command's end on the wall time although it ended just
-before the deadline.
+"""A command that ends up to this many seconds before its wall time deadline still counts as stopped
+by that deadline.
 
-Nodes that run together stop at slightly different times, and one may crash when it loses another.
+The nodes of a gang stop at slightly different times, and the first to stop may make the others
+crash.
 """
 LAST_LINES = 200
 ANSWER_SIZE = 512 * 1024

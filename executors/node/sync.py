@@ -249,10 +249,10 @@ class Copy:
         """The number of non-empty files that the target already had before the first try."""
         self.is_sent = False
         self._settled: set[str] = set()
-        """The content ids of the files that an earlier try of this copy has dealt with.
+        """The content ids of the files that an earlier try of this copy has already handled.
 
-        A retry skips comparing them, so that it reaches a frequently changing file before that
-        changes again.
+        A retry does not compare these files again.  The retry is thus faster, and more likely to
+        finish before a frequently written file changes again.
         """
 
     def send(

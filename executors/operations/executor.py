@@ -85,8 +85,8 @@ class Attempt(Struct, eq=False):
     ledger: OperationLedger
     running: RecordedOperation | None = None
     waiting: RecordedOperation | None = None
-    """The provider call that is submitted but has not begun.  If another call is running, that one
-    has already timed out.
+    """The provider call that is submitted but has not begun, if any.  It can be queued behind a
+    running call only if the running call has timed out.
     """
     worker: "Worker | None" = None
     """The worker that makes this attempt's provider calls, or None while no call runs or waits."""
@@ -121,11 +121,12 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Discard the cached machine if `effect` shows that the driver has rejected it as another
-        node's.  Call this just before running the effect.
+        """Forget the node's cached machine if the driver has rejected it for belonging to another
+        node.  Call this just before running `effect`.
 
-        The sign is a search for a machine right after a call that returned one in time.  That
-        search must ask the provider, because this node may have a machine of its own.
+        A rejection is inferred if `effect` searches for a machine although the previous call
+        returned one in time.  The search must then bypass the cache, because the provider may have
+        another machine for this node.
         """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:

@@ -112,9 +112,8 @@ class OperationLedger:
     def repeated(self, effect: PlannedEffect) -> RecordedOperation | None:
         """Return the record of this provider call if it was submitted before, or else None.
 
-        Raises:
-            SubmissionRefused: the id was used for another effect, or is so old that it may have
-                been.
+        Raise SubmissionRefused if the call's operation id belongs to a different call, or is too
+        old to be checked.
         """
         if (record := self.get(effect.operation)) is None:
             if effect.operation.sequence <= self._forgotten_up_to:

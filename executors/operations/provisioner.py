@@ -120,8 +120,11 @@ class Holding(Struct, Generic[T], frozen=True):
         return Holding(unresolved=True, call_ended_at=self.call_ended_at)
 
     def not_seen(self, asked_at: datetime, settle_time: timedelta) -> tuple["Holding[T]", bool]:
-        """Return the state after a search has not found the resource, and whether that proves its
-        absence.  It does not within `settle_time` of a call that may have created it.
+        """Record that a search has not found the resource.  Return the new state, and whether the
+        resource is certainly absent.
+
+        A new resource may stay invisible for `settle_time` after its create call, so a search in
+        that period proves nothing.
         """
         if not self.unresolved and self.known is None:
             return self, True  # No call can have made it.
@@ -173,12 +176,12 @@ class Provisioner(Struct, eq=False):
     def carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
         """Run the command at the provider, and return its outcome.
 
-        If the driver has given up waiting before a success, it sends the command again.  That is
-        answered from memory.  Otherwise a provider whose calls are all slower than the operation
+        A command may succeed after its timeout, and the driver then sends it again.  The repeated
+        command gets the cached outcome.  Without the cache, a provider that always exceeds the
         timeout would be called for ever.
 
-        Raises:
-            CallFailed: the command failed.  The disposition is right for the operation as well.
+        A failure raises CallFailed, whose disposition says whether the command as a whole may have
+        had an effect.
         """
         if (done := self._done.get(type(command))) and done[0] == command:
             return done[1]
@@ -399,11 +402,11 @@ class Provisioner(Struct, eq=False):
             return NotFetched("its machine is gone")
 
     def _is_hopeless(self, failed: CallFailed) -> bool:
-        """Return whether a failed call to stop a command or download outputs is not worth retrying,
+        """Return whether a failed call to stop a command or fetch outputs is not worth retrying,
         because the machine is gone.
 
-        With `retry_after` the provider asks for another call, because files may outlast their
-        machine.
+        An error that sets `retry_after` is always worth a retry, because the provider may be able
+        to read the files without the machine.
         """
         return failed.error.retry_after is None and self._lease_is_gone()
 
@@ -436,8 +439,8 @@ def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
 def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Holding[T]:
     """Return what is known about a machine or session after the call to create it has failed.
 
-    It may exist unless the failure is DEFINITE.  Even if the provider refuses the machine's name
-    for good, an earlier call may have created it.
+    Only a DEFINITE failure proves that nothing was created.  An ATTEMPT_ENDING failure does not,
+    because an earlier call may have created the machine.
     """
     if failed.error.disposition is Disposition.DEFINITE:
         return holding.refused()
@@ -447,8 +450,8 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
     """Return the error to report when the search for a machine or session has failed.
 
-    The error is normally marked AMBIGUOUS, because the resource may still exist.  Otherwise one
-    failed search could end a healthy node.
+    The error is normally marked AMBIGUOUS, because the resource may still exist.  Marking it
+    DEFINITE could make the reconciler give up a healthy node.
     """
     definite = adopt_only or failed.error.disposition is Disposition.ATTEMPT_ENDING
     return failed.meaning(Disposition.DEFINITE if definite else Disposition.AMBIGUOUS)

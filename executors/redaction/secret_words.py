@@ -83,10 +83,11 @@ _LOGIN_OPTIONS = ("-u", "--user")
 
 
 def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
-    """Return all secrets of a node: its referenced secrets, and values that look like secrets.
+    """Return all secret values to mask for a node.
 
-    Those values may be in its shape or its `env_file`.  `env` has the variables with their
-    references resolved.
+    These are the values of its `env:` and `file:` references, and anything in its settings or
+    `.env` files that looks like a secret.  `env` is the node's environment with the references
+    resolved.
     """
     named = {
         env[name]

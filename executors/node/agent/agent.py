@@ -129,9 +129,9 @@ class Agent:
         self._finishing: set[str] = set()
         """The names of the nodes whose commands may run to completion with no reconciler connected.
 
-        Supervisors (keepers) of earlier releases honour that only for commands with a time limit.
-        So these nodes also get an infinite disconnect timeout (`orphan_after`), which is not
-        shortened when the reconciler hangs up.
+        These nodes get an infinite disconnect timeout (`orphan_after`), and keep it when the
+        reconciler hangs up.  Otherwise a supervisor (keeper) of an earlier release would stop any
+        command that has no time limit.
         """
         self._awaited: dict[Connection, Message] = {}
         """The requests that wait for a message from another process (a keeper or a child of the
@@ -279,9 +279,9 @@ class Agent:
         self._in_child(request, in_child)
 
     def on_take_gpus(self, request: Message) -> Message:
-        """Try to claim the requested GPUs for a node, and answer whether that succeeded.
+        """Try to claim the requested GPUs for a node, and report whether that succeeded.
 
-        The claim identifies the node by its directory name, in the field `home`.
+        `request["claim"]["home"]` is the name of the node's directory.
         """
         claim = request["claim"]
         claim["home"] = self._directories.folder(claim["home"])
@@ -308,8 +308,9 @@ class Agent:
         """Connect to the node's supervisor (keeper) if one runs, and report the node's stored
         state.
 
-        If the request asks for a start of the command (`life`), the answer's `verdict` says how to
-        proceed: as `life.decide` returns, or "wait" while a keeper is starting or exiting.
+        The request's `life` field may ask to start the command.  The reply's `verdict` field is
+        then "start", "attach", or a record of how the command ended; see `life.decide`.  The
+        verdict is "wait" while a keeper is starting or exiting.
         """
         name = request["name"]
         directories = self._directories
@@ -567,11 +568,11 @@ class Agent:
         return {}
 
     def on_amend(self, request: Message) -> Message:
-        """Apply changes to the settings `outputs` and `fetch_timeout` that were made after the
-        node's command started.
+        """Update the settings `outputs` and `fetch_timeout` of a node whose command has already
+        started.
 
-        While the command's supervisor (keeper) runs, outputs are assumed to need fetching.  The
-        keeper checks that before it exits.
+        While the node's supervisor (keeper) runs, the machine is told to wait for a fetch of the
+        outputs.  When the keeper exits, it cancels the wait if the machine holds no outputs.
         """
         name = request["name"]
         outputs = request["outputs"]

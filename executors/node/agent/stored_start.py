@@ -142,21 +142,22 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """Delete the start request stored for a queued node, and record that a reconciler has connected
-    to the node's machine instead.
+    """Delete the start request that was stored for a queued node, and record that a reconciler has
+    connected to the node's machine.  This runs on the login host.
 
-    This runs on the login host.  Returns True if the request was still there, which shows that the
-    machine cannot see this folder.
+    Return True if the request still existed.  The machine then cannot see this folder, or it would
+    have removed the request itself.
     """
     replace_file(os.path.join(folder, BYPASSED), b"")
     return _unlink(folder)
 
 
 def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
-    """Correct the report on how a node ended, in case its folder was created while it was queued.
+    """Return `outcome`, the report on how a node ended, adjusted for a stored start request.
 
-    Such a folder holds a start request and is older than the machine, so its existence does not
-    prove that the machine used it.  `outcome` comes from `shared_directories.outcome`.
+    Storing a start request creates the node's folder before the machine exists.  So the folder
+    alone does not prove that the machine has used it.  `outcome` comes from
+    `shared_directories.outcome`.
     """
 
     def has(name: str) -> bool:

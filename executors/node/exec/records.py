@@ -24,8 +24,10 @@ EXEC_VARIABLE = "CLUSTER_RECONCILER_VISIT"
 END_S = 3.0
 """The seconds to wait for a node's `exec` sessions to exit when the node is stopped."""
 _RECORDS, _STATE_FILE = "visits", "state.json"
-"""Two names in a node's folder: the subfolder with the lock files of `exec` commands, and the
-node's state file.  The second is not imported from `keeper.py`, which `exec` does not ship.
+"""The name of a node's subfolder for the lock files of `exec` commands.
+
+`_STATE_FILE` is the name of the node's state file.  It is repeated here because an `exec` process
+cannot import `keeper.py`.
 """
 
 

@@ -260,7 +260,8 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
 def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
     """Return whether the node that claimed the GPU still exists.
 
-    Returns None if the container engine does not answer, because a container may outlive it.
+    Return None (unknown) if the node's container engine is unreachable, because containers can keep
+    running while their engine is down.
     """
     if (engine := claim["engine"]) is not None:
         is_there = _is_in_engine(engine, claim["home"], uuid)

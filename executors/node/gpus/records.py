@@ -25,8 +25,8 @@ class _ClaimOptions(TypedDict, total=False):
     is_made: bool
     """Whether the node's container existed when the claim was written."""
     is_blocked: bool
-    """Whether the node holds its GPUs idle, unable to release them, while the nodes that must start
-    with it (its gang) wait for more GPUs.
+    """Whether the node's GPUs are idle because other nodes of its gang still wait for GPUs.  The
+    node can neither start without those nodes nor release its own GPUs.
     """
 
 

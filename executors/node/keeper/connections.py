@@ -190,8 +190,10 @@ class Attachment:
     ) -> None:
         self.orphan_after = orphan_after
         self.hold = 0.0
-        """The seconds by which the machine's self-destruct timer is kept ahead while the command
-        runs.  Any positive value also lets the node run on without a reconciler.  See `Spec.hold`.
+        """The seconds to which the machine's self-destruct timer is repeatedly reset while the
+        command runs.
+
+        If this is positive, the node also keeps running without a reconciler.  See `Spec.hold`.
         """
         self.asked_to_stop = False
         self.alone_since = NEVER

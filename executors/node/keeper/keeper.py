@@ -162,9 +162,7 @@ class Keeper:
         left running.
         """
         self._setup: Command | None = None
-        """The node's `setup` command.  It is None before that starts, and again once it has
-        succeeded.
-        """
+        """The node's `setup` command if it is running or has failed, or else None."""
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -434,7 +432,11 @@ class Keeper:
         return command.with_details(command.cause())
 
     def _begin_stop(self) -> None:
-        """Start the `before_stop` command if it applies, and otherwise send the stop signal."""
+        """Begin to stop the node by starting its `before_stop` hook.
+
+        Send the stop signal instead if there is no hook, the command is not running, or the node
+        must end at once.
+        """
         before_stop, command = self._spec.get("before_stop"), self._command
         if before_stop and command and not command.has_ended() and not self._must_hurry():
             self._logs.note("running before_stop")

@@ -212,10 +212,10 @@ def _fitting(paths: list[str]) -> list[str]:
 
 
 def finish(folder: str, end: End) -> bool:
-    """Record in the node's folder how its command ended.  Return False if that cannot be written
-    now.
+    """Record in the node's folder how its command ended.  Return False if the write fails.
 
-    The caller is the node's supervisor (keeper), or a process to which that has reported the end.
+    Call this only from the node's supervisor (keeper), or with an `end` that the keeper has
+    reported.
     """
     for reason in (end["reason"], end["reason"][:SHORT_REASON]):
         with suppress(OSError):

@@ -96,11 +96,12 @@ class Presence:
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Tell the job's or pod's main process how the command ended, and how long to stay up now.
+        """Tell the main process of the Slurm job or pod how the command ended, and how long to keep
+        the machine up.
 
-        Without a reconciler, the machine stays up only while it has data that would be lost with
-        it.  A job that may finish unattended, and has no shared disk, waits indefinitely: its last
-        log lines would be lost, and the nodes that run together with it would lose a member.
+        Without a reconciler, the machine stays up only to preserve data.  It stays up indefinitely
+        if the command may finish unattended and there is no shared disk.  Exiting would then lose
+        the last log lines, and would take a member from the node's gang.
         """
         if not self.address:
             return

@@ -16,8 +16,11 @@ KEPT_BYTES = 256 * 1024
 `KEPT_COST` may allow more.
 """
 KEPT_COST = 1024 * 1024
-"""The second size limit of a stream's output buffer, in bytes plus an overhead for each line.  Old
-lines are dropped only above both this and `KEPT_BYTES`, so more text stays if lines are long.
+"""A size limit for the buffer of a node's stdout or stderr, counted as bytes plus a fixed overhead
+per line.
+
+Old lines are dropped when the buffer exceeds both this limit and `KEPT_BYTES`.  Long lines have
+less overhead, so more of their text is kept.
 """
 PIECE_BYTES = 4096
 PIECES_MAX = 16 * 1024

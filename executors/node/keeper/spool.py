@@ -17,8 +17,11 @@ from cluster_reconciler.executors.node.keeper.recent_output import PIECE_BYTES, 
 from cluster_reconciler.executors.node.machine import names_in, opened
 
 PART_COST, FIRST_PARTS, LAST_PARTS = 4 * 1024 * 1024, 8, 2
-"""The limits on a job's output on disk: the size of each file (in bytes plus an overhead per line),
-and how many of the oldest and the newest files are kept.  The reconciler keeps the same amount.
+"""The size limit of each file that stores a job's printed output, counted as bytes plus a fixed
+overhead per line.
+
+Only the oldest `FIRST_PARTS` and the newest `LAST_PARTS` files are kept.  The reconciler keeps the
+same amount of output.
 """
 SPOOL_COST = PART_COST * (FIRST_PARTS + LAST_PARTS)
 READ_BYTES = 512 * 1024

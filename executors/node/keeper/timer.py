@@ -66,11 +66,12 @@ def renew(seconds: float, limit: float | None, spare: float) -> None:
 
 
 def extend(seconds: float, *, needs_limit: bool = False) -> float:
-    """Postpone the machine's self-destruction to `seconds` from now, but not beyond the limit that
-    the reconciler has set.
+    """Postpone the machine's self-destruction to `seconds` from now, but not beyond the final
+    deadline that the reconciler has set.
 
-    Returns the seconds until that limit, or infinity if nothing was extended.  With `needs_limit`,
-    a machine without a limit is not extended, because nothing else would stop its billing.
+    Return the seconds until the final deadline, or infinity if the timer was not changed.  With
+    `needs_limit`, a timer without a final deadline is not changed, because the machine could
+    otherwise be billed for ever.
     """
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()

@@ -27,8 +27,10 @@ LOOK_S, BEAT_S = 1.0, 10.0
 FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
 """The fraction of a machine's wall time that is reserved for fetching outputs, and its bounds."""
 THAW_S = 15.0
-"""The seconds for which the wall time check is paused after this process was frozen for at least as
-long, as in a suspended job.  The reconciler can update the deadline meanwhile.
+"""The seconds to wait before checking the wall time again after a suspended job resumes.  The wait
+lets the reconciler update the deadline.
+
+A check that is late by more than this time is taken as a sign of a suspension.
 """
 
 

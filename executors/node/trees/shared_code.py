@@ -64,8 +64,8 @@ class SharedCode:
         return f"{self.folder}/{entry.key}"
 
     def take(self, entry: Entry, received: str) -> None:
-        """Move the file `received` into the shared folder, unless that already has the entry's
-        content.
+        """Move the uploaded file at the path `received` into the shared folder.  Skip the move if
+        the folder already has the same content.
         """
         if entry.key not in self._keys and not is_stored(self.path_of(entry), entry):
             with opened(received) as file:
@@ -113,7 +113,11 @@ def share(root: str, run: str) -> None:
 
 
 def drop(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
-    """Remove the shared code of the run `ended`, and old code that killed reconcilers have left."""
+    """Delete a finished run's code from the shared disk.  `ended` is the name of that run.
+
+    Old code that killed reconcilers have left is deleted too.  Runs that still have nodes keep
+    their code.
+    """
     above = os.path.join(root, FOLDER)
     for run in names_in(above):
         with suppress(OSError):
