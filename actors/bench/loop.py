@@ -39,7 +39,7 @@ class Work(Struct, frozen=True):
     wall_seconds: float
     """The elapsed time, including the time spent on simulating the provider's replies.
 
-    `converge_reply_by_reply` builds each reply twice, and both times are included.
+    `converge_reply_by_reply` builds each reply twice, so it adds the simulation time twice.
     """
 
 

@@ -27,11 +27,14 @@ _NO_VALUES = (type, FunctionType, MethodType, ModuleType)
 
 
 def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
-    """Time three things in microseconds: a reconcile pass over all nodes, a plain loop over the
-    nodes as a baseline, and replanning after one node is lost.
+    """Benchmark the planner, and return the times in microseconds and their ratios.
 
-    Each is measured `turns` times and the fastest result counts, because other programs can only
-    add time.  One replanning result is the median wall time over up to `planned` different nodes.
+    Three things are timed: a reconcile pass over all nodes, a plain loop over the nodes as a
+    baseline, and replanning after the loss of one node.  For replanning, up to `planned` nodes are
+    lost in turn, and the median wall time is taken.
+
+    Each measurement is repeated `turns` times.  The fastest result counts, because other programs
+    can only add time.
     """
     state, desired = ready.state.copied(), ready.desired
     latest = max(node.ready_at for node in state.nodes.values() if node.ready_at is not None)

@@ -128,10 +128,10 @@ def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch])
 
 
 def replay_speed(path: Path, *, quick: bool) -> tuple[int, float]:
-    """Return the number of messages in the trace, and how many are replayed per second of CPU time.
+    """Replay a trace, and return its number of messages and the messages replayed per CPU second.
 
-    That includes reading the file.  `quick` selects the replay that the `trace` command uses; the
-    full one also compares plans and effects.
+    The time includes reading the file.  With `quick`, plans and effects are not compared with the
+    recorded ones, as in the `trace` subcommand.
     """
     with quiet():
         begun = thread_time()

@@ -79,8 +79,8 @@ class Options(argparse.Namespace):
     failed: bool
     unattended: Unattended | None
     report_to: int | None
-    """The file descriptor of the pipe on which a background reconciler tells the `up -d` command
-    that launched it whether it has started.
+    """The file descriptor on which a background reconciler reports whether it has started.  The `up
+    -d` command that launched the reconciler reads the report.
     """
     only_takes_over: bool
     handed_over: bool

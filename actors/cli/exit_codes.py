@@ -5,8 +5,8 @@ DONE = 0
 LEFT_OR_DIED = 1
 """The command has failed: machines may be left behind, outputs were not fetched, the reconciler
 does not answer, or there was an unexpected error.  `up` exits with this code whenever a machine
-remains.  So do `cp` if a copy fails, `replay` if the results differ, and `offers` and `doctor` if a
-group would be refused.
+remains.  The code also reports a failed copy (`cp`), differing results (`replay`), and a group that
+would be refused (`offers`, `doctor`).
 """
 INVALID = 2
 """The request was rejected: wrong usage, an invalid file, an unknown run or node, a refused change,
@@ -19,8 +19,8 @@ NOT_CONVERGED = 4
 JOBS_FAILED = 5
 """A job has failed, or the run was ended before all had succeeded."""
 BUDGET_SPENT = 6
-"""The run was stopped because its budget is used up, or was not started because it would spend that
-budget a second time.
+"""The run was stopped because its budget is used up, or was not started because the previous run
+has used up the same budget.
 """
 NOT_RUN = 125
 """`exec` itself has failed.  In all other cases, `exec` exits with the code of the command that it

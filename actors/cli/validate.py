@@ -59,10 +59,10 @@ def validate(options: Options, output: Output) -> int:
 
 
 def _report(new: Loading, old: Loading | None = None, *, strict: bool = False) -> FileReport:
-    """Validate the shape file `new`, and check that it can be applied to a run of `old` if that is
-    given.
+    """Return the validation report for the shape file `new`.
 
-    With `strict`, warnings count as errors.
+    If `old` is given, also check that a run can switch from that file to `new`.  With `strict`,
+    warnings count as errors.
     """
     loaded, faults = new.loaded, new.faults
     if loaded and old and old.loaded:

@@ -40,8 +40,8 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 _Machine = tuple[ProviderKind, ProviderLeaseId]
 
 _FORGOTTEN_MIN = 1_000
-"""The number of extra entries, beyond two per node, that the map from machines to nodes may hold
-before it is rebuilt to drop outdated entries.
+"""The allowance for outdated entries in the map from machines to nodes.  The map is rebuilt when
+its size exceeds twice the number of nodes plus this allowance.
 """
 
 

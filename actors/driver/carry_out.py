@@ -64,7 +64,8 @@ def _ask_executors(
 ) -> Answered | None:
     """Pass one of the driver's instructions to the executors, which make the provider calls.
 
-    Return their answer if they raised or were asked to cancel an operation, and otherwise None.
+    For a cancellation, return whether it came in time, as an `Answered`.  An exception from the
+    executors is returned as an `Answered` too.  Otherwise return None.
     """
     result = None
     try:

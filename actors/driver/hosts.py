@@ -156,8 +156,10 @@ class Hosts:
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *suspected))
 
     def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
-        """Yield the hosts that this group, or any of its tasks that wait for a retry, avoids
-        because of earlier failures there.
+        """Yield the hosts that the group's tasks avoid because of earlier failures.
+
+        These are the hosts that the whole group avoids, and those avoided by individual tasks that
+        wait for a retry.
         """
         yield from self._avoided.get(group, ())
         if (judge := self._judges.get(group)) is not None:
@@ -177,10 +179,9 @@ class Hosts:
 
 
 def _evidence(node: ManagedNode) -> Life:
-    """Return the record of the node's command runs that is used to decide whether its host is
-    faulty.
+    """Return the state of the node's command, as evidence of whether its host is faulty.
 
-    On a machine that tasks share, a run of the setup command counts like a run of a job.
+    For a pool machine, the result of the setup command is treated like the result of a job.
     """
     life = node.life or Life()
     return replace(life, is_setup=False) if is_pool(node.record.desired) else life

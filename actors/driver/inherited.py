@@ -65,8 +65,10 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     caps the charge for a machine that ended while no reconciler was running.
     """
     keeps_rate: bool = False
-    """Whether the time without a reconciler is charged at the hourly rate in the stored bill.  This
-    is so for a machine that had finished booting and is no longer listed as running.
+    """Whether to charge the stored hourly rate for the time in which no reconciler ran.
+
+    This is set only for a machine that its provider no longer lists as running.  The machine must
+    have been ready or shutting down when its state was last stored.
     """
     costs_nothing: bool = False
     """Whether to stop charging for the machine now because it appears to be gone, rather than wait

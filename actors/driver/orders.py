@@ -149,8 +149,9 @@ def _with_order(
 def _failed_machines(
     tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> set[LogicalNodeId]:
-    """Return the nodes that hold shared machines for these tasks, and whose setup command has
-    failed with no retries left.
+    """Return the failed nodes in the machine pools of these tasks.
+
+    A pool node has failed when its setup command has used up all its tries.
     """
     pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
     nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])

@@ -52,8 +52,8 @@ class Planning(IncrementalReconciler):
         self.differences = 0
         """The number of times that incremental planning failed or disagreed with a full scan."""
         self.latest: ReconcilePlan | None = None
-        """The plan of the latest reconcile pass.  Its list of nodes that a limit delays may be
-        empty; `named()` returns the plan with that list filled in.
+        """The plan of the latest reconcile pass.  Its list of delayed nodes, `held_back`, may not
+        be filled in.  Call `named()` for a plan with that list.
         """
         self._differs = differs
         self._always = always
@@ -82,7 +82,8 @@ class Planning(IncrementalReconciler):
     def decide(self, state: ClusterState, desired: ExpandedShape, now: datetime) -> ReconcilePlan:
         """Return the plan for this reconcile pass.
 
-        The plan is computed from the changed nodes only, or from all nodes if that has ever failed.
+        Planning is normally incremental: it examines only the changed nodes.  Once incremental
+        planning has failed, every later pass examines all nodes.
         """
         plan = None
         if self._trusted:

@@ -44,8 +44,8 @@ class MetricsCollector:
     prometheus_client.REGISTRY.register(MetricsCollector(cluster))
     ```
 
-    A registry takes one collector, so `add` further clusters to that one.  A cluster leaves it when
-    it is closed.
+    A registry accepts only one such collector, so call `add` for further clusters.  A closed
+    cluster is removed from the collector automatically.
     """
 
     def __init__(self, *clusters: "Cluster | AsyncCluster") -> None:

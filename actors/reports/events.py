@@ -270,10 +270,10 @@ class NodeHistory:
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
-    """Return the exit code of the command whose end has just failed the node, or None.
+    """Return the exit code of the node's command if its exit has just failed the node, or None.
 
-    The code comes from `cause`, or from a failure report that arrived before the command's start
-    was confirmed and was saved in `old`.
+    The code normally comes from the observation `cause`.  If the command exited before its start
+    was confirmed, the code comes from the failure report saved in `old`.
     """
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code

@@ -40,8 +40,8 @@ def _way_back(host: str) -> str:
 def why_leaving(was: Life, now: Life, host: str) -> str:
     """Return a message that explains why a job moves to another host.
 
-    `was` and `now` are the job's state before and after that decision.  `host` is named if the job
-    releases a machine there without having used it.
+    `was` and `now` are the job's state before and after that decision.  `host` is the job's current
+    host.  The message names it if the job leaves without having run there.
     """
     if not (more := now.returned - was.returned):
         return f"gives its machine back unused, because host {host} is avoided"

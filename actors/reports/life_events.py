@@ -81,8 +81,10 @@ def _turn_news(slot: Place) -> News:
 
 
 def _is_reported(was: Ending | None, now: Ending) -> bool:
-    """Return whether `now` needs no new event, because it gives the same cause for a command's end
-    as `was`, and only adds that the machine cannot run another command.
+    """Return whether a new report of a command's end repeats an earlier one, and so needs no event.
+
+    A repeat (`now`) gives the same cause as the earlier report (`was`).  It only adds that the
+    machine cannot run another command.
     """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 

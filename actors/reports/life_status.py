@@ -267,11 +267,10 @@ _GANG_WAITS = {
     GangStep.GATHER: (Condition.PREPARED, True, "get ready"),
     GangStep.STOP: (Condition.BUSY, False, "stop"),
 }
-"""The table for messages such as "worker-1 must finish", which name the members that a gang waits
-for.
+"""The rules for messages such as "worker-1 must finish", which say whom a gang waits for.
 
-It maps each step of the gang to a member condition, a flag that is True if the awaited members are
-those without that condition, and the verb for the message.
+Each step of a gang maps to (condition, negated, verb).  The message names the members that meet the
+condition or, if `negated` is True, the members that do not.
 """
 
 

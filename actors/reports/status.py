@@ -175,8 +175,10 @@ class NodeStatus(Struct, frozen=True, gc=False):
     is_torn: bool = False
     """Whether the fetched checkpoints may be incomplete, in which case they are not restored."""
     is_idle: bool = False
-    """Whether the node has been idle for five minutes and deserves attention.  That is so if it
-    costs money, holds GPUs, or belongs to a job or gang and has also printed nothing.
+    """Whether to warn that the node has been idle for five minutes.
+
+    An idle node gets the warning if it costs money or holds GPUs.  An idle job or gang member also
+    gets it if its command has stopped printing.
     """
     wait_kind: WaitKind | None = None
     """A machine-readable code for `waits_for`, or None if the node is not waiting."""
@@ -279,8 +281,8 @@ def cluster_status(
 ) -> ClusterStatus:
     """Build the cluster's status from its observed state and desired shape.
 
-    `plan` is the latest pass's: it says which nodes wait under a limit, and whether the attempt ids
-    are used up.  `requeue_at` is when the next pass is due.
+    `plan` comes from the latest reconcile pass.  It says which nodes are delayed by a limit, and
+    whether the attempt ids are used up.  `requeue_at` is when the next pass is due.
     """
     held_back = frozenset(plan.held_back if plan is not None else ())
     exhausted = plan is not None and plan.allocator_exhausted

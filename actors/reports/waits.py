@@ -84,10 +84,11 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return the time at which a node's wait will have lasted for `limit`.
+    """Return the time at which a node's current wait reaches the time limit `limit`.
 
-    The start of the wait is computed as `deadline - timeout - more`.  Return None if the result is
-    in the past or after `deadline`.
+    The start of the wait is derived from the node's `deadline`, which was set to the start plus
+    `timeout` plus `more`.  Return None if the limit has already passed, or if `deadline` comes
+    first.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

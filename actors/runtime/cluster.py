@@ -167,15 +167,15 @@ class Cluster:
         Durations are timedeltas or seconds.  The cluster closes the providers and the swarm.
 
         Args:
-            providers: those that the groups of this shape and of later ones name.
+            providers: all providers that this shape or any later shape uses.
             swarm: reports which nodes have joined and left; None: a listener on 127.0.0.1.
             trace: a file for all messages of the driver, which `replay` reads.
             drain_timeout: how long `close` waits for the nodes; the default grows with `stop_time`.
             safety_tick: how often the state is compared with the shape when nothing happens.
-            lease_check: how often providers are asked whether the leases still exist.
-            reclaim_leftovers: end leases of an earlier process also when they are still in use.
+            lease_check: how often providers are asked whether the machines still exist.
+            reclaim_leftovers: destroy an earlier process's machines even if they still run.
             debug_invariants: check the state after each message; slow.
-            store: a file with which the next process takes the nodes over.
+            store: a state file, which lets a later process take over the running nodes.
             serve: let `ps`, `status` and the other subcommands reach the cluster, under this name
                 or, with True, under its `run_id`.  A name also replaces the default `run_id`.
 
@@ -297,8 +297,11 @@ class Cluster:
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
-        """Set the number of nodes of these groups, as in `scale(worker=3)` or
-        `scale({"worker": 3})`.  The rest of the shape stays.  Raises as `update_desired`."""
+        """Set the number of nodes of these groups, as in `scale(worker=3)` or `scale({"worker":
+        3})`.
+
+        The rest of the shape is unchanged.  Raises the same errors as `update_desired`.
+        """
         with self._scaling:
             self.update_desired(scaled(self.shape, {**(counts or {}), **more}))
 
@@ -318,9 +321,11 @@ class Cluster:
         """Restart the named nodes or groups, and return once the request is accepted.
 
         Each group replaces `max_unavailable` nodes at a time, or one by default.  Nodes that are
-        not running are replaced at once, without their backoff.  A node with a lifecycle restarts
-        its command with the latest code and all its tries, even a job that has succeeded.  If its
-        machine cannot start, it gets a new one.
+        not running are replaced at once, without their backoff.
+
+        A node with a lifecycle, such as a job, restarts its command with the latest code, and its
+        count of tries is reset.  Even a job that has succeeded runs again.  A machine that can
+        never start is replaced.
 
         Raises ShapeRefused, in which case nothing has changed, or DriverDied.
         """
@@ -529,8 +534,8 @@ class Cluster:
         """Return the hosts and provider services that could not be checked for leftover machines
         when the cluster shut down.
 
-        Cleanup is certain only if both this and `possibly_left` are empty.  It also works after
-        `close`.
+        Cleanup is certain only if this result and that of `possibly_left` are both empty.  This
+        method also works after `close`.
         """
         return tuple(self._assembly.unchecked())
 

@@ -62,7 +62,7 @@ def _named(nodes: Collection[LogicalNodeSpec]) -> list[LogicalNodeSpec]:
 def _time_before_named(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
     """Return the worst-case time to stop all nodes that use another node's address.
 
-    The nodes that they depend on begin to stop only after them.
+    These nodes stop first in a shutdown, before the nodes whose addresses they use.
     """
     naming = [node for node in nodes if references_in(node.boot.env)]
     in_between = (node.boot.stop_time + KILL_TIME for node in _named(naming))

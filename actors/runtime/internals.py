@@ -43,8 +43,8 @@ class ClusterInternals:
         self.updated_retry: RetryPolicy | None = None
         """The policy that was last passed to `Cluster.update_retry`, if any."""
         self.keeps_run_id = False
-        """Whether a new shape that sets no run id gets the id of this run.  That is so if the id
-        was derived from a shape file or a run name.
+        """Whether new shapes without a run id inherit the current run id.  This is True if the
+        current id was derived from a shape file or a run name.
         """
 
     @property

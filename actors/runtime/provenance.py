@@ -262,12 +262,14 @@ class Provenance:
                         yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """Return the id of the download that wrote `folder` if its files came from this node of
-        this run, or else an empty string.
+        """Return the id of the download that wrote `folder`, or "" if another node or run produced
+        it.
 
-        Any of the node's downloads counts, since the user may have restored an earlier one, or a
-        crash may have lost the id of a later one.  With `is_named`, a run that has neither a name
-        nor a shape file never matches, because such runs cannot be told apart.
+        The download need not be the node's last known one.  The user may have restored an earlier
+        download, or a crash may have lost the id of a later one.
+
+        `is_named` requires that this run has a name or a shape file, because runs without either
+        cannot be told apart.
         """
         origin = origins.read(folder)
         if origin is None or (is_named and not (self._run or self._file)):

@@ -46,10 +46,10 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
 
 
 def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
-    """Put hosts back into use, whether the user took them out or the run avoids them after
-    failures.
+    """Put hosts back into use, and return the updated list of hosts.
 
-    The first case applies only to providers with a fixed host list, and the second to any provider.
+    At providers with a fixed host list, this clears the user's "drained" or "gone" mark.  At any
+    provider, the run also stops avoiding the hosts because of failed jobs.
     """
     inner, run_id = cluster.internals, cluster.shape.run_id
     fleets = by_kind(inner.providers, lambda can: can.hosts)

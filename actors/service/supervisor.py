@@ -61,7 +61,9 @@ class RunEnd(Enum):
     """How a run has ended."""
 
     COMPLETED = auto()
-    """The run ended as planned, by `down`, or by its budget.  The results say if it succeeded."""
+    """The run ended normally: its work was done, the user ran `down`, or its budget ran out.  Its
+    jobs may still have failed.
+    """
     INTERRUPTED = auto()
     UNREAD = auto()
     """The run ended because the reader of its standard output has gone."""

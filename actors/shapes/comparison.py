@@ -412,8 +412,10 @@ _CHECK_DEFAULTS = dict(_values({"ready": ReadyCheck(), "verify_time": VERIFY_TIM
 def _with_named_nodes(
     groups: Sequence[GroupPlan], nodes: Sequence[NodePlan], shape: ClusterShape
 ) -> tuple[GroupPlan, ...]:
-    """Return the group plans with their address dependencies filled in: the nodes whose addresses
-    each group uses, and those of them whose address may change.
+    """Return the group plans with their dependencies on other nodes' addresses filled in.
+
+    `waits_for` lists the nodes whose addresses a group uses.  `may_restart_with` is the subset
+    whose addresses may change.
     """
     names: dict[str, list[str]] = {
         group: sorted({node for _, node in pairs}) for group, pairs in shape.references().items()

@@ -65,8 +65,8 @@ class GroupPlan(Struct, frozen=True):
     waits_for: tuple[str, ...] = ()
     """The nodes whose addresses this group needs."""
     may_restart_with: tuple[str, ...] = ()
-    """The nodes whose address this group uses and may change under the plan.  A changed address
-    restarts this group.
+    """The nodes that this group depends on and that may get a new address under the plan.  The
+    group restarts if such an address changes.
     """
     max_unavailable: int | None = None
     """The number of nodes that are replaced at a time, or None for all at once."""

@@ -252,11 +252,11 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
 
 
 def run_id_of(name: str, *, create: bool, owner: str = "") -> RunId:
-    """Derive a run id from the run's name.
+    """Derive a run id from the run's name and its owner.  Raises ShapeRefused.
 
-    Two users may choose the same name, so the id also depends on `owner` or, without one, on a
-    random value in the user's state directory.  With `create`, a missing value is written; only the
-    start of a run does that.  Raises ShapeRefused.
+    The owner is included because two users may choose the same name.  If `owner` is empty, a random
+    value stored in the user's state directory takes its place.  `create` allows generating that
+    value if it is missing, and is set only when a run starts.
     """
     from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
 

@@ -102,11 +102,10 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
         return self.lease.metadata.stopped_price if self.lease else None
 
     def cost_alone(self, now: datetime, lasts: timedelta | None) -> float:
-        """Estimate the machine's total cost in US dollars, including the time since the reconciler
-        stopped.
+        """Estimate the machine's total cost in US dollars, including the time without a reconciler.
 
-        The machine is assumed to have run for at most `lasts` of that time.  One that was being
-        destroyed and was no longer billed is not charged for running.
+        `lasts` is the longest that the machine can keep running without a reconciler.  No running
+        time is added if the machine was already being destroyed and its billing had stopped.
         """
         if self.bill is None:
             return 0.0
@@ -221,10 +220,11 @@ class _File(_Versioned, omit_defaults=True):
     checksum: int
     run: msgspec.Raw
     series: str = ""
-    """A random id shared by a state file and the lines in its `.changes` file that continue it.  It
-    is empty if there is no such file.
+    """A random id that links a state file to the updates in its `.changes` file.  It is empty if
+    there is no `.changes` file.
 
-    Release 0.2.0 does not know this field, but refuses every file that has it by its version.
+    Release 0.2.0 cannot overlook the updates, because every file with this id has a format version
+    that the release refuses.
     """
 
 
@@ -249,7 +249,8 @@ def encoded(stored: Stored, series: str = "") -> bytes:
 def version_of(stored: Stored) -> int:
     """Return the lowest format version that can express this state.
 
-    Older releases ignore unknown fields, so the version must make them refuse such a file.
+    A state with newer features needs a higher version.  Older releases then refuse the file,
+    instead of silently ignoring the fields that they do not know.
     """
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
@@ -305,8 +306,9 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
     """Return the state `stored` with the logged updates in `changes` applied in order.
 
-    None in `changes` stands for a damaged update.  Its job results are recovered from the update
-    before it, since a result is first stored while the job's machine still exists.
+    None in `changes` stands for a damaged update.  Its job results are recovered from the previous
+    update.  That works because a result is stored twice: before and after the job's machine is
+    destroyed.
     """
     resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape
     recovered: dict[LogicalNodeId, StoredAttempt] = {}

@@ -268,8 +268,8 @@ def _overtaken(
 def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
     """Return the money already spent according to the state file, or None to count from zero.
 
-    The count restarts after a completed shutdown, unless the budget caused that shutdown.  A shape
-    without groups only cleans up the old run, so it keeps the count.
+    Spending starts from zero if the previous run has shut down completely.  The old total is still
+    kept if that run had used up its budget, or if `shape` has no groups and so only cleans up.
     """
     if stored is None or (
         shape.groups and stored.draining and not (stored.attempts or stored.used_up)

@@ -192,10 +192,11 @@ class StoredStateTracker:
         return replace(entry, bill=replace(bill, since=self._to_wall_time(bill.since)))
 
     def timeout_for(self, slot: LogicalNodeId) -> timedelta | None:
-        """Return how long to delay destroying a succeeded job's machine if the state file cannot be
-        written, since that machine then has the only record of the success.
+        """Return how long to keep a succeeded job's machine while the state file cannot be written.
 
-        `slot` is the job's node.  Return None for any other kind of node, and during a shutdown.
+        Until the file is written, that machine has the only record of the job's success.  `slot` is
+        the node's id.  Return None if the node is not a succeeded job, or if the run is shutting
+        down.
         """
         entry, node = self._attempts.get(slot), self._driver.state.nodes.get(slot)
         if self._run[1] or node is None or entry is None or entry.life is None:

@@ -119,9 +119,9 @@ class Members:
         lost.
         """
         self._open_since: datetime | None = None
-        """The time since which the network is known to let nodes connect.
+        """The time since which nodes are known to be able to connect, or None if that is unknown.
 
-        During an outage, one silent node is replaced to test the network.  That resets this to None
+        During an outage, one silent node is replaced to test the network.  The value is then None
         until any node joins or resumes its heartbeats.
         """
         self._local = local
@@ -299,9 +299,9 @@ class Members:
     def _gives_up(self, member: _Member, proven_at: datetime | None, now: datetime) -> bool:
         """Return whether to declare a silent node lost although the network itself may be down.
 
-        `proven_at` is the latest time at which the network is known to have worked.  Unless that
-        was after the node fell silent, only one node is declared lost, so that its replacement
-        tests the network.
+        `proven_at` is the latest time at which the network is known to have worked.  If the network
+        worked after the node fell silent, the node is lost.  Otherwise only one of the silent nodes
+        is declared lost, so that its replacement tests the network.
         """
         if proven_at and member.suspected_at and proven_at >= member.suspected_at:
             return True

@@ -74,11 +74,11 @@ def _sum_of(value: object) -> int:
 
 _READY = BootSpec.__struct_fields__.index("ready")
 _ENV_FILE = BootSpec.__struct_fields__.index("env_file")
-"""The index of `env_file` in `BootSpec`.  This and later fields are encoded apart from the rest
-when a checksum is computed.
+"""The index of the `env_file` field in `BootSpec`.  Checksums encode the fields from this index on
+separately.
 
-MessagePack gives a struct with 16 or more fields a different header, even if some are omitted,
-which would invalidate the checksums in old traces.
+The split keeps the checksums in old traces valid.  Without it, the struct would have 16 or more
+fields.  MessagePack gives such a struct a different header, even if some fields are omitted.
 """
 _SummedBoot = msgspec.defstruct(
     "_SummedBoot",

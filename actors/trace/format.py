@@ -81,8 +81,8 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     releases stopped all nodes at once.
     """
     limits_gangs: bool = False
-    """Whether, in the recorded run, a gang that could not get all its machines released the others
-    after `gather_timeout`.  Older releases kept them indefinitely.
+    """Whether an incomplete gang released its machines after `gather_timeout` in the recorded run.
+    Older releases kept those machines indefinitely.
     """
     obeys_zero_retries: bool = False
     """Whether the recorded run never retried a job with `retries = 0`.  Version 0.4.0 could retry

@@ -124,8 +124,8 @@ def _read_header(path: Path, raw: bytes) -> TraceHeader:
 def _as_it_ran(shape: ClusterShape, raw: bytes) -> ClusterShape:
     """Return a shape from a trace, adjusted to behave as in the release that recorded it.
 
-    If the trace line `raw` has no `repair_share`, that is set to 1, because older releases replaced
-    all lost nodes of a group at once.
+    Older releases had no `repair_share` setting, and replaced all lost nodes of a group at once.
+    If the trace line `raw` lacks that setting, each group therefore gets `repair_share = 1`.
     """
     if b'"repair_share":' in raw:
         return shape

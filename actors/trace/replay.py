@@ -137,10 +137,10 @@ class Replay:
         return self._driver.status(self._host.at)
 
     def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[Replayed]:
-        """Replay the lines, yield each result, and record any damage to the file.
+        """Replay the trace's lines, yield the result of each, and record any damage to the file.
 
-        This stops after sequence number `until` and, unless `quick` is set, at the first
-        difference.
+        `until` is the sequence number of the last message to replay.  A full replay also stops at
+        the first difference from the recorded run, whereas a `quick` replay continues.
         """
         for item in items:
             if isinstance(item, TraceLine):

@@ -360,10 +360,11 @@ class Runs:
 
 
 def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
-    """Return a map from each run's id to its folder's inode and the folder, and 0 as the seconds to
-    cache that map.
+    """Find the folders of all active and ended runs, and return `({run id: (inode, folder)}, 0)`.
 
-    The inode survives archiving, and distinguishes a run from a later one with the same id.
+    The 0 is the number of seconds for which the result may be cached.  The folder's inode survives
+    archiving, and distinguishes a run from a later one with the same id.  If runs share an id, the
+    one that `name` selects is preferred.
     """
     by_id: dict[str, tuple[int, RunFolder]] = {}
     ended = ended_runs()

@@ -106,11 +106,11 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the local shape file `file`, which the controller host says that the run now uses.
+    """Load the local shape file that the controller has named as the run's current file.
 
-    A controller must not be able to make this machine read arbitrary files.  So if the user never
-    applied `file` from here, raise RequestRefused for `apply`, and return None for other
-    subcommands.
+    The file is loaded only if the user has applied it from this machine, so that a controller
+    cannot request arbitrary files.  For any other file, raise RequestRefused if the subcommand is
+    `apply`, and otherwise return None.
     """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")

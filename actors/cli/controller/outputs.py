@@ -94,9 +94,11 @@ def _is_hidden(name: str) -> bool:
 def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
     """Keep an upload from overwriting or deleting job results that are stored on the controller.
 
-    Entries that lie inside a result folder are removed from `tree`, because they may be outdated
-    copies.  If `is_data` is set and such a file differs from the stored result, raise OSError.
-    Disk errors raise OSError too.
+    `tree` lists the files to upload.  Files inside a result folder are removed from that list,
+    because they may be outdated copies.
+
+    `is_data` means that the upload is input data rather than code.  A data file that differs from
+    the stored result raises OSError, as does a disk error.
     """
 
     @cache
@@ -147,8 +149,8 @@ def key_of(folder: str) -> str:
 def look(link: Link, run: Controlled) -> Found:
     """Ask the controller whether the run is up, and which output folders it has.
 
-    A folder that exists locally and has no record of the job that produced it is left out, because
-    it is an upload from this machine.  Raises ControlError and Broken.
+    Folders that were only uploaded from this machine are left out.  Such a folder exists locally
+    too, and has no record of a job that produced it.  Raises ControlError and Broken.
     """
     remote = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
     results = [
@@ -166,9 +168,9 @@ def is_over(link: Link, run: Controlled) -> bool:
 def awaits_fetch(link: Link, run: Controlled) -> bool:
     """Return whether the run has ended with successful jobs whose results are not downloaded yet.
 
-    Starting the run again would silently repeat those jobs.  The controller is asked, because the
-    local record looks the same after an interrupted start.  Its output folders count as evidence
-    too, because it forgets a run after a week but keeps the outputs.
+    Starting the run again would silently repeat those jobs.  The local record cannot distinguish
+    this case from an interrupted start, so the controller is asked.  The controller forgets a run
+    after a week but keeps the output folders, so those folders are checked too.
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):

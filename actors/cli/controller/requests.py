@@ -105,8 +105,8 @@ class Runs(_Request, frozen=True):
 class Look(_Request, frozen=True):
     """Asks the controller whether a run is up and which output folders exist.
 
-    The run is identified by one of `names` or by its shape file, `file`.  A run whose identity
-    cannot be read yet matches only if `names` is not empty.  The reply is a `Found`.
+    A run matches if it has one of the `names`, or if `file` is its shape file.  If `names` is not
+    empty, a run whose name and file cannot be read yet matches too.  The reply is a `Found`.
     """
 
     file: str

@@ -96,9 +96,9 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Return whether the local list of abandoned nodes has no entry for any of these SSH hosts.
+    """Return True if this machine has no record of abandoned nodes on the given SSH hosts.
 
-    Return False if `hosts` is empty.
+    Return False if it has such a record, or if no hosts are given.
     """
     from cluster_reconciler.executors.providers.common.abandoned import given_up
 

@@ -407,9 +407,11 @@ def _run_and_words(
 ) -> tuple[Run, list[str]]:
     """Return the run that the command line selects, and the remaining positional arguments.
 
-    Between `least` and `most` arguments must remain.  The first argument is taken as the run's name
-    if there would otherwise be too many, or if it names a run but no node or group of the current
-    project.  `ended` and `results` are passed to `find_run`.
+    Between `least` and `most` arguments must remain.  If there are more, the first argument is the
+    run's name.  A first argument that matches a run's name also selects that run, unless the
+    current project has a node or group of that name.
+
+    `ended` and `results` are passed to `find_run`.
     """
     name = options.run
     words = list(options.names)

@@ -57,7 +57,10 @@ def code_of(error: Exception) -> int:
 
 
 def print_error(error: Exception, options: Options, output: Output, only: int | None) -> int:
-    """Print the error with advice, and return its exit code, or `only` if that is given."""
+    """Print the error with advice, and return the exit code for it.
+
+    The argument `only`, if given, overrides that exit code.
+    """
     code = only or code_of(error)
     status = error.status if isinstance(error, errors.NotReady) else None
     if isinstance(error, errors.RunFailed) and not options.json:
@@ -77,7 +80,10 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
 
 
 def print_report(text: str, options: Options, output: Output) -> None:
-    """Print a table or summary on stdout, or on stderr if `run` uses stdout for the job's lines."""
+    """Print a table or summary on stdout.
+
+    A foreground `run` subcommand prints it on stderr instead, because stdout has the job's output.
+    """
     if options.verb == "run" and not options.detach:
         output.inform(text, fit=False)
     else:

@@ -210,7 +210,10 @@ def status_lines(status: RunStatus) -> Iterator[str]:
 
 
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:
-    """Yield a table of the nodes.  Failing and then idle nodes come first, with an explanation."""
+    """Yield the lines of a table of the nodes.
+
+    Failing nodes are listed first, and idle nodes second.  Each has an explanation below its row.
+    """
     nodes = sorted(nodes, key=lambda node: (node.error is None, not node.is_idle))
     optional = [
         _usage_cells(n)
@@ -282,8 +285,8 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
 def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[str]:
     """Yield a node's recent output, with a heading for each time that its command was started.
 
-    Consecutive starts with identical output are shown once.  The oldest output may be truncated, so
-    it only has to match the end of the next.
+    Consecutive starts with identical output are shown once.  The oldest start may have lost its
+    first lines, so its output is compared only with the last lines of the next start.
     """
     by_start = groupby(output, lambda line: (line.attempt, line.life))
     starts = [(start, [line.text for line in lines]) for start, lines in by_start]

@@ -75,7 +75,8 @@ class Change(Struct, frozen=True, gc=False):
 class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_field="type"):
     """A message of the trace, with the changes that it caused.
 
-    `what` and `ok` say how an operation ended, and `refused` says why the message was ignored.
+    If the message ends an operation, the fields `what` and `ok` describe the outcome.  If the
+    driver ignored the message, the field `refused` gives the reason.
     """
 
     sequence: int

@@ -173,10 +173,11 @@ class _Caller:
         """
 
     def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
-        """Deal with the shape file's previous run before a new one starts.
+        """Reuse or shut down the shape file's previous run, before a new run starts.
 
-        If that run has kept idle machines, rerun the jobs on them, or end it if that is not
-        possible.  Return its results if they were never shown to the user, or else None.
+        If the previous run has kept idle machines, rerun the jobs on them.  If the machines cannot
+        be reused, shut that run down.  Return the previous run's results if the user has not seen
+        them yet, or else None.
         """
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):

@@ -239,7 +239,10 @@ class UpScreen(RunListener):
             self._data.write(as_json(report))
 
     def nodes(self, status: ClusterStatus) -> None:
-        """With --once, print the table of nodes.  --quiet hides it if the cluster has converged."""
+        """Print the table of nodes if `--once` was given.
+
+        `--json` always hides the table.  `--quiet` hides it if the cluster has converged.
+        """
         options = self._options
         if options.once and not options.json and not (options.quiet and status.converged):
             table = "\n".join(line for line, _ in node_lines(status.nodes, status.at))

@@ -60,10 +60,10 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
 
 
 def unattended(spend: SpendView, left: float | None) -> SpendView:
-    """Return a copy of the cost estimate for a run without a reconciler, with `ends_in` set to the
-    seconds until its machines shut themselves down.
+    """Return the cost estimate, adjusted for a run that has no reconciler.
 
-    That is `left`, or the time until the budget runs out if that is shorter.
+    `left` is the seconds until the machines shut themselves down.  It is stored in the `ends_in`
+    field, capped at the time until the budget runs out.
     """
     if left is not None and spend.budget_total is not None and spend.per_hour:
         left = min(left, (spend.budget_total - spend.total) / spend.per_hour * 3600)
@@ -113,9 +113,9 @@ def cost_line(spend: SpendView) -> str:
 
 
 def warm_text(status: RunStatus, down: str) -> str:
-    """Describe how long the idle machines stay and what they cost, or return "" without any.
+    """Describe how long the run's idle machines are kept, and what they cost.
 
-    `down` is the command to suggest for ending them.
+    Return "" if there are no idle machines.  `down` is the command to suggest for removing them.
     """
     if not (machines := warm_machines(status)):
         return ""
@@ -136,7 +136,10 @@ def disks_text(machines: int, per_day: float) -> str:
 
 
 def billing_text(spend: SpendView | None) -> str:
-    """Describe how machines go on billing without a reconciler, or return "" if none is rented."""
+    """Describe the charges that continue for the run's machines while no reconciler runs.
+
+    Return "" if no machine is rented.
+    """
     if spend is None or (spend.ends_in is None and not spend.machines + spend.unpriced):
         return ""
     if spend.keep_disks and spend.ends_in is not None:

@@ -83,7 +83,8 @@ class Restart(_Message, frozen=True):
 
 
 class Rerun(_Message, frozen=True):
-    """Asks to rerun the failed jobs among these nodes or groups, or all failed jobs without names.
+    """Asks to rerun the failed jobs among the named nodes or groups.  If `names` is empty, all
+    failed jobs are rerun.
 
     This is not a flag on `Restart`, because an older reconciler would ignore the flag and restart
     all the nodes.

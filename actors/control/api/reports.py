@@ -58,7 +58,9 @@ class Quote(Struct, frozen=True, tag_field="type", tag="quote"):
     """The estimated cost of starting or changing a run, in US dollars at current prices."""
 
     machines: int
-    """The number of machines to rent, not counting those that replace an ended job's machine."""
+    """The number of machines to rent.  Machines that later replace those of finished jobs are not
+    counted.
+    """
     per_hour: float | None
     """The whole run's highest hourly rate after the change, or None if a price is unknown."""
     lines: tuple[str, ...]
@@ -210,8 +212,8 @@ class NodeView(Struct, frozen=True, gc=False):
     is_idle: bool = False
     """Whether to warn that the node has been idle for several minutes.
 
-    The warning applies to nodes that cost money or hold GPUs, and to jobs and gang members that
-    also print nothing.
+    An idle node gets the warning if it costs money or holds GPUs.  An idle job or gang member also
+    gets it if its command has stopped printing.
     """
     wait_kind: str | None = None
     """The machine-readable form of `waits_for`: a value of `WaitKind`, or None without a wait."""
@@ -361,8 +363,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     supply machines.
     """
     silent_hosts: tuple[str, ...] | None = None
-    """Those of the run's `warnings` that are about unreachable hosts which hold up nodes, or None
-    if the reconciler does not report them separately.
+    """The warnings about unreachable hosts that nodes are waiting for.  They are also in
+    `warnings`.  The value is None if the reconciler does not list them separately.
     """
     outdated: tuple[str, ...] = ()
     """The names of the jobs whose rerun, requested by `apply` or `restart`, was still pending when

@@ -48,9 +48,10 @@ class Connection:
     ) -> None:
         """Prepare to talk to the run's reconciler, and share this process's ssh-agent with it.
 
-        On a controller host, also pass on the secrets received from the user's machine.  Set
-        `polls` for a client that connects repeatedly: it shares no ssh-agent, so that it does not
-        keep replacing that of the user's shell.
+        On a controller host, also pass on the secrets received from the user's machine.
+
+        Set `polls` for a client that connects repeatedly.  Such a client shares no ssh-agent,
+        because each connection would replace the agent that the user's shell has shared.
         """
         self.folder, self._polls = folder, polls
         self.name = self.readable().info().name

@@ -92,10 +92,11 @@ class Run:
     """Inspects and controls a run on this machine.  It needs no closing, and stays usable when the
     reconciler restarts.
 
-    All methods raise ControlError.  Methods that change the run wait until all nodes run and jobs
-    have begun, unless `wait=False`.  Unless a timeout is given, they do not wait for nodes that are
-    queued at a scheduler such as Slurm; call `wait()` for those.  Durations are timedeltas or
-    seconds.
+    Methods that change the run wait until all nodes run and jobs have begun.  Pass `wait=False` to
+    return at once.  To wait also for nodes that are queued at a scheduler such as Slurm, give a
+    timeout or call `wait()`.
+
+    All methods raise ControlError.  Durations are timedeltas or seconds.
     """
 
     def __init__(
@@ -146,8 +147,9 @@ class Run:
     ) -> ResultTable:
         """Return the table of results for these jobs or groups.
 
-        Without names, the table has the jobs with a matrix or a summary, or else all jobs.  `sort`,
-        `columns` and `mean_over` each take one name or several; see `ResultTable`.
+        By default, the table lists the jobs that have a `matrix` or a `summary` file.  If no job
+        has either, it lists all jobs.  `sort`, `columns` and `mean_over` each take one column name
+        or several; see `ResultTable`.
         """
         sort, columns, mean_over = (
             [option] if isinstance(option, str) else list(option or ())
@@ -420,8 +422,9 @@ class Run:
     ) -> ExecResult:
         """Run a program with its arguments in the node's folder and environment.
 
-        Its output is in the result as text, or goes unchanged to the files `stdout` and `stderr`.
-        Raises CommandFailed at the timeout, and with `check` unless the exit code is 0.
+        The output is captured in the result as text.  If the files `stdout` and `stderr` are given,
+        it is written to them unchanged instead.  A timeout raises CommandFailed.  With `check`, so
+        does a nonzero exit code.
         """
         sessions = self._exec_sessions(timeout)
         request = _request(command)

@@ -132,8 +132,8 @@ def _own_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Return the runs that were started in the current directory or project, but from a shape file
-    that belongs to another.
+    """Return the runs that were started in the current directory or project, but whose shape file
+    belongs to a different directory or project.
     """
     guests = []
     for folder in folders:
@@ -202,11 +202,11 @@ def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
-    """Return the folder of the named run, or of the current directory's run.  Raises
-    RequestRefused.
+    """Return the folder of the named run, or of the current directory's run.
 
-    If no such run is active and `ended` is set, return the latest one that has ended.  `results`
-    allows the same fallback, but only for a run that had jobs or is named by its unique id.
+    An active run is preferred.  With `ended=True`, fall back to the latest ended run.  With
+    `results=True`, fall back to that run only if it had jobs or `name` is its unique id.  Raises
+    RequestRefused if no run matches, or if several active runs do.
     """
     folders = run_folders()
     matches = candidates(folders, name)

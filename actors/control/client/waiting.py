@@ -106,7 +106,8 @@ def _wait_for_jobs(
 ) -> RunStatus | None:
     """Wait until the jobs have finished or the run has ended, and return the status.
 
-    Returns None if the run has no jobs, unless it is ending for lack of money or machines.
+    For a run without jobs, return None instead of waiting.  However, a run that is shutting down
+    for lack of money or machines is always awaited.
     """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
     last_warning = ""

@@ -157,8 +157,8 @@ def controlled_runs() -> list[Controlled]:
 def is_kept_elsewhere(run_id: int) -> bool:
     """Return whether another machine may be managing a run with this id.
 
-    That is a controller host or, if this process runs on a controller, the connected user's
-    machine.
+    The user's machine checks the runs that it has started on controllers.  A controller checks the
+    runs on the connected user's machine.
     """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open

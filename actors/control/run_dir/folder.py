@@ -139,8 +139,9 @@ class RunRecord(Struct, frozen=True):
     kept_outputs: tuple[str, ...] = ()
     """The working folders whose outputs were never fetched, each as HOST:PATH."""
     outputs_last: float | None = None
-    """The shortest time, in seconds, for which a Kubernetes pod of the run keeps its unfetched
-    outputs after its command is stopped for lack of a reconciler.
+    """The seconds for which the run's Kubernetes pods keep unfetched outputs while no reconciler
+    runs, counted from when their commands are stopped.  If groups differ, this is the shortest
+    time.
     """
     finishes_jobs: bool = False
     """Whether jobs run to completion even without a reconciler (`unattended = "finish"`)."""

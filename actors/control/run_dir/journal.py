@@ -50,10 +50,11 @@ On a small disk, the threshold is a tenth of its size.
 """
 LIVES_PART = 64 * 1024
 ATTEMPTS_MAX, JOB_ATTEMPTS_MAX = 3, 20
-"""How many of a node's latest attempts (one for each machine it has had) keep their logs: the limit
-for a service, and the limit for a job.
+"""The number of a service node's latest attempts whose logs are kept.  An attempt is the node's
+time on one machine.
 
-Jobs keep more, because their attempts together form the log of one piece of work.
+Jobs have a higher limit, `JOB_ATTEMPTS_MAX`, because all attempts of a job log the same piece of
+work.
 """
 REMOVED_MAX = 100
 """The number of removed nodes whose output is kept."""
@@ -84,8 +85,8 @@ class _OutputRecord(Struct, frozen=True, array_like=True):
     count: int | None = None
     """The number of output lines in this block.
 
-    Two special values each stand for a single line: 0 if the line has no line number, and None if
-    version 0.2.0 stored it.
+    The value 0 means one line that has no line number.  None means one line that version 0.2.0
+    stored.
     """
 
 

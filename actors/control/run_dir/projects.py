@@ -41,10 +41,10 @@ def project_of(directory: Path | None) -> Path | None:
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Return whether applying the shape file `file` moves the run to another project than that of
-    its current shape file, `owner`.
+    """Return whether applying a new shape file moves the run to another project.
 
-    If `file` is in no project, a run that belongs to a project stays there.
+    `owner` is the run's current shape file, and `file` is the new one.  A file that belongs to no
+    project never moves a run out of its project.
     """
     old = project_of(owner.parent)
     new = project_of(file.parent)

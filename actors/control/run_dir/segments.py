@@ -56,10 +56,10 @@ def append_to_part(
     series_max: int = 1,
     first_parts: int = 0,
 ) -> None:
-    """Append lines to the log file `SERIES.PART`, creating it even if there are no lines.
+    """Append lines to the log file `SERIES.PART`, and delete old log files.  Raises OSError.
 
-    Then delete old files, keeping the latest `series_max` series and, of this series, the first
-    `first_parts` files and the last two.  Raises OSError.
+    The file is created even if there are no lines.  Only the latest `series_max` series are kept.
+    The current series keeps its first `first_parts` files and its last two files.
     """
     try:
         os.mkdir(folder, 0o700)
@@ -104,12 +104,12 @@ class Cursor(Generic[T]):
         return [line for _, _, lines in self.pieces() for line in lines]
 
     def pieces(self, find: Callable[[], Path] | None = None) -> Iterator[tuple[int, int, list[T]]]:
-        """Yield the unread log lines in batches, as (file number, offset reached in that file,
-        lines).
+        """Yield the unread log lines in batches, as (file number, offset reached, lines).
 
-        No file stays open between batches.  `find` locates the folder if it was renamed.  To keep a
-        fast writer from prolonging the call forever, reading stops after the file that was newest
-        at the start, or after its successor if that file was deleted.
+        No file stays open between batches.  `find` locates the folder if it was renamed.
+
+        Reading stops after the file that was newest when the call began, so that a fast writer
+        cannot prolong the call forever.  If that file is deleted, reading stops after the next one.
         """
         remaining = self._parts(find)
         self._read = {key: self._read.get(key, 0) for key in remaining or self._read}

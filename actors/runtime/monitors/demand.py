@@ -64,12 +64,12 @@ class RunDemand:
         return is_due and not self._is_queued(managed, group)
 
     def _is_done(self, job: RunNodeGroupSpec) -> bool:
-        """Return whether the job has succeeded, so that the groups that run after it will need
-        hosts.
+        """Return whether the job has succeeded, which means that the groups after it need hosts
+        now.
 
-        Failed tasks that the user has stopped are ignored.  Only recorded results count, since only
-        they start later groups.  This is true even before the job's machines are released, so that
-        the run can keep their capacity.
+        Only recorded results count, since only they start later groups.  Failed tasks that the user
+        has stopped are ignored.  The job may still hold its machines, so that their capacity can be
+        reserved for the later groups.
         """
         stopped = self._desired().stopped
         others = [node for node in self._members(job) if _outcome(node) is not JobResult.SUCCEEDED]

@@ -159,8 +159,9 @@ class HostDrain:
         """Move nodes off the hosts that the user has drained or removed from the configuration.
 
         Return, for each drained host, the service nodes that stay because no other host has room.
-        Nodes always leave a removed host: it may only have been renamed, and then they need the
-        capacity that they now occupy.
+
+        Nodes leave a removed host even if no other host has room.  The host may only have been
+        renamed, in which case leaving frees the capacity that the nodes need.
         """
         fleets, run_id = self._fleets.items(), self._driver.desired.shape.run_id
         removed = {(kind, host) for kind, fleet in fleets for host in fleet.removed_hosts()}
@@ -298,5 +299,8 @@ def _seeks_slot(node: ManagedNode) -> bool:
 
 
 def _has_work(node: ManagedNode) -> bool:
-    """Return whether the node is live and has no result yet.  A finished job leaves by itself."""
+    """Return whether the node is live and its job has no result yet.
+
+    A finished job need not be moved off its host, because it releases its machine anyway.
+    """
     return is_live(node) and not (node.life and (node.life.result or node.life.has_succeeded))

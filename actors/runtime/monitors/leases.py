@@ -57,11 +57,11 @@ many listings.  Each report costs a provider call, and a list may be wrong for h
 """
 
 SURVIVES = 14
-"""The number of empty machine lists from a provider after which all its machines are reported as
-missing.
+"""How many times a provider may list no machines before all of them are reported as missing.
 
-Before that, only one machine is reported, as a test.  If that one is still in use by then, the
-driver's own lookups have proved reliable, and reporting the others is safe.
+An empty list may be wrong, so at first only one machine is reported, as a test.  If the driver
+still keeps that machine after this many lists, a false report has proved harmless.  The other
+machines are then reported too.
 """
 
 EMPTY_LISTING_INTERVAL = timedelta(seconds=5)
@@ -97,7 +97,8 @@ class Verdict(Struct, frozen=True, gc=False):
     """The missing leases that should be reported to the driver now."""
     disputed: tuple[AttemptIdentity, ...]
     """The attempts whose machine the provider no longer lists, although the node seems to be
-    running: it is still connected, or the driver kept it after an earlier report.
+    running.  Either the node is still connected, or the driver has kept it after its machine was
+    reported missing.
     """
 
 
@@ -213,11 +214,11 @@ def _unknown_in(listed: Sequence[ListedLease], known: Known) -> list[ListedLease
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
-    """Return whether a machine that the provider lists is one that the cluster knows.
+    """Return whether a machine that the provider lists belongs to one of the cluster's attempts.
 
-    A machine with a known attempt's name but a different id counts as a duplicate, and so as
-    unknown, only if the expected id is listed too.  Otherwise the provider may just be using two
-    ids for one machine.
+    The machine may carry a known attempt's name but an unexpected id.  If the expected id is listed
+    too, this machine is a duplicate, and the result is False.  Otherwise the result is True,
+    because the provider may use two ids for one machine.
     """
     known_id = known.get(lease.identity)
     second = known_id is not None and known_id != lease.lease.lease_id and known_id in listed

@@ -27,8 +27,9 @@ IDLE_AFTER = timedelta(minutes=5)
 IDLE_CORES, IDLE_GPU_PERCENT = 0.05, 5.0
 TICK_S = 1.0
 WATCHED_S, COSTLY_S, OTHERS_S = 5.0, 20.0, 60.0
-"""The seconds between measurements of a node's resource usage: while a user is viewing the status,
-for paid or GPU nodes, and for all other nodes.
+"""The seconds between measurements of a node's resource usage while a user is viewing the status.
+
+At other times, paid or GPU nodes use `COSTLY_S`, and all other nodes use `OTHERS_S`.
 """
 SHARE, WATCHED_SHARE = 0.0025, 0.01
 """The fraction of a CPU core that may be spent on measuring one provider's nodes: normally, and
@@ -54,12 +55,9 @@ class _Sample(Struct, frozen=True, gc=False):
     asked_at: float
     is_at_work: bool
     rounds: int
-    """The number of usage samples since the node's main command last became ready or ceased to be.
-    """
+    """The number of usage samples since the readiness of the node's command last changed."""
     since: float
-    """The time of the first usage sample since the node's main command last became ready or ceased
-    to be.
-    """
+    """The time of the first usage sample after the readiness of the node's command last changed."""
     reading: Reading | None = None
     usage: NodeUsage | None = None
     idle_since: float | None = None

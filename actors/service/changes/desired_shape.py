@@ -106,8 +106,8 @@ class DesiredShape:
         self.cluster, self._phase, self._start = cluster, phase, start
         self._providers = (start or file).providers
         self.file = self.started = file
-        """The shape file that was applied last (`file`), and the one that the reconciler started
-        with, updated with later changes to provider settings (`started`).
+        """`file` is the shape file that was applied last.  `started` is the shape file that the
+        reconciler started with, plus any later changes to provider settings.
         """
         self.lock = threading.RLock()
         self.changed: Callable[[], None] = lambda: None

@@ -32,10 +32,10 @@ from cluster_reconciler.messages import ClusterShape, ShapeRefused
 
 INTERVAL_S = 0.5
 RESTS, SHORTER_RESTS = 1, 5
-"""How many polls must find an edited shape file unchanged before it is applied: normally, and if
-the file has become shorter.
+"""The number of polls for which an edited shape file must stay unchanged before it is applied.
 
-A shorter file needs more polls, because it may be half written and yet valid.
+A file that has become shorter must wait for `SHORTER_RESTS` polls, because it may be half written
+and yet valid.
 """
 
 UNDO_WINDOW_S = 5.0
@@ -95,8 +95,8 @@ class FileWatcher:
         self._file, self._listener, self._note = file, listener, note
         self._others: tuple[str, ...] = ()
         self.used = self._content = self._read()
-        """The content of the watched files as last applied to the cluster (`used`), and as last
-        examined, whether it was applied or rejected (`_content`).
+        """`used` is the content of the watched files that was last applied to the cluster.
+        `_content` is the content that was last examined, even if it was rejected.
         """
         self.ended = threading.Event()
         """The event to set in order to stop watching."""

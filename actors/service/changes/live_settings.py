@@ -32,12 +32,14 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 def update_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
-    """Tell the providers if the edit from `old` to `new` switches `unattended = "finish"` on or
-    off.
+    """Tell the providers when an edit of the shape file turns `unattended = "finish"` on or off.
 
-    Return `start`, the settings in effect, with that change.  If the edit leaves `unattended`
-    alone, any `--unattended` option still applies.  If it replaces "finish" with a longer duration
-    than the one in effect, "finish" stays on until the reconciler restarts.
+    `old` and `new` are the file before and after the edit.  `start` has the settings in effect, and
+    an updated copy of it is returned.
+
+    An edit that leaves `unattended` alone does not override the `--unattended` option.  The
+    duration in effect cannot grow until the reconciler restarts, so "finish" stays on if the edit
+    asks for a longer duration.
     """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start
@@ -71,10 +73,10 @@ def refuse_to_move(
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
     """Return the name of a changed setting that would move the provider to another location, or
-    None.
+    None if there is no such setting.
 
-    For plug-ins and the provider kinds of version 0.2.0, only a changed `kind` counts.  Their other
-    settings take effect when the reconciler restarts.
+    Only the `kind` setting is compared for plug-ins, and for the kinds that existed in version
+    0.2.0.  Their other settings take effect when the reconciler restarts.
     """
     if old.kind != new.kind:
         return "kind"
@@ -116,10 +118,10 @@ def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
 
 
 def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> PlanReport:
-    """Return the plan with the nodes on removed hosts counted as replaced, if it would have kept
-    them.
+    """Return the plan, updated to replace the nodes whose hosts are removed from the shape file.
 
-    Nodes that must run together with them (their gang) are listed as restarted or replaced too.
+    Only nodes that the plan would have kept are affected.  The other members of their gangs are
+    listed as restarted or replaced too.
     """
     kept = {node.node for node in report.nodes if node.change == "kept"}
     moves = {host: [node for node in names if node in kept] for host, names in nodes.items()}

@@ -55,7 +55,10 @@ class ProvisioningErrors:
             )
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
-        """Explain which nodes get no machine, if there are any and the run continues regardless."""
+        """Return a message about the nodes that cannot get a machine.
+
+        Return None if there are no such nodes, or if such errors may still end the run.
+        """
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
 

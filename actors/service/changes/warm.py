@@ -36,7 +36,9 @@ _ONLY_FETCHES = re.compile(
     r"(\w+=\S* |sudo |uv |\S*python[\d.]* -m |\S*/)*(pip3? install|(conda|mamba) install|apt(-get)?"
     r"|venv|curl|wget|hf|huggingface-cli|mkdir|echo|sleep|true|(\.|source) \S*/activate)( |$)"
 )
-"""Matches commands, such as `pip install`, that read only the project files that they name."""
+"""Matches setup commands, such as `pip install`, that read no project files except those in their
+arguments.
+"""
 
 
 def why_set_up(setup: str, folder: str, edited: Sequence[str]) -> str | None:

@@ -79,8 +79,9 @@ def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | No
 
 
 def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
-    """Yield errors for groups that `budget.per_hour` blocks, or a warning if it only delays
-    jobs.
+    """Yield errors for the groups that are too expensive to start under `budget.per_hour`.
+
+    If all groups can start, yield a warning if that limit forces jobs to take turns.
     """
     if shape.budget is None or (limit := shape.budget.per_hour) is None:
         return

@@ -173,8 +173,9 @@ def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> 
 
 
 def _covers(old: Need, new: Need) -> bool:
-    """Return whether a group's demand for machines after a change (`new`) asks for nothing beyond
-    its demand before the change (`old`).
+    """Return whether a changed group needs no additional or different machines.
+
+    `old` and `new` are the group's demand for machines before and after the change.
     """
     is_alike = (old.group.provider, old.group.shape) == (new.group.provider, new.group.shape)
     return is_alike and {*new.waiting} <= {*old.waiting} and new.machines <= old.machines

@@ -57,8 +57,8 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.matrix import identity_of
 
 RETRY_TIMEOUT_S = 10.0
-"""The seconds that `up` waits for the previous run's reconciler, if that is still failing to remove
-machines, before replacing it.
+"""The seconds that `up` waits while the previous run's reconciler keeps failing to remove machines.
+After this time, `up` replaces that reconciler.
 """
 
 
@@ -74,11 +74,11 @@ def complete_ending(
     not seen them.
 
     This is needed if the reconciler was killed after the jobs ended or the budget ran out.  The
-    caller must show any returned results, and then call `mark_reported`.  If there are none, this
-    warns when a new start would repeat finished work.
+    caller must show any returned results, and then call `mark_reported`.  If there are no results
+    to show, the user is warned about any finished jobs that a new start would repeat.
 
-    With `reruns` (`up --failed`), always return None.  `named` is the run that the user has asked
-    to take over.  Raises ControlError.
+    `reruns` is set for `up --failed`, and the result is then always None.  `named` is the run that
+    the user has asked to take over.  Raises ControlError.
     """
     try:
         folder = run_identity.folder_of(loaded)
@@ -259,9 +259,8 @@ def _copy_of(job: NodeView) -> str:
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
     """Return the successful jobs that `up --failed` need not run again.
 
-    A job that runs together with others (a gang) is included only if they all succeeded.  A job
-    that depends on other groups (`after`) is included only if those need no rerun and their
-    `matrix` rows are unchanged.
+    A successful job must still run again if another member of its gang has not succeeded.  The same
+    holds if a group that it depends on (`after`) runs again or has changed `matrix` rows.
     """
     tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
     values = {str(name): row for some in tasks.values() for name, row in some.items()}

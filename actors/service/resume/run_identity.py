@@ -92,9 +92,9 @@ def is_foreign(loaded: LoadedShape, record: RunRecord) -> bool:
 def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False) -> bool:
     """Return whether the run in this folder belongs to a different project than the shape file.
 
-    Paths are compared instead of run names, because a copied project has the same name.  The file
-    must be in the same directory as the run's own, unless `applies` is set because it was given to
-    `apply`.
+    Paths are compared instead of run names, because a copied project has the same name.  By
+    default, only the directory of the run's shape file counts as its project.  The `apply`
+    subcommand sets `applies`, which accepts a file anywhere in the project.
     """
     origin = folder.origin()
     path = Path(full_name(file))

@@ -351,11 +351,11 @@ def _version_for(*states: Stored | None) -> int:
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """Return how long a background run's nodes outlive the reconciler by default: one hour, or the
-    longest job time limit if that is longer.
+    """Return the default time for which a background run's nodes keep running without a reconciler.
 
-    Jobs on rented machines are not considered.  They may use their full time limit anyway, so a
-    longer period would only add paid idle time.
+    This is the longest `time_limit` of any job, but at least one hour.  Jobs on rented machines are
+    ignored.  They may use their full time limit anyway, so a longer period would only add paid idle
+    time.
     """
     unrented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
     lifecycles = (

@@ -91,12 +91,12 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 def judge_output_folders(
     document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
 ) -> None:
-    """Check that each group's outputs can be downloaded to its `outputs_to` folder: the folder must
-    be writable, and a download must not displace any group's `workdir`.
+    """Check that each group's `outputs_to` folder is writable, and that downloads into it would not
+    move any group's `workdir`.
 
-    An unwritable folder is a fault if `refuses` is true or the path is a file, and otherwise a
-    notice.  If `is_stored()` says that the run already exists, there are only notices, so that the
-    run can still be taken over or ended.
+    An unwritable folder gives a notice, or an error if the flag `refuses` is set.  A file in place
+    of the folder gives an error.  If the run already exists (`is_stored()`), all errors become
+    notices, so that the run can still be taken over or ended.
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
@@ -133,10 +133,11 @@ def _judge_moved_workdir(
 ) -> None:
     """Report a group's `workdir` if it is inside an output folder that the run moves or deletes.
 
-    Old outputs are only moved to `earlier/`, so that case is a notice.  It is an error if other
-    nodes write outputs there, because their fetches would read the folder that took its place.
-    Old checkpoints are deleted, so that case is an error too.  The output folders of jobs that the
-    group waits for are allowed, because the group starts after they are written.
+    A `workdir` among old checkpoints is an error, because those are deleted.  A `workdir` among old
+    outputs gets a notice, because those are only moved to `earlier/`.  The notice becomes an error
+    if other nodes write outputs in that `workdir`: the wrong files would be fetched after the move.
+
+    A group may work in the outputs of a job that it waits for, because it starts after the move.
     """
     group = checked.groups[path]
     key_path, workdir = folder_of("workdir", checked, path)
@@ -323,9 +324,9 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
     """Check the settings of a group whose tasks share machines (`reuse`).
 
-    Its `setup` must not use matrix variables.  That holds even on local providers, so that a trial
-    run shows the mistake.  It should also set `parallel`, except on SSH hosts, whose capacity
-    already limits the number of machines.
+    The group's `setup` must not use matrix variables.  This is checked even on local providers, so
+    that a trial run shows the mistake.  The group should also set `parallel` to limit its number of
+    machines.  SSH hosts need no such limit, because their capacity is fixed.
     """
     uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
     used = re.findall(r"\w+", " ".join(uses))

@@ -151,8 +151,8 @@ _LISTED_MAX = 11
 """The maximum number of valid keys that the error about an unknown key lists as alternatives."""
 
 _GENERAL = (ShapeFile, RunNodeGroupSpec, BootSpec, DesiredNodeShape, ProviderEntry)
-"""The types of shape file tables in which an unknown key is looked up in `_HINTS`, the advice for
-keys that come from other tools, such as Docker Compose.
+"""The types of shape file tables whose unknown keys are looked up in `_HINTS`.  That dict has
+advice about keys from other tools, such as Docker Compose.
 """
 
 
@@ -220,7 +220,7 @@ def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | 
 def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str | None] | None:
     """Guess from its value what an unknown key was meant to be, such as `run_id` for `run = 3`.
 
-    Return a pair of suggested key and hint, one of which is None, or None if there is no guess.
+    Return `(suggested_key, None)` or `(None, hint)`.  Return None if there is no guess.
     """
     if wanted is ShapeFile and name == "run" and isinstance(value, int):
         return "run_id", None

@@ -304,9 +304,10 @@ def _has_keys(key: Key, value: object) -> bool:
 
 
 def _form(key: Key, value: object) -> tuple[type, Key]:
-    """Return the type that `key` expects for this value, and the declaration to check next.
+    """Return the type that the value must have, and the `Key` with which to validate its content.
 
-    That is the declaration of the entries for a list or dict, and otherwise that of `key` itself.
+    For a list or dict, the returned `Key` describes the entries.  For any other type, it describes
+    the value itself.
     """
     is_group_list = key.name == "groups" and type(value) is list
     wanted = key.types[1 if is_group_list else 0]

@@ -44,10 +44,11 @@ _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not
 
 
 def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
-    """Return the group with the `shape.options` that its provider ignores moved to `ignored`.
+    """Return a copy of the group, with unused options moved from `shape.options` to `ignored`.
 
-    Options that older releases ignored stay ignored, so that old files keep their meaning.  A file
-    opts in to one by setting it directly in the group or in the provider's table.
+    If older releases ignored an option for this provider, it stays unused, so that old files keep
+    their meaning.  To enable such an option, a file must set it directly in the group or in the
+    provider's table.
     """
     if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
         return group
