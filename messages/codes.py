@@ -36,11 +36,11 @@ class WaitKind(StrEnum):
     SLOT = auto()
     """The node waits for a free slot on a host."""
     CORDONED_SLOT = auto()
-    """The node waits for a slot, and a drained host has one.  Run `hosts resume` to use it."""
+    """The node waits for a slot on a host that is out of use.  Run `hosts resume` to use it."""
     GPUS = auto()
     """The node waits for GPUs that others are using."""
     CORDONED_GPUS = auto()
-    """The node waits for GPUs, and a drained host has them.  Run `hosts resume` to use them."""
+    """The node waits for GPUs on a host that is out of use.  Run `hosts resume` to use them."""
     ATTEMPT_ID = auto()
     """The run has used up all attempt ids, so the node waits for ever."""
     GIVEN_UP = auto()
