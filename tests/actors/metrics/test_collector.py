@@ -17,6 +17,7 @@ from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import Trigger
 from tests.kits.decider.lives_kit import job, service
+from tests.kits.hangs import releasing
 from tests.kits.metrics_kit import (
     MeasuringProvider,
     collected,
@@ -24,7 +25,7 @@ from tests.kits.metrics_kit import (
     promtool,
 )
 from tests.kits.runtime.cluster_kit import identity, start, started
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -126,8 +127,8 @@ def test_metrics_report_a_failing_rolling_update_as_stalled():
 def test_metrics_count_finished_failed_and_running_provider_calls():
     provider, create = MemoryProvider(), {"provider": "memory", "operation": "create_lease"}
     provider.script.create("g-0").refuse("a secret reason", times=2)
-    stuck = provider.script.create("g-1").hang()
-    with start(provider, count=2, lease_check=0.01) as cluster:
+    stuck = provider.script.create("g-1").hang(limit=NEVER)
+    with start(provider, count=2, lease_check=0.01) as cluster, releasing(stuck):
         stuck.wait_until_reached()
         until(lambda: cluster.status().counts.ready == 1, "g-0 runs")
         during = collected(cluster)

@@ -24,6 +24,7 @@ from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, ShapeRefused
 from tests.kits.clocks import SteppedClock
+from tests.kits.hangs import releasing
 from tests.kits.log_kit import logged
 from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started, wait_for_threads
 from tests.kits.trace.replay_kit import proved
@@ -61,14 +62,13 @@ def test_two_concurrent_cluster_close_calls_both_return_only_after_the_machines_
 def test_a_close_without_a_drain_ends_the_drain_of_another_thread():
     provider = MemoryProvider()
     cluster = started(provider)
-    hang = provider.script.destroy("g-0").hang()
-    with ThreadPoolExecutor() as pool:
+    hang = provider.script.destroy("g-0").hang(limit=NEVER)
+    with ThreadPoolExecutor() as pool, releasing(hang):
         draining = pool.submit(cluster.close)
         assert hang.wait_until_reached()
         cluster.close(drain=False)
         with pytest.raises(DrainIncomplete) as raised:
             draining.result(timeout=DEADLINE_S)
-        hang.release()
     assert [left.node for left in raised.value.left] == ["g-0"]
 
 
@@ -230,9 +230,9 @@ def test_a_trace_with_an_operation_that_timed_out_replays_identically(tmp_path, 
     clock = SteppedClock()
     clock.drive_clusters(monkeypatch)
     provider, trace = MemoryProvider(), tmp_path / "trace.jsonl"
-    hang = provider.script.create("g-1").hang()
+    hang = provider.script.create("g-1").hang(limit=NEVER)
     retry = replace(QUICK, operation_timeout=NEVER, seed=5)
-    with start(provider, count=2, retry=retry, trace=trace) as cluster:
+    with start(provider, count=2, retry=retry, trace=trace) as cluster, releasing(hang):
         assert hang.wait_until_reached()
         until(lambda: cluster.status().counts.ready == 1, "the other node runs")
         clock.advance(NEVER_S)

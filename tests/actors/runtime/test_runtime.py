@@ -27,6 +27,7 @@ from cluster_reconciler.messages import (
     ShapeError,
     ShapeRefused,
 )
+from tests.kits.hangs import releasing
 from tests.kits.runtime.cluster_kit import (
     QUICK,
     first,
@@ -36,7 +37,7 @@ from tests.kits.runtime.cluster_kit import (
     started,
     wait_for_threads,
 )
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -145,8 +146,8 @@ def test_drain_reports_a_machine_that_cannot_be_destroyed():
 
 def test_a_hanging_create_does_not_delay_other_nodes():
     provider = MemoryProvider()
-    hang = provider.script.create("g-0").hang()
-    with start(provider, count=5) as cluster:
+    hang = provider.script.create("g-0").hang(limit=NEVER)
+    with start(provider, count=5) as cluster, releasing(hang):
         until(lambda: cluster.status().counts.ready == 4, "the other four")
         with pytest.raises(NotConverged, match="4 of 5 nodes are running"):
             cluster.wait_converged(timeout=0.1)

@@ -12,7 +12,7 @@ from cluster_reconciler.executors import SubmissionRefused
 from cluster_reconciler.messages import Disposition, EffectError, LeaseCreated
 from tests.kits.executors_kit import Rig
 from tests.kits.executors_kit import create as create_on
-from tests.kits.waiting import DEADLINE, DEADLINE_S, until
+from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER, until
 
 
 class Threads(Rig):
@@ -60,7 +60,7 @@ def test_operations_of_different_attempts_run_concurrently(threads):
 
 
 def test_a_hanging_create_blocks_only_its_own_attempt_and_its_machine_is_adopted_later(threads):
-    stuck, submit = threads.create().hang(), threads.executors.submit
+    stuck, submit = threads.create().hang(limit=NEVER), threads.executors.submit
     submit(create(1))
     assert stuck.wait_until_reached(DEADLINE)
 
@@ -107,7 +107,7 @@ def test_executor_threads_exit_when_their_attempts_finish(threads):
 
 
 def test_closing_executors_returns_the_operations_that_are_still_running(threads):
-    stuck = threads.create().hang()
+    stuck = threads.create().hang(limit=NEVER)
     threads.executors.submit(create(1))
     assert stuck.wait_until_reached(DEADLINE)
     [running] = threads.executors.close(timedelta(0))

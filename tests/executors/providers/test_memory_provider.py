@@ -19,7 +19,8 @@ from cluster_reconciler.messages import (
     SwactorJoined,
 )
 from tests.kits.executors_kit import FACTS, FOUND, IDENTITY, RUN, T0, session, spec, ticket
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.hangs import releasing
+from tests.kits.waiting import DEADLINE_S, NEVER
 
 SECOND = timedelta(seconds=1)
 WAITING = BootstrapStage.WAITING_FOR_SWACTOR_JOIN
@@ -172,14 +173,15 @@ def test_memory_provider_simulates_machine_loss_and_outside_removal(machines):
 
 
 def test_a_scripted_hang_ends_when_the_script_is_cleared_or_its_limit_passes(machines):
-    stuck = machines.script.create().hang_after_effect()
+    stuck = machines.script.create().hang_after_effect(limit=NEVER)
     caller = threading.Thread(target=machines.create)
-    caller.start()
-    assert stuck.wait_until_reached()
-    assert machines.world.live == {IDENTITY}
-    machines.script.clear()
-    caller.join(DEADLINE_S)
-    assert not caller.is_alive()
+    with releasing(stuck):
+        caller.start()
+        assert stuck.wait_until_reached()
+        assert machines.world.live == {IDENTITY}
+        machines.script.clear()
+        caller.join(DEADLINE_S)
+        assert not caller.is_alive()
     machines.script.create().hang(limit=timedelta(0))
     with pytest.raises(TimeoutError, match="nobody released"):
         machines.create("g-1", 2)

@@ -9,9 +9,10 @@ from cluster_reconciler.actors import DrainIncomplete
 from cluster_reconciler.actors.runtime.monitors import leases as checks
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
+from tests.kits.hangs import releasing
 from tests.kits.runtime.cluster_kit import identity, nodes, started
 from tests.kits.runtime.leases import make
-from tests.kits.waiting import DEADLINE_S, NEVER_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -58,7 +59,7 @@ def test_a_drain_succeeds_with_a_warning_when_its_check_for_leftover_machines_fa
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
         if hangs:
-            provider.script.list().hang()
+            provider.script.list().hang(limit=NEVER)
         else:
             provider.script.list().fail(OSError("down"))
         cluster.drain()
@@ -87,13 +88,12 @@ def test_closing_the_cluster_unblocks_a_drain_that_waits_for_a_hanging_check_for
     cluster = started(provider)
     events = cluster.events()
     provider.close = lambda: None  # So that nothing releases the call.
-    hang = provider.script.list().hang()
-    with ThreadPoolExecutor() as threads:
+    hang = provider.script.list().hang(limit=NEVER)
+    with ThreadPoolExecutor() as threads, releasing(hang):
         draining = threads.submit(cluster.drain)
         assert hang.wait_until_reached()
         cluster.close(drain=False)
         draining.result(timeout=DEADLINE_S)
-    hang.release()
     assert any("closed before the answer" in event.text for event in events)
 
 

@@ -8,9 +8,10 @@ from cluster_reconciler.actors.testing.words import at, group, shape
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import LeaseCreated, LeaseFacts, SshEndpoint, SwactorJoined
+from tests.kits.hangs import releasing
 from tests.kits.log_kit import logged
 from tests.kits.runtime.cluster_kit import identity, nodes, start, started
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER, until
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
@@ -81,8 +82,8 @@ def test_a_node_given_another_nodes_machine_fails_without_destroying_the_machine
 
 def test_a_machine_can_be_reused_after_its_previous_node_is_gone():
     provider = OneHost()
-    hang = provider.script.destroy("g-0").hang()
-    with started(provider) as cluster:
+    hang = provider.script.destroy("g-0").hang(limit=NEVER)
+    with started(provider) as cluster, releasing(hang):
         cluster.update_desired(shape(group("other"), generation=2))
         assert hang.wait_until_reached()
         until(lambda: "which g-0 still has" in str(cluster.status()), "the refusal")

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.actors.trace.replay import Replay
 from cluster_reconciler.executors.provider import LeaseState
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
+from tests.kits.hangs import releasing
 from tests.kits.runtime.cluster_kit import QUICK, identity, nodes, start
 from tests.kits.runtime.keeping import Keeping
 from tests.kits.waiting import DEADLINE_S, NEVER, until
@@ -136,14 +137,14 @@ def test_takeover_keeps_a_machine_with_an_unrecognized_spec_checksum_but_replace
 def test_a_takeover_destroys_duplicate_machines_in_parallel_while_the_node_runs(run):
     for attempt in (1, 2, 3):
         run.provider.create_lease(identity("g-0", attempt), nodes(1).expand()["g-0"])
-    hang = run.provider.script.destroy("g-0").hang(times=2)
+    hang = run.provider.script.destroy("g-0").hang(times=2, limit=NEVER)
 
-    cluster = run.start(nodes(1))
+    with releasing(hang):
+        cluster = run.start(nodes(1))
 
-    until(lambda: len(run.provider.world.calls(CallKind.DESTROY_LEASE)) == 2, "both")
-    until(lambda: cluster.status().counts.ready, "the node")
-    assert len(cluster.possibly_left()) == 3
-    hang.release()
+        until(lambda: len(run.provider.world.calls(CallKind.DESTROY_LEASE)) == 2, "both")
+        until(lambda: cluster.status().counts.ready, "the node")
+        assert len(cluster.possibly_left()) == 3
     assert run.attempts() == [3]
     assert run.provider.world.live == {identity("g-0", 3)}
 
