@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
 
@@ -11,7 +10,7 @@ import pytest
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets
 from cluster_reconciler.messages import BootSpec
 from tests.kits.cli.process_kit import MODULE, command
-from tests.kits.waiting import until
+from tests.kits.waiting import NEVER_S, until
 
 __all__ = ["command"]
 
@@ -30,6 +29,15 @@ SHAPE = 'run_id = 7\n[retry]\ninitial_delay = "1h"\n' + "".join(
     GROUP.format(name, boot) for name, boot in BOOTS.items()
 )
 SECRETS = ("hunter2secret", "8839201775", "pwpw12345", "kkkk12345", "tttt12345")
+WITH_STEPPED_TIMEOUT = f"""
+import os, sys, time
+from cluster_reconciler.actors.cli.program import run
+from cluster_reconciler.actors.service import startup
+
+startup.monotonic = lambda: time.monotonic() + ({NEVER_S} if os.path.exists("expired") else 0)
+sys.exit(run())
+"""
+"""The command line, in which the timeout of `up` passes when the file `expired` appears."""
 
 
 def test_literal_secrets_are_found_in_the_command_its_arguments_and_its_checks():
@@ -57,7 +65,9 @@ def test_a_secret_written_in_the_shape_file_appears_in_no_output_log_or_state_fi
 ):
     # given nodes that fail, when all that there is about them is printed
     (tmp_path / "shape.toml").write_text(SHAPE)
-    up = command("up", "shape.toml", "-vvv", "--log", "log.txt", "--trace", "run.jsonl", *form)
+    once = "up", "shape.toml", "--once", "--timeout", f"{NEVER_S:g}s"
+    verbose = "-vvv", "--log", "log.txt", "--trace", "run.jsonl"
+    up = command(*once, *verbose, *form, program=("-c", WITH_STEPPED_TIMEOUT))
 
     def ask(*words):
         env = os.environ | {"XDG_STATE_HOME": str(up.state)}
@@ -72,8 +82,8 @@ def test_a_secret_written_in_the_shape_file_appears_in_no_output_log_or_state_fi
 
     until(lambda: failed_nodes() == {f"{group}-0" for group in BOOTS}, lambda: up.errors)
     timed_out = ask("wait", "--timeout", "1ms", *form)
-    up.send(signal.SIGINT)
-    up.wait()
+    (tmp_path / "expired").touch()
+    assert up.wait() == 4
     told = {"up": up.out + up.errors, "wait": timed_out.stdout + timed_out.stderr}
     for words in ["trace", "run.jsonl"], ["trace", "run.jsonl", "--summary"]:
         run = command(*words, *form)

@@ -7,6 +7,8 @@ import shlex
 import signal
 import socket
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -145,15 +147,40 @@ def test_exec_on_a_failed_job_suggests_a_change_to_the_jobs_command_after_which_
         until(lambda: connect().exec("job-0", ["cat", "core"]).stdout == "trace\n")
 
 
-def test_exec_json_reports_each_nodes_result_when_one_node_times_out(user):
-    script = "cat mark; [ $(cat mark) = w-0 ] || exec sleep 300"
+def test_exec_json_reports_each_nodes_result_when_one_node_times_out(
+    user, tmp_path, monkeypatch, capfd
+):
+    # given a command that ends on w-0 and hangs on w-1
+    hanging = tmp_path / "hanging"
+    script = f"cat mark; [ $(cat mark) = w-0 ] && exit; touch {hanging}; exec sleep 300"
+    timers = []
 
-    done = user("exec w --json --timeout 10s -- sh -c", script, code=125)
+    class RecordedTimer(threading.Timer):
+        def start(self):
+            timers.append(self)
 
-    report = json.loads(done.out)
+    def fire_the_remaining_timer():
+        until(lambda: hanging.exists() and len(timers) == 2, "both commands have started")
+        until(lambda: any(timer.finished.is_set() for timer in timers), "w-0 has ended")
+        [remaining] = (timer for timer in timers if not timer.finished.is_set())
+        remaining.function()
+
+    monkeypatch.setattr(threading, "Timer", RecordedTimer)
+
+    # when
+    with ThreadPoolExecutor() as pool:
+        firing = pool.submit(fire_the_remaining_timer)
+        code = main(["exec", "w", "--json", "--timeout", "1h", "--", "sh", "-c", script])
+        firing.result()
+
+    # then
+    out, errors = capfd.readouterr()
+    report = json.loads(out)
     found = [(one["exit_code"], one["stdout"], one["timed_out"]) for one in report["results"]]
     assert (found, report["exit_code"]) == ([(0, "w-0\n", False), (None, "w-1\n", True)], 125)
-    assert "w-1: stopped after 10s" in done.said
+    assert code == 125
+    assert "w-1: stopped after 1h" in errors
+    assert all(3600 - DEADLINE_S < timer.interval <= 3600 for timer in timers)
 
 
 def test_exec_allocates_a_terminal_with_the_lowercase_t_flag_and_none_with_the_uppercase_t_flag(

@@ -12,8 +12,8 @@ from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
-NIGHT_S = 30
-SHAPE = f"""
+TIMEOUT_S = 5
+SHAPE = """
 name = "night"
 unattended = "finish"
 [groups.job]
@@ -22,12 +22,26 @@ count = 2
 together = true
 restart = "never"
 outputs = ["model"]
-fetch_timeout = 5
+fetch_timeout = {timeout}
 command = '''
-echo training; sleep {NIGHT_S - 10}
+echo training; until test -e {folder}/go; do sleep 0.1; done
 test $RANK = 1 || echo weights >model
+touch {folder}/ended-$RANK
 '''
 """
+POD_FOLDER = "/cluster-reconciler"
+
+
+def finish_training(alice):
+    """Let both members of the gang end, and wait until they have."""
+    cluster = alice.cluster
+    if alice.is_slurm:
+        (cluster.home / "go").touch()
+        until(lambda: len([*cluster.home.glob("ended-*")]) == 2, "both members end")
+    else:
+        script = f"cd {POD_FOLDER}; touch go; until test -e ended-?; do sleep 0.1; done"
+        for pod in cluster.pods():
+            cluster.admin("exec", pod, "--", "sh", "-c", script)
 
 
 @pytest.mark.parametrize("kind", ["kubernetes", *proofs("slurm")])
@@ -37,15 +51,17 @@ def test_a_gang_finishes_without_its_reconciler_and_its_outputs_are_fetched_late
 ):
     with alice_on(kind, tmp_path) as alice:
         # given a gang that has no second try, and whose machines wait only briefly otherwise
-        alice.write(SHAPE)
+        alice.write(SHAPE.format(timeout=TIMEOUT_S, folder="~" if alice.is_slurm else POD_FOLDER))
         with (alice.folder / "cluster.toml").open("a") as file:
-            file.write("lost_after = 5\n")
+            file.write(f"lost_after = {TIMEOUT_S}\n")
         up = alice.up("--logs")
         until(lambda: alice.log.read_text().count("| training") == 2, "it trains")
 
-        # when
+        # when the job outlasts `lost_after`, and its outputs outlast `fetch_timeout`
         os.kill(up.pid, number)
-        time.sleep(NIGHT_S)
+        time.sleep(4 * TIMEOUT_S)
+        finish_training(alice)
+        time.sleep(2 * TIMEOUT_S)
 
         # then
         if number == signal.SIGSTOP:
