@@ -152,7 +152,6 @@ def test_takeover_of_a_running_slurm_gang_restarts_no_member_even_if_one_has_alr
     assert (alice.cluster.record(job), alice.left()) == (("COMPLETED", "0:0"), [])
 
 
-@proof
 @pytest.mark.parametrize("provider", ["", "state_dir = '/dev/shm/own'"])
 def test_no_member_starts_its_command_until_every_setup_has_succeeded(alice, provider):
     # given a setup that fails once, with and without a shared disk

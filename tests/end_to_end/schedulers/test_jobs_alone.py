@@ -448,7 +448,6 @@ def test_a_slurm_job_cancelled_before_its_start_instructions_were_stored_reruns_
     assert (up.outer.wait(DEADLINE_S), runs(alice)) == (0, ["command"])
 
 
-@proof
 def test_a_setup_that_outlasts_the_wall_time_uses_up_a_try(alice):
     setup = "echo setup >>~/runs; sleep 600"
     write(alice, f'time = "1m"\nsetup = "{setup}"\ncommand = "true"\nrestart = "never"')

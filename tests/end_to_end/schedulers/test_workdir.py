@@ -29,7 +29,6 @@ def test_slurm_jobs_with_a_workdir_run_in_the_project_folder_and_only_files_they
         assert alice.left() == []
 
 
-@pytest.mark.proof
 def test_tasks_on_a_reused_machine_leave_their_files_in_the_workdir(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
         line = "echo $SLURM_JOB_ID >$CLUSTER_RECONCILER_NODE.id"

@@ -306,7 +306,7 @@ def test_paid_conformance_reports_broken_cuda_and_failed_timers_without_secrets(
     assert not project.fake.existing()
 
 
-@pytest.mark.proof
+@pytest.mark.server
 def test_the_conformance_check_of_a_broken_shutdown_timer_fails_even_if_the_machine_list_is_empty(
     project,
 ):

@@ -1,7 +1,7 @@
 """The calls to kubectl and the starts of pods, with made-up answers."""
 
 import json
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -267,3 +267,50 @@ def test_pod_grace_period_adds_time_to_fetch_outputs_to_the_stop_time(server, ou
     server.machines().create("p", TAGS, SHAPE)
 
     assert server.pods["p"]["spec"]["terminationGracePeriodSeconds"] == seconds
+
+
+def job_pod(server, *, finishes, time_limit=None):
+    """Create the pod of a job, with or without `unattended = "finish"`."""
+    server.boot = BootSpec(lifecycle=Lifecycle(restart="never", time_limit=time_limit))
+    machines = server.machines()
+    machines.finishes_jobs = lambda: finishes
+    machines.create("p", TAGS, SHAPE)
+    return machines, server.pods["p"]
+
+
+def stuck_terminating(pod, *, hours):
+    since = datetime.now(UTC) - timedelta(hours=hours)
+    pod["metadata"] |= {"deletionTimestamp": since.isoformat(), "namespace": "lab"}
+    return pod
+
+
+@pytest.mark.parametrize(("at_creation", "now"), [(True, True), (True, False), (False, True)])
+def test_a_stuck_pod_is_not_force_deleted_if_its_job_may_finish_unattended(
+    server, at_creation, now
+):
+    machines, pod = job_pod(server, finishes=at_creation)
+    machines.finishes_jobs = lambda: now
+
+    with pytest.raises(ProviderError, match="whose job may still run"):
+        machines._force_if_due(stuck_terminating(pod, hours=1000))
+
+    assert [*server.pods] == ["p"]
+
+
+def test_a_stuck_pod_of_an_unattended_job_is_force_deleted_only_after_its_time_limit(server):
+    machines, pod = job_pod(server, finishes=True, time_limit=timedelta(hours=2))
+
+    with pytest.raises(ProviderError, match="is removed by force after"):
+        machines._force_if_due(stuck_terminating(pod, hours=1))
+    assert [*server.pods] == ["p"]
+
+    machines._force_if_due(stuck_terminating(pod, hours=3))
+    assert not server.pods
+
+
+def test_without_finish_the_stuck_pod_of_a_job_is_force_deleted(server):
+    machines, pod = job_pod(server, finishes=False)
+
+    machines._force_if_due(stuck_terminating(pod, hours=1))
+
+    assert not server.pods

@@ -452,7 +452,6 @@ def test_pods_end_without_a_reconciler_and_gc_removes_them(project):
     assert not project.cluster.pods()
 
 
-@proof
 @pytest.mark.timeout(300)
 def test_a_pod_on_an_unresponsive_host_is_force_deleted_only_after_its_command_stops(project):
     template = project.template(terminationGracePeriodSeconds=1)

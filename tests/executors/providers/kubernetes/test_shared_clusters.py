@@ -330,9 +330,13 @@ def test_a_pod_over_its_storage_limit_suggests_the_disk_key_and_succeeds_with_th
     assert project.process.wait(DEADLINE_S) == 0
 
 
-@proof
-def test_only_job_pods_opt_out_of_autoscaler_disruption(project):
-    project.write(job=f"{JOB}\ncommand = '{UNTIL_GO}'", web=SERVICE)
+@pytest.mark.parametrize(
+    ("provider", "safe_to_evict"), [("", None), (WRAPPED, "false")], ids=["bare", "wrapped"]
+)
+def test_only_job_pods_opt_out_of_autoscaler_disruption(project, provider, safe_to_evict, request):
+    if provider == WRAPPED:
+        request.getfixturevalue("owners_only")
+    project.write(provider=provider, job=f"{JOB}\ncommand = '{UNTIL_GO}'", web=SERVICE)
 
     project.up()
     project.says("| started", 2)
@@ -340,6 +344,9 @@ def test_only_job_pods_opt_out_of_autoscaler_disruption(project):
     (_, of_job), (_, of_web) = sorted(project.cluster.pods().items())
     assert of_job["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
     assert "karpenter.sh/do-not-disrupt" not in of_web["metadata"]["annotations"]
+    key = "cluster-autoscaler.kubernetes.io/safe-to-evict"
+    assert of_job["metadata"]["annotations"].get(key) == safe_to_evict
+    assert key not in of_web["metadata"]["annotations"]
 
 
 @proof

@@ -7,7 +7,7 @@ from tests.kits.schedulers.slurm_kit import project
 from tests.kits.waiting import until
 
 __all__ = ["project"]
-pytestmark = [pytest.mark.proof, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 
 FINISH = 'unattended = "finish"'
 JOB = """

@@ -190,7 +190,6 @@ def test_a_job_continues_from_its_checkpoint_when_its_offline_vast_host_returns(
     assert not fake.existing()
 
 
-@pytest.mark.proof
 def test_a_shorter_fetch_timeout_replaces_a_kept_offline_vast_machine(project):
     rental = kept_offline_rental(project)
 
@@ -203,7 +202,6 @@ def test_a_shorter_fetch_timeout_replaces_a_kept_offline_vast_machine(project):
     assert not project.fake.existing()
 
 
-@pytest.mark.proof
 def test_abandoning_outputs_destroys_a_kept_offline_vast_machine(project):
     kept_offline_rental(project)
 
