@@ -13,10 +13,12 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.executors.node.keeper import timer
 from tests.kits.clouds.ec2_kit import project_at_ec2
+from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.variants import proofs
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 ON_VAST = pytest.mark.parametrize("cloud", ["vast", *proofs("ec2")], indirect=True)
@@ -100,6 +102,12 @@ def cloud(request, tmp_path):
             end_reconciler(project)
 
 
+@pytest.fixture
+def paused_timers(cloud):
+    """Let the machines' shutdown timers fire only when the test advances them."""
+    cloud.fake.rack.pauses_uptime = True
+
+
 def end_reconciler(project):
     """Kill a background reconciler, which would outlive a failed test."""
     for path in project.folder.parent.glob("state/cluster-reconciler/runs/*"):
@@ -125,7 +133,10 @@ def leave(cloud, how):
 def end_and_stop(cloud, box, code=0):
     """Let the job exit with `code`, and wait until its machine has stopped itself."""
     box.run(f"echo {code} >/run/code")
-    until(cloud.is_stopped, "the machine stops")
+    if box.paused_uptime is None:
+        until(cloud.is_stopped, "the machine stops")
+    else:
+        expire_timers([box], cloud.is_stopped, within=STATED_S)
 
 
 def morning(cloud, how):
@@ -164,6 +175,7 @@ def slow_link(box):
     ],
     indirect=["cloud"],
 )
+@pytest.mark.usefixtures("paused_timers")
 def test_an_unattended_job_runs_once_and_its_result_is_fetched_from_the_stopped_machine(cloud, how):
     box = start(cloud)
     assert "5s later its machine stops, and keeps the results" in cloud.project.said()
@@ -173,13 +185,14 @@ def test_an_unattended_job_runs_once_and_its_result_is_fetched_from_the_stopped_
     code, said = morning(cloud, how)
 
     assert code == 0, said
-    assert_collected(cloud)  # On a loaded computer, a late renewal may have let it stop once more.
+    assert_collected(cloud)
     assert not re.search("failed|restart|to replace", said), said
     assert how == "frozen" or "rents 1 machine" not in said, said
 
 
 def freeze_keeper(box):
     """Stop the keeper's process, and return its pid on the machine."""
+    until(lambda: box.read(timer.JOB).strip(), "the keeper has told the timer about its job")
     found = box.run("""grep -rhos '"keeper": *[0-9]*' --include state.json ~ /home""")
     pid = found.split(":")[-1]
     box.run(f"kill -STOP {pid}")
@@ -187,12 +200,14 @@ def freeze_keeper(box):
 
 
 @ON_VAST
+@pytest.mark.usefixtures("paused_timers")
 def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}")
     leave(cloud, "killed")
 
-    keeper, frozen_at = freeze_keeper(box), time.time()
-    until(lambda: time.time() > frozen_at + 3 * STATED_S, "its last renewal is long over")
+    keeper = freeze_keeper(box)
+    box.advance(3 * STATED_S)
+    await_timer_check(box)
 
     assert not cloud.is_stopped()
     box.run(f"kill -CONT {keeper}")
@@ -202,15 +217,21 @@ def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
 
 
 @ON_EC2
+@pytest.mark.usefixtures("paused_timers")
 def test_a_machine_with_a_frozen_keeper_stops_at_the_jobs_time_limit(cloud):
     began_at = time.time()
-    box = start(cloud, f"restart = 'never'\n{OUTPUTS}time_limit = '25s'")
+    box = start(cloud, f"restart = 'never'\n{OUTPUTS}time_limit = '{NEVER_S:g}s'")
     leave(cloud, "killed")
 
     freeze_keeper(box)
+    used_s = int(time.time() - began_at) + 1
 
+    box.advance(int(NEVER_S) - used_s)
+    await_timer_check(box)
+    assert box.is_on and not cloud.stops()
+
+    box.advance(used_s + 2 * STATED_S)
     until(cloud.is_stopped, "the time limit is reached")
-    assert cloud.stops()[0] >= began_at + 25
 
 
 @ON_VAST
@@ -256,6 +277,7 @@ def test_a_machine_powered_off_for_a_long_time_leaves_enough_budget_for_the_queu
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("is_away", [*proofs(False), True], ids=["watched", "takeover"])
+@pytest.mark.usefixtures("paused_timers")
 def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is_away):
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
@@ -280,6 +302,7 @@ def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is
 
 @pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
 @pytest.mark.parametrize("top", [*proofs(""), "unattended = 'finish'"], ids=["default", "finish"])
+@pytest.mark.usefixtures("paused_timers")
 def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
     cloud.fake.allowed.discard("ec2:StopInstances")
     cloud.write(f"{top}\n{BUDGET}", f"command = 'echo ran >model'\n{RETRIES}")
@@ -291,6 +314,7 @@ def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
+@pytest.mark.usefixtures("paused_timers")
 def test_apply_command_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
     box, project = start(cloud), cloud.project
     cloud.write("unattended = 'finish'", JOB + RETRIES)
@@ -305,6 +329,7 @@ def test_apply_command_refuses_to_remove_the_only_cost_limit_of_an_unattended_jo
 
 @ON_EC2
 @pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
+@pytest.mark.usefixtures("paused_timers")
 def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outputs):
     box = start(cloud, f"restart = 'never'\ntime_limit = '1h'\n{outputs}", top="")
     leave(cloud, "killed")
@@ -333,6 +358,7 @@ def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cl
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("cause", ["taken", *proofs("broken")])
+@pytest.mark.usefixtures("paused_timers")
 def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(cloud, cause):
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
@@ -357,6 +383,7 @@ def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(clou
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
+@pytest.mark.usefixtures("paused_timers")
 def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, outputs):
     box = start(cloud, f"restart = 'on-failure'\n{outputs}")
     leave(cloud, "killed")
@@ -453,6 +480,7 @@ def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(
 
 
 @ON_EC2
+@pytest.mark.usefixtures("paused_timers")
 def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops(cloud):
     box, project = start(cloud), cloud.project
     box.run("kill -STOP $(pidof sshd sshd-session)")
