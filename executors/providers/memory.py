@@ -138,8 +138,8 @@ class MemoryProvider:
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Assign an existing machine of a pool to a task.  The task's lease is created later, by
-        its first call of `lookup_endpoint`.
+        """Assign an existing machine of a pool to a task.  The task gets its lease later, when
+        `lookup_endpoint` is first called for the task.
         """
         self._lent[identity] = place
         self.turns[place.lease_id] = Turn(identity, digest_of(spec), place)

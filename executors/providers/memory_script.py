@@ -25,8 +25,8 @@ from cluster_reconciler.messages import AttemptIdentity, Disposition, EndpointLo
 
 Effect = Callable[[], object]
 Fault = Callable[[Call, Effect], object]
-"""A function that replaces a provider call.  It may run the call's real effect, and returns or
-raises what the caller gets.
+"""A function that a test substitutes for a provider call.  It gets the call, and a function that
+performs the real operation.  Its result or exception goes to the provider's caller.
 """
 
 HANG_LIMIT = timedelta(seconds=60)
@@ -180,7 +180,9 @@ class CallScript:
         return hang
 
     def answer(self, value: object, *, times: int | None = 1, effect: bool = False) -> None:
-        """Make matching calls return `value`.  They also take effect only if `effect` is set."""
+        """Make matching calls return `value`.  With `effect`, they perform the real operation
+        first.
+        """
 
         def fault(_call: Call, act: Effect) -> object:
             if effect:

@@ -15,8 +15,10 @@ VARIABLE = "SSH_AUTH_SOCK"
 _LINK = "ssh-agent"
 
 _runs: dict[Path, Callable[[], str]] = {}
-"""The run folders in which CLI commands leave a symlink to their ssh-agent for this process.  Each
-maps to a function that returns such a command to suggest to the user.
+"""The run folders in which this process looks for a symlink to the user's ssh-agent.
+
+Each folder maps to a function that returns a hint for the user: a CLI command that creates the
+symlink.
 """
 
 
@@ -29,8 +31,8 @@ class Agent(NamedTuple):
 
 
 def offer(run_folder: Path) -> None:
-    """Let the run's reconciler use this process's ssh-agent, if it is running, by linking to its
-    socket from the run's folder.
+    """Share this process's ssh-agent with the run's reconciler, by creating a symlink to the
+    agent's socket in `run_folder`.  Do nothing if no ssh-agent is running.
     """
     path = os.path.abspath(os.environ.get(VARIABLE) or os.devnull)
     link = run_folder / _LINK
@@ -42,9 +44,10 @@ def offer(run_folder: Path) -> None:
 
 
 def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
-    """Let this reconciler use the ssh-agents that later CLI commands link to from the run's folder.
+    """Make this reconciler look in `run_folder` for a symlink to the user's ssh-agent.  Later CLI
+    commands create that symlink.
 
-    `hint` returns such a command, to suggest to the user when an ssh-agent is needed.
+    `hint` returns the CLI command to suggest to the user when an ssh-agent is needed.
     """
     for ended in [folder for folder in _runs.copy() if not folder.exists()]:
         _runs.pop(ended, None)

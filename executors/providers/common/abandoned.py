@@ -37,9 +37,9 @@ class Abandoned(set[str]):
         self.reload({})
 
     def reload(self, machine: Mapping[str, Any]) -> None:
-        """Read the list of abandoned directories from disk again, because another process may have
-        changed it.  A stale name could belong to a new node by now.
+        """Read this host's abandoned directories from the local disk again.
 
+        Another process may have removed a directory since, and a new node may now use its name.
         `machine` has the aliases and root folder that the host has reported, or is empty.
         """
         self.difference_update(directory.name for directory in self._stored)

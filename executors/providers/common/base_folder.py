@@ -36,8 +36,8 @@ class Base(Struct, frozen=True):
     file then changes it in both folders.
     """
     known: Mapping[str, tuple[int, ...]] = {}
-    """The inode, size and times that each local file had after an earlier transfer, keyed by the
-    sender's content id.  A file that still matches is reused without comparing its content.
+    """Maps the content id of each previously downloaded file to the inode, size and times of its
+    local copy.  A copy whose values are unchanged is reused without being read.
     """
 
 

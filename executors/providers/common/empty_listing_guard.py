@@ -26,8 +26,8 @@ class EmptyListingGuard:
 
     @property
     def is_on(self) -> bool:
-        """Return whether the guard is active: the provider lists no machines, and at least one has
-        been treated as lost to test whether that is true.
+        """Return whether any machine has been treated as lost since the provider's machine list
+        became empty.
         """
         return bool(self.tried)
 

@@ -26,10 +26,10 @@ _FOR_READERS = re.compile(r'(?ms)^ *""".*?"""\n|  # [^\n]*|^\n')
 
 
 def first_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
-    """Return the command that runs as process 1 of a pod, or that a batch script executes.
+    """Return the command line of the main process of a pod or Slurm job.
 
-    `python` is the provider's setting, which a shell expands.  The process exits after `timeout`
-    seconds if no reconciler connects.  A reconciler that starts a command sets its own timeout.
+    The process exits if no reconciler connects within `timeout` seconds.  A reconciler replaces
+    that timeout when it starts a command.  `python` is expanded by a shell.
     """
     return *_run(python, "batch.first_process"), _key(name), f"{timeout:.1f}"
 
@@ -44,7 +44,7 @@ def unused_timeout(unattended: float, poll_interval: float) -> float:
 
 
 def handover_words(python: str, name: str) -> tuple[str, ...]:
-    """Return a command prefix that has the rest of the command line run as a child of the main
+    """Return a prefix for a command line, which makes the command run as a child of the main
     process of the job or pod `name`.
     """
     return *_run(python, "batch.handover"), _key(name)

@@ -18,10 +18,10 @@ their names, separated by spaces.
 """
 
 SAME_FOLDER = "/."
-"""The suffix that is added to a remote node's `workdir` if the user wrote it as a relative path.
+"""The suffix that marks a remote node's `workdir` as written with a relative path.
 
-It demands that the remote machine sees the user's local folder through a shared disk, and not a
-possibly outdated copy at the same path.
+Such a `workdir` must be the user's local folder, seen through a shared disk.  A copy at the same
+path is not accepted, because it may be outdated.
 """
 
 OF_REMOTE = ("workdir",)

@@ -75,8 +75,8 @@ GIVE_UP_S = 20.0
 the files that have fully arrived.
 """
 STAGED, FLUSH_BYTES = staging.STAGED, CHECK_BYTES
-"""The name prefix of a fetch's temporary folder, and the bytes written between flushes.  Plug-ins
-import both from this module.
+"""Two constants that plug-ins import from here.  `STAGED` is the name prefix of a download's
+temporary folder.  `FLUSH_BYTES` is the number of bytes written between flushes.
 """
 
 
@@ -97,18 +97,18 @@ class Transfer:
         """
         self.progress = Progress()
         self.trouble: str | None = None
-        """The message of a temporary problem with the download, which the provider may set.
-        `Fetches.poll` raises it as an error, while the download keeps trying.
+        """A message that the provider may set while the download has a temporary problem.  The
+        download continues, but `Fetches.poll` raises a ProviderError with this message.
         """
         self.cancelled = threading.Event()
         """The event that is set when the fetch is cancelled.  A provider should check it while it
         waits.
         """
         self.kept_on = ""
-        """The name of the host that preserves outputs which cannot be fetched, or "" if they would
-        be lost with the machine.
+        """The host that keeps the node's working folder if the fetch fails, or "" if the folder
+        would be lost with the machine.
 
-        With such a host, an unreadable file ends the fetch with `NotFetched`.  Without one it
+        If a host is set, an unreadable file ends the fetch with `NotFetched`.  Otherwise the fetch
         raises an error, so that the machine stays for another try.
         """
         self.staged = ""
@@ -248,11 +248,12 @@ class Transfer:
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
-        """Fetch the outputs by calling `bring`, and call it once more if files changed meanwhile.
+        """Fetch the outputs by calling `bring(False)`, and return the output patterns that matched
+        nothing.
 
-        `bring` must use `listed`.  Its argument is False at first.  The second time it is True,
-        which means to accept changing files, because they may never settle.  Returns the output
-        patterns that matched nothing.
+        If files changed during that call, `bring(True)` follows.  True tells `bring` to accept
+        files that are still being written.  `bring` must receive its files through
+        `Transfer.listed`.
         """
         missing = bring(False)
         if changed := self._changed():
@@ -410,9 +411,11 @@ class Transfer:
         return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
 
     def _incomplete(self, folder: str) -> NotFetched:
-        """Report a fetch that lacks some files, by returning `NotFetched` or raising ProviderError.
+        """Return `NotFetched` for a fetch that lacks some files.  `folder` has the files that did
+        arrive.
 
-        The other files are in `folder`, because the node's own folder is only for complete results.
+        Raises ProviderError instead if the fetch must be retried: it was not given up, and no host
+        keeps the missing files.
         """
         if self._is_given_up:
             cause = f"the fetch was given up without {_some([*self.failed])}"
@@ -585,11 +588,11 @@ class LostFiles:
 
 
 def fetched_in(workdir: str, folder: str) -> str:
-    """Return a regular expression that matches the downloaded results inside a node's `workdir`.
+    """Return a regular expression for the folders inside `workdir` that hold downloaded results, so
+    that an output glob does not download them again.
 
-    They must be excluded from the node's outputs, or a glob would download them again.  `folder` is
-    the node's download folder.  Search for the expression in "/PATH/".  Unrelated names beside
-    `folder` do not match, because the command may have written them.
+    `folder` is the node's download folder.  Other files beside it do not match, because the command
+    may have written them.  To test a path, put a slash at both ends and use `re.search`.
     """
     above, name = os.path.split(folder)
     top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
@@ -667,10 +670,10 @@ def _move_to_earlier(folder: str, above: str, name: str) -> str:
 
 
 def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
-    """Delete what this job's incomplete fetches have left, now that it has a complete `result`.
+    """Delete a job's incomplete downloads, now that the folder `result` has a complete download.
 
-    Files that the result lacks may be the only copy of some work, so they move to the folder
-    `earlier`.  Their subfolder is named "incomplete-...", so that no job resumes from it.
+    Files that `result` lacks may be the only copy of some work, so they move to
+    `earlier/incomplete-...`.  No job resumes from a folder with that name.
     """
     above, name = os.path.split(result)
     parts = os.path.join(above, INCOMPLETE)

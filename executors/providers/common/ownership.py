@@ -23,8 +23,8 @@ OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
 or slashes, which some clouds forbid.
 """
 STARTER = "cluster-reconciler-starter"
-"""The key of the tag on a queued job that identifies the environment variables submitted with it,
-with which it can start without a reconciler.  See `Starter.tag`.
+"""The name of the tag that marks a queued job as able to start without a reconciler.  The tag's
+value identifies the job's environment variables.  See `Starter.tag`.
 """
 
 
@@ -68,8 +68,8 @@ class Ownership:
             return None
 
     def file_of_run(self, run_id: RunId, name: str) -> Path:
-        """Return the path of a local file, called after `name`, in which to leave data for the next
-        process that manages this run.
+        """Return the path of the local file `NAME-RUN_ID`, which holds data for the run's next
+        reconciler.
         """
         return self._locks / f"{name}-{run_id}"
 

@@ -69,12 +69,12 @@ class Reporter:
         set too.
         """
         self.needs_stop = True
-        """Whether the reconciler must still ask the provider to stop the node after its command has
-        ended, because processes may be left.  See `CommandEnded`.
+        """Whether the ended command may have left processes behind, so that the reconciler must
+        still ask the provider to stop the node.  See `CommandEnded`.
         """
         self.asked_to_end = False
-        """Whether the node was asked to stop.  If so, its readiness and its end are no longer
-        reported, except for a command that exits by itself on a reusable machine.
+        """Whether the node was asked to stop.  Such a node is no longer reported as ready or
+        failed.  On a reusable machine, a command that exits by itself is still reported.
         """
         self.has_joined = False
         self._host = host
@@ -129,8 +129,8 @@ class Reporter:
         return cause + where + details
 
     def report_to(self, context: BootstrapContext) -> None:
-        """Send future reports to `context`, and repeat to it the command's current stage and any
-        end.
+        """Send future reports to `context`.  Report the command's current stage again, and its end
+        if it has ended.
         """
         self.context, self.has_joined, self.asked_to_end = context, False, False
         if (seen := self._stage) is not None:

@@ -38,9 +38,10 @@ class StopLimits:
         self._limits[setting] = monotonic(), seconds
 
     def deadline(self, began: float, stop_time: float) -> Deadline:
-        """Return the time at which a timeout requires killing a node that began to stop at `began`.
+        """Return the deadline for killing a node that began to stop at the time `began`.
 
-        Returns `NO_DEADLINE` if the node's grace period, `stop_time`, differs from the default.
+        The configured timeouts shorten only the default grace period.  So a node with any other
+        `stop_time` gets `NO_DEADLINE`.
         """
         if stop_time != DEFAULT_STOP_TIME.total_seconds():
             return NO_DEADLINE

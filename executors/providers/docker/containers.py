@@ -25,8 +25,9 @@ JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-sto
 its grace period for stopping.
 """
 LIVES, COPY_OF = "cluster-reconciler-lives", "cluster-reconciler-copy"
-"""Two container labels.  `LIVES` marks a container that is kept when its command restarts.  Other
-containers store the local folder to upload (`copy`) in `COPY_OF`.
+"""The names of two container labels.  `LIVES` marks a container that is kept when its command
+restarts.  `COPY_OF` holds the path of the folder to upload, and is set only on containers without
+`LIVES`.
 """
 OWN_FOLDER = "/work"
 """The working folder for a container whose image sets none.  It is used if the container gets

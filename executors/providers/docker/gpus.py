@@ -103,9 +103,9 @@ class EngineSite(ThisMachine):
         )
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Record that the node holds these GPUs idle while it waits for other nodes.
+        """Mark the node's claim on these GPUs as idle, because the node is waiting for other nodes.
 
-        Other providers would release the GPUs meanwhile, but a container's GPU labels cannot be
+        The GPUs are not really lent out.  They are named in the container's labels, which cannot be
         changed.
         """
         self.take({**claim, "is_blocked": True}, uuids)
@@ -300,10 +300,9 @@ class DockerGpus(GpuQueue):
 
 
 def _refuse_both(request: Json) -> None:
-    """Raise ProviderError if the container request already has devices from the option `gpus`.
+    """Raise ProviderError if a node that sets the option `gpu` also sets the option `gpus`.
 
-    Call this for nodes that use `gpu`, which assigns free GPUs.  The two options exclude each
-    other.
+    Only `gpus` is looked for in `request`.  The caller must have checked that `gpu` is set.
     """
     if any("Capabilities" in device for device in request["HostConfig"].get("DeviceRequests", ())):
         cause = "gpu hands out devices, and gpus names them whoever uses them"

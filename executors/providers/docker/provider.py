@@ -151,8 +151,8 @@ class DockerProvider:
 
     @property
     def unattended(self) -> timedelta:
-        """Return how long containers keep running without a reconciler.  A non-zero time is
-        extended to cover the connection timeout, `lost_after`.
+        """Return how long containers keep running without a reconciler.  The result is either zero
+        or at least the connection timeout, `lost_after`.
         """
         return timedelta(seconds=self._unattended and self._watches.alone_max)
 
@@ -170,8 +170,8 @@ class DockerProvider:
     ) -> None:
         """Register a node that an earlier reconciler has started.  See `KeepsNodes`.
 
-        Only its need for GPUs and whether it is a job are recorded.  Its timeouts are in the
-        container's labels.
+        This records whether the node needs GPUs, and whether it is a job.  Its timeouts are already
+        in the container's labels.
         """
         self._gpus.expect(identity, spec, lease_id)
         if spec is not None and is_job(spec.boot):
@@ -381,10 +381,9 @@ class DockerProvider:
     def _for_life(
         self, identity: AttemptIdentity, container: Json, new: BootstrapSessionSpec
     ) -> Json:
-        """Prepare a reusable container for the start of the command that `new` describes, and
-        return the container's details.
+        """Prepare a reusable container for the session `new`, and return the container's details.
 
-        A stopped container is restarted, unless that start has already happened.
+        A stopped container is restarted only if it has not run that session's command yet.
         """
         assert new.life is not None
         if earlier := self._watches.life(identity):
@@ -451,7 +450,8 @@ class DockerProvider:
     ) -> LifeEnd | None:
         """Stop the node's command, and return how it ended, or None if no end is recorded.
 
-        Starts of the command up to the number `life` are refused from now on.  See `RunsLives`.
+        From now on, start requests with a sequence number up to `life` are refused.  See
+        `RunsLives`.
         """
         self._exec_sessions.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.

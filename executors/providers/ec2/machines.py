@@ -46,9 +46,10 @@ UNCONFIRMED_S = 300.0
 token.  By then, any instance that it created appears in EC2's instance list.
 """
 NO_QUOTA_S, QUOTA_KNOWN_S = 20.0, 150.0
-"""Two periods that begin when EC2 refuses an instance type for lack of quota.  For NO_QUOTA_S
-seconds the type is not requested again.  For QUOTA_KNOWN_S seconds it does not count as a fallback
-when another type is refused.
+"""How long to remember that EC2 refused an instance type for lack of quota.
+
+The type is not requested again for `NO_QUOTA_S` seconds.  If all suitable types were refused within
+`QUOTA_KNOWN_S` seconds, the user gets an error about the quota.
 """
 RELEASE_S = 600.0
 """The seconds for which a terminated instance may still count against the quota."""
@@ -349,11 +350,11 @@ class Ec2Machines:
         )
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
-        """Return two hourly prices: what the instance costs when it runs, and what it costs in its
-        current state if that is not running.
+        """Return the instance's full hourly price, and its reduced hourly price while it is not
+        running.
 
-        A price is None if it is unknown or does not apply.  A running spot instance has the current
-        market price.
+        The reduced price is None for a running instance.  Both are None if the price is unknown.
+        The full price of a running spot instance follows the market.
         """
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))

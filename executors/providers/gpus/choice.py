@@ -128,8 +128,10 @@ def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
-    """Build the `Holder` of a GPU for a node that is known from another source than the GPU's claim
-    file, such as a container's labels.
+    """Build the `Holder` that names a node as the user of a GPU.
+
+    Call this if the information does not come from the GPU's claim file, but from a container's
+    labels, for example.
     """
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
@@ -233,11 +235,11 @@ def shortage(
     barred: Mapping[str, str] | None = None,
     own: Collection[str] = (),
 ) -> str:
-    """Describe the GPUs that waiting nodes need, and who occupies or has reserved them.  The text
-    completes the sentence "The node waits for ...".
+    """Describe the GPUs that waiting nodes need, and who occupies or has reserved those GPUs.  The
+    text completes the sentence "The node waits for ...".
 
-    `barred` maps a machine's name to the reason why it accepts no nodes.  `own` has the ids of
-    nodes that start together with these, and already hold GPUs.
+    `barred` maps a machine's name to the reason why it accepts no nodes.  `own` has the ids of the
+    nodes in the same gang that already hold GPUs.
     """
     barred = barred or {}
     helpful = (name for name, survey in surveys.items() if may_serve(requirement, survey))

@@ -17,14 +17,13 @@ from cluster_reconciler.messages.addresses import group_of
 
 
 class Grant(Struct):
-    """The GPUs that are assigned to one node, for one attempt to run it on a machine."""
+    """An assignment of GPUs on one machine to one node."""
 
     identity: AttemptIdentity
     site: Site
     uuids: Sequence[str]
     until: float | None = None
-    """The time at which the GPUs are released unless the node has begun to use them, or None while
-    it uses them.
+    """The time at which this assignment of GPUs expires, or None while the node is using the GPUs.
     """
     is_lent: bool = False
 
@@ -43,8 +42,8 @@ class Grants:
         self.lock, self.surveys = threading.RLock(), Surveys()
         self.by_key: dict[str, Grant] = {}
         self.leased: dict[str, AttemptIdentity] = {}
-        """The nodes that have been given GPUs, by this reconciler or an earlier one, keyed by the
-        id that their GPU claims use.
+        """The nodes that have been given GPUs, including nodes of an earlier reconciler.  Each key
+        is the node's id in GPU claims.
         """
 
     def key(self, identity: AttemptIdentity) -> str:
@@ -112,8 +111,8 @@ class Grants:
         self.surveys.outdate(grant.site)
 
     def drop(self, key: str) -> None:
-        """Forget the GPUs assigned to the node `key`, and unlock its claims on them.  The GPUs
-        become free as soon as the node no longer exists.
+        """Forget the GPUs assigned to the node `key`, and release the file locks on its claims.
+        Other nodes can take the GPUs once this node is gone.
         """
         if grant := self.by_key.pop(key, None):
             self.leased.pop(key, None)

@@ -34,16 +34,18 @@ from cluster_reconciler.messages.addresses import group_of, references_in
 Plan = list[tuple[Site, list[str]]]
 """An assignment of GPUs to several nodes: for each node, a machine and the UUIDs of GPUs on it."""
 PAUSE_S, LONG_PAUSE_S, PAUSE_MAX_S, ASKS_A_SECOND = 0.5, 3.0, 60.0, 10
-"""How often nodes that wait for GPUs ask again: the shortest pause, the pause after a long wait,
-the longest pause, and the target number of requests per second of all nodes together.
+"""The seconds that a waiting node pauses between requests for GPUs.
+
+The pause grows from `PAUSE_S` to `LONG_PAUSE_S` as the node waits.  In a long queue it grows up to
+`PAUSE_MAX_S`, so that all nodes together make about `ASKS_A_SECOND` requests per second.
 """
 LATE_S = 15.0
 """The seconds by which a waiting node may be late in asking for GPUs again before it is dropped
 from the queue.
 """
 LEND_S = 60.0
-"""The seconds that nodes which must start together wait for their missing GPUs before they let
-others use the GPUs that they already hold.
+"""The seconds for which a gang (nodes that start together) may hold idle GPUs while it waits for
+more.  After that, other nodes may use the idle GPUs.
 """
 RESERVE_AFTER_S = 60.0
 """The seconds that a request for several GPUs waits before it reserves them, so that newer, smaller
@@ -52,10 +54,10 @@ jobs cannot keep taking them first.
 
 
 def behind(reservation: Reservation | None, survey: Survey) -> Survey:
-    """Return a copy of the GPU list that shows only the reservations with priority over
-    `reservation`.
+    """Return a copy of a machine's GPU list that keeps only the reservations that are ahead of
+    `reservation` in the queue.
 
-    If `reservation` is None, the copy shows no reservations.
+    If `reservation` is None, the copy has no reservations.
     """
     devices: list[Device] = [
         device
@@ -73,11 +75,11 @@ def plan_now(
     surveys: Mapping[str, Survey],
     owed: Mapping[str, str],
 ) -> Plan | None:
-    """Choose a machine and free GPUs for each node in `keys`, or return None if they do not all fit
-    now.
+    """Choose a machine and free GPUs for each node in `keys`, or return None if the nodes do not
+    all fit now.  GPUs that are reserved for others are skipped.
 
-    GPUs that are reserved for others are not used.  `owed` has the GPUs that other nodes of the
-    same group have lent out, mapped to those nodes' ids.  They must be available again too.
+    `owed` maps each GPU that the group has lent out to the node that lent it.  The result is also
+    None while any such GPU is still taken.
     """
     devices = [device for survey in surveys.values() for device in survey["devices"]]
     for device in (device for device in devices if device["uuid"] in owed):
@@ -112,11 +114,11 @@ def plan_later(
     owed: Mapping[str, str],
     members: Collection[str],
 ) -> Plan | None:
-    """Choose which GPUs to reserve for the nodes in `keys`, so that they have to wait for as few
-    running jobs as possible.
+    """Choose GPUs to reserve for the nodes in `keys`, so that the nodes wait for as few running
+    jobs as possible.
 
     Returns None if the nodes would not fit even after all running jobs have ended.  `members` has
-    the ids of nodes that start together with these, and so will not free their GPUs.
+    the ids of other nodes in the same gang, whose GPUs will not become free.
     """
     all_holders = (device["holder"] for survey in surveys.values() for device in survey["devices"])
     ended = {holder["key"] for holder in all_holders if holder and holder["state"] == "ends"} - {
@@ -293,10 +295,11 @@ class Line:
     def _party(
         self, waiter: _Waiter, spec: LogicalNodeSpec
     ) -> tuple[int, list[_Waiter], int, set[str]]:
-        """Describe the nodes that must get their GPUs at the same time as this waiting node.
+        """Describe the waiting node's gang, whose nodes must all get their GPUs at the same time.
 
-        Returns their total number, those that are waiting in the queue, the number that have not
-        asked for GPUs yet, and the ids of those that already have GPUs.
+        Returns the gang's size, its nodes in the queue, the number of nodes that have not asked for
+        GPUs yet, and the ids of the nodes that have GPUs.  A node without a gang counts as a gang
+        of one.
         """
         group, lifecycle = self._grants.group(waiter.identity), spec.boot.lifecycle
         if group is None or lifecycle is None or not lifecycle.together:
@@ -337,11 +340,11 @@ class Line:
     def _lend(
         self, spec: LogicalNodeSpec, capacities: Capacities, surveys: Mapping[str, Survey]
     ) -> None:
-        """Let others use the GPUs of this group's idle nodes while the group waits for more GPUs.
+        """Let other nodes use the GPUs of a gang's idle nodes while the gang waits for more GPUs.
 
-        That avoids a deadlock between two groups whose nodes must start together, and that each
-        need GPUs that the other holds.  The nodes keep their files, and wait until the same GPUs
-        are free again.  `surveys` also shows the GPUs of nodes that an earlier reconciler created.
+        Otherwise two gangs could wait for each other's GPUs for ever.  The idle nodes keep their
+        files, and get the same GPUs back later.  Their GPUs are looked up in `surveys`, because an
+        earlier reconciler may have assigned them.
         """
         demand = self._grants.demand
         for key, identity in [*self._grants.leased.items()]:
@@ -354,12 +357,11 @@ class Line:
                         self._grants.lend(grant)
 
     def _yields(self, spec: LogicalNodeSpec) -> bool:
-        """Return whether the node must leave GPUs that older requests have reserved.  Only jobs
-        must.
+        """Return whether the node has to respect the GPU reservations of older requests.
 
-        Services are exempt because they do not keep arriving, and so cannot starve others.  So is a
-        job that other nodes connect to, because they may be unable to finish and free their GPUs
-        without it.
+        Most jobs have to.  Services do not, because they do not keep arriving and so cannot starve
+        others.  A job that other nodes connect to is exempt too: those nodes may need the job
+        before they can free their GPUs.
         """
         envs = (group.boot.env for group in self._grants.groups())
         named = {group_of(node) for env in envs for _, node in references_in(env)}

@@ -44,8 +44,8 @@ class Jobs:
     def __init__(
         self, kubectl: Kubectl, file_of: Callable[[Mapping[str, str], str], Path | None]
     ) -> None:
-        """Create a tracker of Kubernetes Jobs.  `file_of(tags, name)` returns the path of a file in
-        which to save a Job's first pod for later reconcilers.
+        """Create a tracker of Kubernetes Jobs.  The uid of each Job's first pod is saved for later
+        reconcilers, in the file that `file_of(tags, name)` returns.
         """
         self._kubectl, self._file_of = kubectl, file_of
         self._refusals: dict[str, str] | None = {}

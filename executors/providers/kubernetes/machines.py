@@ -59,8 +59,10 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import BootSpec, DesiredNodeShape, Disposition, RunNodeGroupSpec
 
 GRACE_S, KILL_S, FETCH_S = 30, 10, 120
-"""A pod's termination grace period is its `stop_time` plus KILL_S, or plus FETCH_S if it has
-outputs, and at least GRACE_S.  The pod ends sooner if its work is done.
+"""The seconds from which a pod's termination grace period is computed.
+
+`GRACE_S` is the minimum.  A pod with outputs gets `stop_time + FETCH_S`, and any other pod
+`stop_time + KILL_S`.  The pod ends sooner if its work is done.
 """
 NOTICE_S = 30.0
 """The most seconds that a command's supervisor (its keeper) needs to notice that the reconciler is
@@ -381,7 +383,9 @@ class KubernetesMachines:
             self._remove(known, gracePeriodSeconds=1)
 
     def _alone_of(self, tags: Mapping[str, str]) -> float:
-        """Return the seconds for which this pod's command keeps running without a reconciler."""
+        """Return the seconds for which the pod with these tags may keep running its command without
+        a reconciler.
+        """
         job = time_to_finish(self._boot_of(tags)) if self.finishes_jobs() else 0.0
         return min(max(self._alone, job), FOREVER)
 

@@ -167,9 +167,9 @@ def manifest_of(
 ) -> Json:
     """Build the manifest of a node's pod.  Raises ValueError.
 
-    `products` are the acceptable GPU product labels; if it is empty, any node will do.  Under
-    cgroup v2, running out of memory kills the whole container.  With `has_outputs` the container is
-    then restarted, because only a running container can read the outputs from the pod's volume.
+    `products` lists the acceptable GPU product labels, and is empty if any host will do.  With
+    `has_outputs`, the container restarts after a failure, such as an out-of-memory kill under
+    cgroup v2.  The reason is that outputs can only be fetched from a running container.
     """
     options = PodOptions.of(shape.options)
     pod = template.read(options.pod_template or "{}")
@@ -221,8 +221,10 @@ def is_in_group(metadata: Json) -> bool:
 
 
 def protect(pod: Json, *, has_owner: bool) -> None:
-    """Annotate the pod so that autoscalers do not evict it.  The Cluster Autoscaler needs that only
-    for a pod with an owner.
+    """Annotate the pod so that autoscalers do not evict it.
+
+    The annotation for the Cluster Autoscaler is added only with `has_owner`, because that
+    autoscaler spares pods without an owner anyway.
     """
     annotations = pod["metadata"]["annotations"]
     annotations.setdefault("karpenter.sh/do-not-disrupt", "true")

@@ -107,8 +107,8 @@ def owner_of(pod: Json) -> tuple[str, str]:
 def is_only_held(pod: Json) -> bool:
     """Return whether the pod has been deleted, and only a finalizer keeps it listed.
 
-    The server sets the grace period to 0 once the kubelet has confirmed the end, for a pod without
-    a host, and for a forced delete.
+    The deletion counts as complete when the pod's grace period is 0.  The server sets that value if
+    the kubelet has confirmed the pod's end, if the pod has no host, or if the deletion was forced.
     """
     metadata = pod["metadata"]
     return bool(metadata.get("finalizers")) and metadata.get("deletionGracePeriodSeconds") == 0
@@ -151,7 +151,7 @@ def _last_end(container: Json) -> Json:
 
 
 def _comes_back(pod: Json) -> bool:
-    """Return whether the node's container has failed, and runs again or soon will."""
+    """Return whether the node's container has failed, and has been or will be restarted."""
     status = pod.get("status", {})
     return bool(
         pod["spec"].get("restartPolicy") == "OnFailure"

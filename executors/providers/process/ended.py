@@ -17,7 +17,9 @@ from cluster_reconciler.executors.providers.process.files import remove_tree
 
 LIVES_MAX = 5
 BYTES_MAX = 32 * 1024 * 1024
-"""The size limit for all archived logs of one node.  The logs of its latest attempt always fit."""
+"""The size limit for all archived logs of one node.  The logs of the node's latest attempt are kept
+even if they exceed the limit.
+"""
 DAYS_MAX = 7
 AGES_EVERY_S = 3600.0
 LISTING_S = 5.0
@@ -51,9 +53,10 @@ class EndedLogs:
         return self.folder / f"{name}-{_ended_at()}"
 
     def keep(self, lease: Path, names: set[str]) -> None:
-        """Move the logs from the node directory `lease` to the archive, and delete old logs there.
+        """Move the logs from the node directory `lease` to the archive, and delete old archived
+        logs.
 
-        `names` has the file names in `lease`, and those of the moved files are removed from it.
+        `names` is the set of file names in `lease`.  Each moved file is removed from that set.
         Raises OSError.
         """
         if time.monotonic() >= self._next_look_at_ages:

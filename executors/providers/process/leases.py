@@ -197,8 +197,8 @@ class LeaseDirectories:
         """Archive the logs in the node's directory, and delete the directory.  Return the names of
         a few deleted files that the command had created, for a warning.
 
-        Raises OSError if the directory still counts as a node's.  Logs that cannot be archived are
-        deleted.
+        Logs that cannot be archived are deleted.  Raises OSError if the removal fails before
+        `identity.json` is deleted.  Files that remain after that only cause a warning.
         """
         for directory in (path.parent, path):
             regain(directory)

@@ -92,8 +92,9 @@ class Lives:
                 self._answer(context, self._end(identity, path) or lost)
 
     def stop(self, identity: AttemptIdentity, path: Path, number: int) -> LifeEnd | None:
-        """Stop the node's command, and return how it ended, or None if none has started.  Starts of
-        the command up to `number` are refused from now on.
+        """Stop the node's command, and return how it ended, or None if no command has started.
+
+        From now on, start requests with a sequence number up to `number` are refused.
         """
         try:
             life.fence(str(path), number)
@@ -156,10 +157,10 @@ class Lives:
         return self._stopped.get(identity)
 
     def _best(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
-        """Return the most accurate account of how the node's command ended.
+        """Return how the node's command ended, which is normally the result `recorded` on disk.
 
-        That is `recorded`, from the disk, unless it only says "lost" and the node's supervisor has
-        reported the real end.  A full disk can cause that.
+        On a full disk, the recorded result may only say "lost".  The result that the node's
+        supervisor has reported is then preferred.
         """
         session = self._sessions.get(identity)
         reported = session.life_end if session else self._stopped.get(identity)

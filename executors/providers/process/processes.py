@@ -31,8 +31,8 @@ PROCESSES_FILE = "processes.json"
 PARTS = ("keeper", "command", "shim", "agent")
 """The roles of a node's processes, as keys of `processes.json`.
 
-Two exist only for scripts written for version 0.1.0: "shim" is the node's topmost process, and
-"agent" is its supervisor, the "keeper".
+The keys "shim" (the node's topmost process) and "agent" (an alias of "keeper") remain for
+compatibility with version 0.1.0.
 """
 _NETWORK_FILE_SYSTEMS = ("nfs", "cifs", "smb", "lustre", "gpfs", "beegfs", "ceph", "wekafs", "afs")
 
@@ -74,11 +74,11 @@ def hardware(state_dir: Path) -> Hardware:
 
 
 def is_this_machine(name: str, recorded: Hardware) -> bool:
-    """Return whether a machine name and hardware recorded in an earlier boot belong to this
+    """Return whether `name` and `recorded`, which were saved before a reboot, describe this
     machine.
 
-    A laptop's MAC address changes with its network.  So if the name matches, another address means
-    another machine only if the state directory is on a network disk.
+    A different MAC address is normally ignored, because a laptop's address changes with its
+    network.  It does indicate another machine if the state directory is on a network disk.
     """
     own_name, address = machine_name(), hardware_address()
     if name and address and recorded.address == address:

@@ -228,9 +228,10 @@ class ProcessProvider:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Register a node that an earlier reconciler has started.  See `KeepsNodes`.
+        """Record that an earlier reconciler has already given this node its GPUs, if it needs any.
+        See `KeepsNodes`.
 
-        Only its GPUs need to be noted, because this machine is always reachable.
+        All other facts about a local node can be read from its directory at any time.
         """
         self._gpus.expect(identity, spec, lease_id)
 
@@ -556,9 +557,10 @@ class ProcessProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """Stop the node's command, and return how it ended, or None if none has started.
+        """Stop the node's command, and return how it ended, or None if no command has started.
 
-        Starts of the command up to the number `life` are refused from now on.  See `RunsLives`.
+        From now on, start requests with a sequence number up to `life` are refused.  See
+        `RunsLives`.
         """
         self._refuse_elsewhere(identity)
         end_commands(str(self._leases.path(identity)), is_removed=False)

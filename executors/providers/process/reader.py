@@ -20,8 +20,8 @@ from cluster_reconciler.executors.providers.process.spawning import collect_left
 
 READ_BYTES = 64 * 1024
 BEATS_BYTES = 32
-"""The size up to which data read from a node is assumed to be only heartbeats.  Every other message
-is longer.
+"""A read from a node that returns at most this many bytes is assumed to contain only heartbeats.
+Every other message is longer.
 """
 LAST_BYTES_MAX = 4 * 1024 * 1024
 """The maximum bytes of pending messages that are read from a node's connection after it has ended.
@@ -33,8 +33,8 @@ POLL_SECONDS = 0.05
 that.
 """
 MANY, GATHER_SECONDS = 50, 0.02
-"""The number of local nodes from which their heartbeats are read in batches, and the seconds
-between batches.  Waking up for each heartbeat takes more CPU time than reading it.
+"""With at least `MANY` local nodes, heartbeats are read in batches, `GATHER_SECONDS` apart.  Waking
+up for each heartbeat would take more CPU time than reading it.
 """
 MISSED_BEATS_MAX = 10
 MISSED_BEATS_MAX_IF_BUSY = 60
@@ -121,10 +121,11 @@ class Reader:
         self._let_go()
 
     def _count_beats(self) -> None:
-        """Advance each node's count of missed heartbeats, which any message resets, and report the
-        nodes that seem to hang.
+        """Add one to each node's count of missed heartbeats, and report the nodes whose count is
+        over the limit.
 
-        A pause of this process counts as only one missed heartbeat, however long it is.
+        Any message from a node resets its count.  A pause of this process adds only one, however
+        long the pause is.
         """
         self._count_at = monotonic() + BEAT_SECONDS
         self.spares.end()

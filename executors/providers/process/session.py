@@ -179,11 +179,11 @@ class Session(KeeperReports):
         return None if self.has_left_node or self.ended.is_set() else self._namespace
 
     def may_hand_on(self) -> bool:
-        """Return whether the node's supervisor process can be reused for another task: it is idle,
-        and no `exec` session has entered the node.
+        """Return whether the node's supervisor process can be reused for another task.  It must be
+        idle, and no `exec` session may have entered the node.
 
-        No lock is needed.  `has_left_node` is set before this check, and an `exec` session sets its
-        own flag before it reads that one.
+        No lock is needed.  `has_left_node` is set before this method reads `_is_visited`, and
+        `visit` sets `_is_visited` before it reads `has_left_node`.
         """
         return self.has_left_node and self.clean and not self._is_visited
 
@@ -250,20 +250,21 @@ class Session(KeeperReports):
 
 
 def kept_hello(its_terms: bytes) -> bytes:
-    """Return the messages that connect to a node's supervisor (keeper) and request heartbeats.
+    """Return the handshake for a node's supervisor (keeper): a greeting, `its_terms`, and a request
+    for heartbeats.
 
-    `its_terms` is included, and says how long the node may run without a reconciler.
+    `its_terms` has the encoded messages that say how long the node may run without a reconciler.
     """
     beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
     return encoded(HELLO) + its_terms + beat
 
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
-    """Return the messages that tell a node how long to run without a reconciler: `unattended`
-    seconds, or without a limit if `finishes`.
+    """Return the messages that tell a node how long it may run without a reconciler.
 
-    "No limit" is sent both as `hold` and as `orphan_after`, because nodes of earlier releases obey
-    `hold` only if their command has a time limit.
+    The limit is `unattended` seconds.  If `finishes` is true, there is no limit, and both the
+    `hold` and the `orphan_after` message say so.  Both are needed, because earlier releases ignore
+    `hold` for a command without a time limit.
     """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}

@@ -94,8 +94,8 @@ class Sessions:
         self._kind, self._launcher, self._unattended = kind, launcher, unattended.total_seconds()
         self._lock = threading.Lock()
         self._sending = threading.Lock()
-        """The lock that keeps `finish_jobs` from sending an update to a node's supervisor before
-        that has got its first message.
+        """The lock that ensures that a job's supervisor gets its handshake before any update from
+        `finish_jobs`.
         """
         self._latest: dict[AttemptIdentity, Session] = {}
         self._stopping: dict[Session, float] = {}

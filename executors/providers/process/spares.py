@@ -53,8 +53,9 @@ class Spares:
         """Remove and return an idle supervisor process for a task of this `kind`, or None if there
         is none.
 
-        A process is skipped while its previous task's folder still names it.  A later reconciler
-        would take it for that task's process, and might stop it.
+        A process is skipped while its previous task's `start.json` exists.  That file has the
+        process's pid, so a new reconciler might stop the process while cleaning up the previous
+        task.
         """
         for spare in tuple(self._waiting):
             is_free = spare.kind == kind and not os.path.lexists(f"{spare.directory}/{START_FILE}")

@@ -146,8 +146,8 @@ class KeeperProcess:
         """The process of the node's supervisor, or of a wrapper that exits together with it."""
         self.connection = connection
         self.owner_pidfd = owner_pidfd
-        """The file descriptor number, in the supervisor process, of the pidfd through which it
-        notices this process's exit.  None if it has no such pidfd.
+        """The number of the pidfd with which the node's supervisor watches for the reconciler's
+        exit, or None if there is no such pidfd.  The number is valid in the supervisor's process.
         """
         self.has_namespace = has_namespace
         self.identity: ProcessIdentity | None = None

@@ -134,10 +134,10 @@ class WorkingFolder:
         return outputs.missing
 
     def _untouched(self, paths: Sequence[str], outputs: files.Outputs) -> list[str]:
-        """Return the output patterns whose matching files are all older than the command's start.
+        """Return the output patterns that match only files from before the command started.
 
-        A remote node's fetch would skip such files.  Local ones are fetched with a warning, because
-        existing configurations may rely on that.
+        Such files are fetched with a warning.  They are not skipped, as they are on remote nodes,
+        because existing configurations may rely on getting them.
         """
         with suppress(OSError):
             begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns

@@ -40,8 +40,8 @@ class Pacer:
         self._waiting = 0
         self._fastest = math.inf
         self._refusal = -math.inf, ""
-        """The time until which the API has throttled our calls, and the error message with which it
-        did so.
+        """The API's latest rate-limit error, as a pair: the time at which calls may resume, and the
+        error message.
         """
 
     @contextmanager

@@ -505,10 +505,10 @@ class MachinesProvider:
         return self._ownership.runs(tagged)
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
-        """Return the machines that have this run's name but another owner id.  They may be ours,
-        from before the state directory with that id was lost.
+        """Return the machines that are tagged with this run's name but a different owner id.
 
-        If machines are not tagged with run names, their group names are compared instead.
+        They may still belong to this user, who gets a new owner id if the state directory is lost.
+        Where machines are not tagged with run names, group names are compared instead.
         """
         groups = {group.group_id for group in shape.groups if group.provider == self.kind}
         # A slow listing is left to the nodes, which need it more.

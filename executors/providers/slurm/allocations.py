@@ -25,8 +25,10 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
 
 GANG = "cluster-reconciler-gang"
-"""The name of the tag that identifies all nodes which share one Slurm job.  Its value lists their
-attempt numbers, relative to that of the node that submitted the job.
+"""The name of the tag that lists the nodes which share one Slurm job.
+
+Its value has one number per node, such as "-2,-1,0": the node's attempt number minus the attempt
+number of the node that submitted the job.
 """
 COMMENT_MAX = 700
 """The most characters in the comment of a submitted job.  Slurm allows 1024, and the rest is left
@@ -61,8 +63,10 @@ done | {{
 """The batch script of a Slurm job that several nodes share.  It starts our init process on each
 host.
 
-Each init process runs as a job step, so that it gets Slurm's SIGTERM.  The job lasts until all have
-ended, so the script records in the job's comment which have ended, and the error of a failed one.
+Each init process runs as a job step, so that it gets Slurm's SIGTERM.  The job's state does not
+show that a single step has ended.  So the script lists the ended steps, and the first error, in the
+job's comment.
+
 SLURM_JWT is renamed, because `srun` refuses to start with a token in its environment.
 """
 _ALONE = """root={root} folders="{names}" addresses=
@@ -190,8 +194,8 @@ class Allocations:
         """
         self._options: dict[str, tuple[str, ...]] = {}
         self._too_large: dict[tuple[str, ...], str] = {}
-        """Maps the `sbatch` options of each job that Slurm queued but found too large to start to
-        Slurm's reason, so that such a job is not submitted again.
+        """The jobs that Slurm found too large to start, and that must not be submitted again.  Each
+        key is a job's `sbatch` options, and each value is Slurm's reason.
         """
 
     def submit(
@@ -275,8 +279,9 @@ class Allocations:
             )
 
     def _note_size(self, job: Job) -> str:
-        """If a gang's job is too large ever to start, record that and return the cause to
-        report."""
+        """Return a message if the multi-host Slurm job is too large ever to start, and otherwise
+        "".  Such a job is remembered, so that it is not submitted again.
+        """
         size = size_of(job.tags)
         if size == 1 or not _BY_SIZE.fullmatch(job.reason_code):
             return ""
@@ -299,11 +304,11 @@ class Allocations:
 
 
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
-    """Derive the tags of node number `index` from the tags of the Slurm job that it shares with
-    others.
+    """Return the tags of node number `index` in a shared Slurm job, given the job's `tags`.
 
-    `offset` is its attempt number minus that of the node that submitted the job.  Only that node
-    keeps the tag with the spec's hash, which is enough because replacing it ends the job for all.
+    `offset` is added to the attempt number, and is 0 for the node that submitted the job.  Only
+    that node gets the tag with the spec's hash.  One node is enough, because replacing any node
+    ends the whole job.
     """
     member_tags = {
         NODE: node_name(group_of(tags[NODE]), index),

@@ -84,15 +84,15 @@ class Gangs:
         self._lock = threading.Lock()
         self._requests: dict[tuple[RunId, LogicalNodeId], _Request] = {}
         self._turns: dict[AttemptIdentity, Sequence[_Request]] = {}
-        """Maps each node that is about to submit a shared Slurm job to the requests of all nodes
-        that will run in that job.
+        """The shared Slurm jobs that are about to be submitted.  Each key is the node that will
+        submit a job, and each value has the requests of all nodes in that job.
 
-        Meanwhile the submitter is left out of `_requests`, so that no other node finds the group
-        complete and submits a second job.
+        The submitting node is left out of `_requests`.  Otherwise another node could see that the
+        whole group has asked, and submit a second job.
         """
         self._unclaimed: dict[AttemptIdentity, tuple[str, str]] = {}
-        """The nodes whose shared Slurm job is submitted, but that have not yet been given their
-        machine in it.  Each has its machine id and the `Starter.tag` of the job.
+        """The machines in shared Slurm jobs that `create` has not returned to their nodes yet.
+        Each node maps to its machine id and the job's `Starter.tag`.
         """
         self._staying: set[str] = set()
         """The ids of shared Slurm jobs that will not end by themselves, because a removed node's
@@ -239,9 +239,10 @@ class Gangs:
         return LifeEnd(life.number, EndCause.STOPPED, reason, is_last=True)
 
     def paths(self, identity: AttemptIdentity, paths: Sequence[str]) -> Sequence[str]:
-        """Return the paths to download from a node.  If the node must move to a new Slurm job only
-        because its group was resized, all files that it has written are added, so that it can
-        continue there.
+        """Return the paths to download from a node, which are normally just `paths`.
+
+        Resizing a group moves its nodes to a new Slurm job.  If the node expects to restart with
+        its files, all files that it has written are then added.
         """
         if ALL_MADE in paths or self._size_of_job(identity) in {0, self._count(identity)}:
             return paths
@@ -267,11 +268,12 @@ class Gangs:
         return [record for record in self._records.held() if shared_job(record.machine) == job]
 
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
-        """Prepare to remove a node from a shared Slurm job, make the other nodes leave too, and
-        return the node's record.
+        """Prepare to remove a node from a shared Slurm job, and return the node's `QueueRecord`.
+        The job's other nodes are made to leave too.
 
-        Call this before each try to destroy its machine.  If another node has failed, this one gets
-        an exit code too, so that Slurm records the job as failed instead of cancelled.
+        Call this before each try to destroy the node's machine.  If another node has failed, the
+        leaving node gets a non-zero exit code.  Slurm then shows the job as failed instead of
+        cancelled.
         """
         record: QueueRecord = self._records.of(identity)
         codes = {member.exit_code for member in self._others(identity)} - {None}

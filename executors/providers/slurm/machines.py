@@ -65,8 +65,8 @@ from cluster_reconciler.messages import (
 HOSTS_S = 60.0
 """The seconds for which the host list from `sinfo` is cached."""
 _FIRST = "job"
-"""The name from which our init process in a Slurm job derives its socket name.  All jobs can use
-the same one, because the job's id is added.
+"""The base name for the socket of our init process in a Slurm job.  The job's id is added to make
+the socket's name unique.
 """
 
 _SCRIPT = """#!/bin/sh
@@ -96,11 +96,11 @@ ends=${{SLURM_JOB_END_TIME:-$(SLURM_TIME_FORMAT=%s squeue -h -j "$SLURM_JOB_ID" 
 [ "$private" ] && printf '%s\\n' "$private" "$ends" |
   /bin/sh -c {script} sh "$folder" {handover} &
 """
-"""The batch script lines that start a job's command without a reconciler, passing it the secrets
-and the job's end time.
+"""The batch script lines that start a job's command without a reconciler.  They pass on the job's
+secrets and end time.
 
-The end time comes from `squeue` before Slurm 23.02.  The secrets go through the shell's built-in
-`printf`, so that `ps` does not show them.
+Slurm releases before 23.02 have no variable for the end time, so `squeue` is the fallback.  The
+secrets go through the shell's built-in `printf`, so that `ps` does not show them.
 """
 _SHORTCUT = """case $({version} 2>&1) in
 *"Python 3."[89].* | *"Python 3."[1-9][0-9].*) first ;;
@@ -133,8 +133,8 @@ class SlurmMachines:
         run_name: str = "",
         state_dir: str = "",
     ) -> None:
-        """Set up access to Slurm.  A job ends unless it is used within `timeout` seconds of its
-        start.
+        """Set up access to Slurm.  `timeout` is the seconds for which a newly started Slurm job
+        waits for a command or a reconciler before it exits.
         """
         self._clients, self._python, self._timeout = clients, python, timeout
         self._prefix = re.sub(r"[^\w.-]", "-", run_name)[:24] + "." if run_name else ""
@@ -168,9 +168,10 @@ class SlurmMachines:
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """Submit a job that excludes these hosts, or without the exclusion if Slurm refuses it.
+        """Submit a job that avoids `hosts` if possible, and return its machine id.
 
-        Slurm refuses to exclude an unknown host, or all hosts that fit.
+        Slurm refuses to exclude an unknown host, or all suitable hosts.  The job is then submitted
+        without the exclusion.
         """
         return self.create_with_starter(name, tags, shape, hosts, None)
 

@@ -75,10 +75,11 @@ def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int
 def name_of_model(
     hosts: Sequence[Hosts], partition: str, model: str, count: int
 ) -> tuple[str, str]:
-    """Return the cluster's name for a GPU model, as (gres type, "") or else ("", feature).
+    """Return the name by which a Slurm job can request this GPU model.
 
-    A job can give only one name, so the one that most hosts have is chosen.  Raises ProviderError
-    if no host has enough such GPUs.
+    The result is `(name, "")` for a GRES type, or `("", name)` for a host feature.  If several
+    names fit, the name that most hosts have is chosen.  Raises ProviderError if no host has `count`
+    such GPUs.
     """
     # A site may choose the partition by the GPU, and sbatch knows best about a wrong partition.
     chosen = of_partitions(hosts, partition)

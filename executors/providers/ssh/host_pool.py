@@ -275,8 +275,8 @@ class HostPool:
         """Wait for the initial logins that are still in progress, so that all hosts are considered
         when a node is placed.
 
-        Unlike `connect`, this also waits for hosts that were added later, and when the first host
-        was slow to answer.
+        `connect` alone is not enough.  It ignores hosts that were added later, and stops waiting
+        early if no host answers quickly.
         """
         await self.connect()
         if self._connecting and any(host.link.heard.is_set() for host in self.hosts.values()):
@@ -306,10 +306,10 @@ class HostPool:
         return [*machines.values()]
 
     def _is_alive(self, host: Host, name: str) -> bool:
-        """Return whether the node in this directory counts as alive.
+        """Return whether the node in the directory `name` counts as alive.
 
-        It does while its host is unreachable.  With `unattended`, so does a node that has exited,
-        so that its exit code is still collected.
+        Every node on an unreachable host counts as alive.  If `unattended` is set, a node that has
+        exited counts too, so that the reconciler still collects its exit code.
         """
         has_news = bool(self._links.settings.unattended) and name in host.exited
         return host.directories[name]["alive"] or has_news or not host.is_up

@@ -92,8 +92,9 @@ class Placement:
         """
         self._claiming: dict[LogicalNodeId, Host] = {}
         self._holders: dict[tuple[str, str], Message] = {}
-        """Identifies the connection (by its `Link.machine`) over which each slot was reserved, by
-        host and directory.  After a reconnect, the reservation must be renewed.
+        """Maps each reserved slot, as (host, directory), to the value of `Link.machine` when the
+        slot was reserved.  A reconnect replaces that value, which shows that the reservation must
+        be renewed.
         """
         self._failed: dict[LogicalNodeId, dict[str, set[int]]] = {}
         """The numbers of the attempts that failed during startup, by node and host.  A node's entry
@@ -270,7 +271,9 @@ class Placement:
         return sorted(hosts, key=rank)
 
     def _avoided(self, request: PlacementRequest) -> Collection[str]:
-        """Return the hosts that the node should avoid, or nothing if no other usable host fits."""
+        """Return the hosts that the node should avoid.  The result is empty if avoiding them would
+        leave the node no usable host.
+        """
         avoided = self.avoided(request.identity.node)
         others = (
             self._pool.hosts[n] for n in (request.fitting() if avoided else ()) if n not in avoided

@@ -352,11 +352,11 @@ async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunI
 async def _hosts_to_mark(
     pool: HostPool, word: str, mark: Cordon | None, marked: Collection[str]
 ) -> list[str]:
-    """Return the hosts that match the name, label or pattern `word`, for draining, resuming or
-    declaring them gone.  The hosts in `marked` are candidates even if they are no longer
-    configured.
+    """Return the hosts that match `word`, which is a name, label or pattern.  The hosts in `marked`
+    can match even if they are no longer configured.
 
-    Raises ProviderError if none matches, or if a host that is to be declared gone still answers.
+    Raises ProviderError if no host matches, or if `mark` is "gone" and a matching host is still
+    reachable.
     """
     known = {name: SshHost(name) for name in (*pool.listed, *pool.hosts, *marked)} | pool.listed
     try:

@@ -156,7 +156,10 @@ class Hosts:
 
     def take_over(self, run_id: RunId) -> None:
         """Load how long earlier reconcilers allowed this run's nodes to keep running without
-        contact.  That is saved in a local file, because it matters just when a host is unreachable.
+        contact.
+
+        The time is kept in a local file, because it is needed when a host is unreachable and cannot
+        be asked.
         """
         file = self._ownership.file_of_run(run_id, "unattended")
         with suppress(OSError, ValueError):
@@ -222,8 +225,8 @@ class Hosts:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Track an earlier reconciler's attempt.  Its slot is assumed to exist until its host
-        answers.
+        """Start tracking a node that an earlier reconciler created.  The node is assumed to still
+        have its slot until the host can be asked.
         """
         self.serve(identity.run_id)
         self.records[identity] = SlotRecord(spec, lease_id)
@@ -327,8 +330,8 @@ class Hosts:
         return leases
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the run's leases.  Also fail dead nodes, and free reserved slots that nobody
-        needs.
+        """Return the run's leases.  Also report dead nodes as failed, and release reserved slots
+        that no node needs.
         """
         listed = self._list(run_id)
         self._links.run(self.tidy(run_id))

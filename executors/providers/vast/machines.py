@@ -75,8 +75,9 @@ class VastMachines:
     ) -> None:
         """Set up access to Vast.ai.  Times are in seconds.
 
-        `key` is the path of the private SSH key, and the public key.  Nothing is rented if
-        `key_fault` says why that key is unusable, or if `cannot_rent` gives another reason.
+        `key` is a pair: the path of the private SSH key, and the public key.  `key_fault` is the
+        error if that key is unusable, and `cannot_rent` is any other reason not to rent.  If either
+        is set, no machine is rented.
         """
         self._key_fault, self._cannot_rent = key_fault, cannot_rent
         self._requirements = partial(requirements_of, finishes_jobs=finishes_jobs)
@@ -109,7 +110,9 @@ class VastMachines:
         self._attach_at: dict[str, float | None] = {}
         """When next to try attaching our SSH key to each machine, or None once it is attached."""
         self._refused_keys: set[str] = set()
-        """The machines for which the user has a warning that our SSH key is not attached."""
+        """The machines to which our SSH key could not be attached.  The user currently sees a
+        warning for each.
+        """
         self._found: dict[Requirements, int] = {}
         self._refused: dict[Requirements, dict[str, str]] = {}
         """Vast.ai's error message for each offer that it has refused to rent since the last

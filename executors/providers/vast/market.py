@@ -28,8 +28,8 @@ from cluster_reconciler.messages.money import dollars
 BID = "bid"
 """The key of `Offer.details` that has the bid for the GPUs, in US dollars per hour."""
 OVERBID, BID_MIN = 1.2, 0.001
-"""Our bid for a spot machine is OVERBID times its minimum bid, which is taken to be at least
-BID_MIN dollars per hour.  A bid at the bare minimum would lose to any other bidder.
+"""The factor by which our bid for a spot machine exceeds the minimum bid, which would lose to any
+other bidder.  A minimum bid below `BID_MIN` dollars per hour is first raised to that amount.
 """
 OFFERS_MAX, SAMPLE_MAX = 200, 100
 """The number of offers to request in a full search (OFFERS_MAX), and in a search that explains why
@@ -156,10 +156,10 @@ class Market:
         return f"{cause}; {advice}"
 
     def _informative_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
-        """Return offers that show whether relaxing the default quality limits or the price limit
-        would find a machine.
+        """Return a sample of offers with which to explain to the user why no offer fits.
 
-        If the offers in `cheapest` do not show that, search again without those limits.
+        The most useful offers fail only the default quality limits, or only the price limit.  If
+        `cheapest` has no such offer, search again without those limits.
         """
         whole = requirements.conditions
         floors = {condition for condition in whole if condition.lowered_by}

@@ -106,7 +106,9 @@ _USUAL = (
     Requirement("gpu without a model (NVIDIA only)", "gpu_arch", "eq", "nvidia"),
     Requirement("gpu without a model (x86-64 only)", "cpu_arch", "eq", "amd64"),
 )
-"""The architectures that most images need, which are required unless the user names a GPU model."""
+"""The requirements for an NVIDIA GPU and an x86-64 CPU, which most images need.  They are dropped
+if the user names a GPU model.
+"""
 
 
 class Requirements(Struct, frozen=True):

@@ -30,8 +30,8 @@ HANG_UP = "cr_hang_up"
 UNSTAGE = 'rm -rf "$cr_stage"'
 HAS_ENDED = "cr_started && ! kill -0 $cr_pid && cr_answer=yes"
 SPARE = "cr_hang=HUP"
-"""Shell code after which a client's disconnect sends its `exec` command SIGHUP instead of SIGKILL,
-so that the command can survive it.
+"""Shell code that lets an `exec` command outlive its client.  When the client disconnects, the
+command then gets SIGHUP instead of SIGKILL.
 """
 _OF_THE_KERNEL = " is a folder of the kernel; name each file in it"
 

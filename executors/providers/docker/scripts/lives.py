@@ -35,8 +35,8 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.scripts.node import GIVE, KEPT, write_job
 
 NO_SLEEP, NO_RECORD = 97, 98
-"""The exit codes of a container's entrypoint script if the image lacks `sleep`, and if the
-command's start or end cannot be written to disk.
+"""Two exit codes of a container's entrypoint script.  `NO_SLEEP` means that the image lacks the
+program `sleep`.  `NO_RECORD` means that the script cannot write its state file.
 """
 EMPTY_FILES = {"life": b"\n" * 2048, "fence": b"0\n", "began": b"\n", "owed": b"\n"}
 REASON_MAX = 1500
@@ -129,10 +129,11 @@ done
 
 STATE = f"""read cr_stage <{FOLDER}/stage; read cr_fence <{KEPT}/fence; read -r cr_x <{KEPT}/life
 cr_answer="${{cr_stage:-idle}} ${{cr_fence:-0}} $cr_x\""""
-"""Shell code that reports a container's state: the command's stage, the start number up to which
-starts are forbidden, and the record of the latest start.
+"""Shell code that reports the state of a container's command.
 
-The record is read last, so it is never older than the stage.
+The answer has three parts: the command's stage, the highest sequence number whose start request is
+refused, and the saved details of the latest start.  The details are read last, so they are never
+older than the stage.
 """
 
 # Files come before folders, so that one large folder does not hide them.
@@ -220,10 +221,10 @@ def end_earlier(number: int) -> str:
 
 
 def stop(number: int) -> str:
-    """Return shell code that stops the container's running command, and forbids all starts up to
-    the start number `number`.
+    """Return shell code that stops the container's running command, or prints "idle" if none of its
+    processes is left.
 
-    The code prints "idle" if none of the command's processes is left.
+    Afterwards, the container refuses start requests with a sequence number up to `number`.
     """
     return f"""read cr_x <{KEPT}/fence
 [ ${{cr_x:-0}} -ge {number} ] || echo {number} 1<>{KEPT}/fence

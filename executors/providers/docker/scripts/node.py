@@ -100,7 +100,8 @@ USER = """while read cr_x cr_y cr_z; do
   case $cr_x in [UG]id:) cr_answer="$cr_answer $cr_y";; esac
 done </proc/self/status
 [ -w . ] || cr_answer="$cr_answer foreign\""""
-"""Shell code that answers with the uid and gid, plus "foreign" if the working folder is read-only.
+"""Shell code that reports the uid and gid of the container's user.  It adds the word "foreign" if
+that user cannot write to the working folder.
 """
 REMOVE = """command -v rm >/dev/null || printf no-rm
 cr_remove() {
@@ -116,8 +117,9 @@ END_CHECK = "cr_kill_tree $!; wait"
 
 
 def question(code: str) -> str:
-    """Wrap shell code so that it prints its result, the variable `cr_answer`, at the end.  Braces
-    keep it from running if only a part reaches the shell.
+    """Return `code`, extended to print the shell variable `cr_answer` at the end.
+
+    The result is wrapped in braces, so that the shell runs nothing if the text arrives truncated.
     """
     return f'{{ cr_answer=\n{code}\necho "{MARK}answer $cr_answer"; }}\n'
 

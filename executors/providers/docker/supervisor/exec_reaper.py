@@ -127,7 +127,8 @@ class Exec:
 
 
 class Reaper:
-    """Runs one exec job in a container, beside a shell that cleans up its processes afterwards.
+    """Runs one `exec` command in a container.  A separate shell there cleans up the command's
+    processes afterwards.
 
     Methods raise Ended, ProviderError, OSError or HTTPException.
     """

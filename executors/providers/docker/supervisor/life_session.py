@@ -96,19 +96,19 @@ class LifeSession:
         return self._number <= (latest.number if latest else ANY_LIFE)
 
     def _find_output(self) -> None:
-        """Make the log reader begin at this start of the command, because the container's log also
-        has the output of earlier starts.
+        """Make the log reader skip the lines that the container printed before the current command
+        started.
         """
         if not self._has_output and (began := self._disk.note("began")):
             self._output.start_at(began.changed)
             self._has_output = True
 
     def conclude(self, container: Json | None, *, is_idle: bool = False) -> None:
-        """Report to the reconciler how the command ended, if it has.
+        """If the command has ended, report its result to the reconciler.
 
-        `container` has the container's details, and `is_idle` says that no command was running in
-        it.  Both must be read before this call, so that the end recorded in the container is at
-        least as recent.
+        `container` has the container's details, and `is_idle` says that no command was running.
+        The container's state file is read after the caller has obtained both, so it is at least as
+        recent.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")

@@ -46,16 +46,18 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES
 
 FOLLOWED_COST, BURST_COST = 256 * 1024, 16 * 1024 * 1024
-"""The burst sizes, in bytes, of the rate limits for streaming a container's log and for reading it
-in batches.  Streaming takes more CPU time per line, so its burst is smaller.
+"""The bytes of a container's log that may be read in a burst before the rate limit takes effect.
+
+`FOLLOWED_COST` is for streaming, and `BURST_COST` for reading in batches.  Streaming gets less,
+because it takes more CPU time per line.
 """
 COUNTED_COST = 16
-"""The bytes that the log's rate limit charges for each line that a batch read scans.  Lines that
-are also forwarded are charged again for that.
+"""The bytes charged against the log's rate limit for scanning one line, when a container's log is
+read in batches.  Forwarding the line costs extra.
 """
 TAIL, TAIL_AT_TAKEOVER = 2000, 100
-"""The number of lines to read from the end of a container's log when reading cannot continue where
-it stopped.  `TAIL_AT_TAKEOVER` applies if this process has read nothing yet.
+"""The number of lines that are read when the reader skips to the end of a container's log.
+`TAIL_AT_TAKEOVER` replaces `TAIL` if this process has read none of that log yet.
 """
 PAUSE_MIN_S, PAUSE_MAX_S = 0.2, 5.0
 """The shortest and longest pause between reads of a container's log.  If the rate limit would need

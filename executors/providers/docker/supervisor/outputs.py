@@ -125,8 +125,8 @@ class _Part(Struct, frozen=True):
     name: str
     """The path of the file or folder to fetch, relative to the working folder."""
     source: str
-    """The absolute path in the container from which the file or folder is read.  It may not end in
-    `name` if symbolic links were followed.
+    """The absolute path in the container from which the file or folder is read.  Behind a symbolic
+    link, this path can be unrelated to `name`.
     """
     above: tuple[str, ...]
     """The folders that contain the symbolic links followed to reach this path.  They are used to
@@ -264,11 +264,10 @@ def declares_nothing(disk: Disk) -> bool:
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Return whether `path`, the only path that is fetched from the job, is its summary file rather
-    than a declared output.
+    """Return whether `path` is the job's summary file, as opposed to a declared output.
 
-    This also holds if the job started with other outputs, which the user has since removed from the
-    configuration.
+    Call this only if `path` is the only path to fetch.  It is then the summary unless it was among
+    the outputs with which the job started.
     """
     if declares_nothing(disk):
         return True

@@ -34,8 +34,8 @@ from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpe
 NOTE = "supplied"
 PATHS_AT_ONCE, REPORT_S = 500, 0.5
 RECENT_S = 2
-"""The minimum age in seconds that a file must have at its upload for the next upload to skip it as
-unchanged.  A container reports mtimes only in whole seconds, which could hide a change.
+"""A file that changed less than this many seconds before an upload is sent again by the next
+upload.  A container reports mtimes only in whole seconds, which could hide a further change.
 """
 
 T = TypeVar("T")

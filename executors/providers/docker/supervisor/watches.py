@@ -147,8 +147,9 @@ class Watches:
             watch.let_go()
 
     def halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
-        """Stop the container's current command, and wait for its processes to exit.  Starts of the
-        command up to the number `fence` are refused from now on.
+        """Stop the container's current command, and wait for its processes to exit.
+
+        From now on, start requests with a sequence number up to `fence` are refused.
         """
 
         def is_idle() -> bool:

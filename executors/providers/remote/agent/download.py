@@ -37,9 +37,10 @@ TRIES_MAX = 3
 fails.
 """
 SMALL_S = 3.0
-"""The timeout in seconds for downloading small outputs over the machine's main connection, after
-which a separate connection is opened.  It applies once to the wait for other downloads, and once to
-the answer.
+"""The timeout in seconds for downloading small outputs over the machine's main connection.  After a
+timeout, a separate connection is opened.
+
+Waiting for earlier downloads to finish may take this long too.
 """
 RESCUED = "rescued"
 RESCUE_BYTES_MAX = 2 * 10**9
@@ -323,7 +324,7 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
 
 
 def rescued_of(run_id: RunId) -> list[str]:
-    """Return the local folders with the files that were saved from this run's jobs without
+    """Return the local folders that hold files rescued from the run's jobs that declared no
     `outputs`.
     """
     folders = map(str, (default_state_dir() / UNFETCHED).glob("cr-*"))

@@ -158,8 +158,8 @@ class Link:
         about the node's command, and a `closed` message when the connection ends.
         """
         self.known: set[str] = set()
-        """The names of node directories that earlier reconcilers created on this host.  The agent
-        searches for them to find the state folder that was used before.
+        """The names of node directories that earlier reconcilers created on this host.  The host's
+        agent finds the previous state folder by searching for these names.
         """
         self.abandoned: set[str] = set()
         """Node directories that are removed as soon as the machine answers."""

@@ -91,10 +91,10 @@ the command.
 
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
-    """Return the node directory of the attempt `user`.
+    """Return the directory in which the node `user` runs its commands.
 
-    This is `machine_directory` if the attempt owns the machine, and a subdirectory if it is a task
-    that borrows the machine.
+    `machine` identifies the node that owns the machine, which gets `machine_directory` itself.  A
+    task that only borrows the machine gets a subdirectory.
     """
     return (
         machine_directory if user == machine else f"{machine_directory}/{TASK_PREFIX}{user.attempt}"
@@ -199,8 +199,8 @@ class Session(KeeperReports):
         """Return whether the command must be started, given the agent's answer to an `attach`
         request.
 
-        This replaces `is_due` for nodes without a `Lifecycle`.  If the command has already ended,
-        the session fails.  `boot` is the machine's current boot id.
+        Call this for a node without a `Lifecycle`, and `is_due` for other nodes.  If the command
+        has already ended, the node is reported as failed.  `boot` is the machine's current boot id.
         """
         start = answer["start"]
         if answer["runs"]:
@@ -219,11 +219,13 @@ class Session(KeeperReports):
 
 
 def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
-    """Return the result to report for a command that was told to stop before it had started.
+    """Return the result to report for a command that was stopped before it had started.
 
-    If its start had failed, that failure is returned, so that it counts against `retries`.  `fault`
-    is the error, if any, from saving the stop request on the machine.  After such an error the
-    command could still start, so the result demands that the machine be destroyed.
+    If starting the command had failed, that failure is returned, so that it counts against
+    `retries`.
+
+    A non-empty `fault` says why the machine could not save the stop request.  The command could
+    then still start, so the result tells the reconciler to destroy the machine.
     """
     end = session.life_end if session else None
     if end is None or end.life != life:
@@ -287,9 +289,10 @@ class Node:
         """
         self._silence_warning: str | None = None
         self.result_waits = 0.0
-        """The seconds that a rented machine waits for its finished job's result to be collected
-        before it powers off.  0 if the machine cannot keep its disk while off.  See
-        `timer.hold_result`.
+        """The seconds for which a rented machine stays on after its job has finished, so that a
+        reconciler can fetch the result.
+
+        The value is 0 if powering off would lose the machine's disk.  See `timer.hold_result`.
         """
         self._amended: Lifecycle | None = None
         self._unsent_amendment: Lifecycle | None = None
@@ -307,10 +310,9 @@ class Node:
         """Whether an earlier reconciler may have left this node's logs or exit code unreported."""
 
     def turn_to(self, user: AttemptIdentity) -> None:
-        """Make this object act for `user`, which is a task that borrows the machine or else the
-        machine's owner.
+        """Switch to the directory of `user`, and forget the previous command.
 
-        It switches to that attempt's directory, and forgets the previous command.
+        `user` identifies either a task that borrows the machine, or the node that owns the machine.
         """
         if user == self.user:
             return
@@ -532,8 +534,8 @@ class Node:
     async def _end(self, request: str, **fields: object) -> Message | None:
         """Send a stop or remove request, and return the agent's answer.
 
-        If the machine is unreachable, raise Unreachable as long as the node may still be running.
-        Once the node must have stopped by itself, return None instead.
+        If the machine is unreachable and the node may still be running, raise Unreachable.  If the
+        machine is unreachable but the node has certainly stopped, return None.
         """
         await self._stop_following()
         self.waits(None)

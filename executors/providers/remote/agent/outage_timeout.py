@@ -38,8 +38,11 @@ RECONNECT_S = 3.0
 
 
 class OutageTimeout:
-    """Computes the time by which an unreachable node has certainly stopped itself, from the
-    timeouts that it may have been given.  Use it only on the event loop thread of `Links`.
+    """Computes how long to wait for an unreachable node.
+
+    A node stops itself when it has had no contact with a reconciler for too long.  This class
+    tracks the latest time at which that can happen.  Use it only on the event loop thread of
+    `Links`.
     """
 
     def __init__(self, link: Link, waits: Callable[[Wait | None], None]) -> None:
@@ -97,8 +100,8 @@ class OutageTimeout:
         return self._hold if holds and not life.is_setup else 0.0
 
     def finishes(self, lifecycle: Lifecycle) -> bool:
-        """Return whether the node is a job that keeps its machine until a reconciler has its
-        result.
+        """Return whether the node is a job that may finish without a reconciler, on a machine that
+        has no self-destruct timer.
         """
         return self._link.settings.finishes_jobs and lifecycle.is_job and not self._has_timer
 
@@ -122,8 +125,8 @@ class OutageTimeout:
 
     @property
     def outlasts_period(self) -> bool:
-        """Return whether the node's job may keep running during an outage for longer than the usual
-        timeout, `orphan_after`.
+        """Return whether the node is a job that may still be running after `orphan_after` seconds
+        without contact, when other nodes stop themselves.
         """
         return self._finish_time > self._orphan_after and not self._has_timer
 

@@ -205,10 +205,11 @@ class Runner:
         return EndpointLookup(HostEndpoint(link.peer_host, link.name, (), link.ports, hardware))
 
     def rescues(self, node: Node) -> bool:
-        """Download the files of a job without `outputs`, and return whether that is in progress.
+        """Start or continue downloading the files of a job that declares no `outputs`.  Return True
+        while the download is in progress.
 
-        Call this until it returns False, and then call `remove`.  Nothing is downloaded if the
-        files outlast the node anyway.  Raises OSError or ProviderError.
+        Call this until it returns False, and then call `remove`.  Nothing is downloaded if removing
+        the node will not delete the files.  Raises OSError or ProviderError.
         """
         if node.identity in self._rescued:  # Done before the machine turned out to be spoiled.
             return False
@@ -369,10 +370,9 @@ class Runner:
         return node.session if node else None
 
     def stop(self, node: Node | None, life: int) -> LifeEnd | None:
-        """Stop the command and return how it ended, if that is known.
+        """Stop the command, and return how it ended, or None if that is unknown.
 
-        If the machine is unreachable, this raises ProviderError until the command must have been
-        stopped by the machine's own timeout.
+        Raises ProviderError if the machine is unreachable and the command may still be running.
         """
         return None if node is None else self.links.run(node.stop_command(life))
 

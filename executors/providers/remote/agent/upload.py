@@ -184,10 +184,10 @@ class SharedCode:
             return True
 
     async def drop(self, run: str, *, has_ended: bool) -> None:
-        """Remove the run's code from the shared disk, unless the run still has a node there.
+        """Remove the run's cached code from the shared disk, if it is no longer needed.
 
-        Code that this process has used is removed only if the run `has_ended`.  Raises
-        ProviderError.
+        The code stays while the run has a node on that disk.  Code that this process has uploaded
+        also stays until `has_ended` is true.  Raises ProviderError.
         """
         if has_ended or run not in self._sent:
             async with self.line.turn:
@@ -207,8 +207,8 @@ class _Upload:
         self._news = 0
         self.has_begun = False
         self._lacking = float("inf")
-        """The lowest number of bytes left to upload at the start of any try so far.  It shows
-        whether retries make progress.
+        """The fewest bytes that the machine has still lacked when a try of this upload began.  If
+        this number falls, the retries are making progress.
         """
 
     @property

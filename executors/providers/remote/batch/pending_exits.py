@@ -23,14 +23,14 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.uncoded import may_be_end_of_machine
 
 OLD_S = 10.0
-"""A command that ended more than this many seconds before its machine shut down is assumed not to
-have been killed by that shutdown.
+"""If a command exits less than this many seconds before its machine is seen to shut down, the
+shutdown may have caused the exit.
 """
 
 
 class HeldEnd(Struct):
-    """Reports that a command has ended, held back until it is known whether the scheduler killed
-    it.
+    """The delayed reports of a command's end.  They are held back until it is known whether the
+    scheduler killed the command.
     """
 
     since: float
@@ -131,8 +131,10 @@ class PendingExit:
             return self._context is not None
 
     def was_signalled(self) -> bool:
-        """Return whether the scheduler's SIGTERM is known to reach the node's processes.  This
-        cannot be known for an unreachable host.
+        """Return whether there is evidence that the scheduler has signalled the node's processes:
+        the machine was seen shutting down, or its command was killed.
+
+        An unreachable host gives no such evidence.
         """
         held = self.held
         return self._ending_since is not None or (held is not None and held.is_abnormal)

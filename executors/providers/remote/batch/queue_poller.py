@@ -36,8 +36,9 @@ from cluster_reconciler.messages import AttemptIdentity, RunId, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 
 GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.15, 5.0, 0.25
-"""The interval for polling the scheduler while a machine is not connected: the fraction GAP_SHARE
-of the time since the machine's state last changed, kept between GAP_MIN_S and GAP_MAX_S seconds.
+"""The limits, in seconds, on the interval for polling the scheduler while a machine is not
+connected.  Within them, the interval is `GAP_SHARE` times the time since the machine's state last
+changed.
 """
 IDLE_S = 8.0
 """The seconds between polls of the scheduler while all machines are connected."""
@@ -50,9 +51,10 @@ LOOKUP_S, LOOKUP_MAX_S = 0.01, 30.0
 LOOKUP_S seconds per waiting node, and never exceeds LOOKUP_MAX_S seconds.
 """
 MEET_S, MEET_MOST = 0.3, 32
-"""A check for a machine's address waits up to MEET_S seconds if the scheduler is about to be
-polled.  With more than MEET_MOST machines it does not wait, because that would delay the checks for
-the others.
+"""The most seconds that a lookup of a machine's address waits for an imminent poll of the
+scheduler.
+
+With more than `MEET_MOST` machines, lookups do not wait, because they would hold each other up.
 """
 TICK_S = 0.5
 CAUSE_S = 5.0
@@ -68,8 +70,8 @@ UNLISTED = scheduler_wait("a listing that has its machine", WaitKind.SCHEDULER)
 WORTH_S = 2.0
 """The seconds that a node must wait in the queue before a progress line is printed."""
 AGAIN_S = 600.0
-"""The seconds for which a reason for waiting in the queue must be absent before it is printed
-again.
+"""The seconds for which a message about why a group is queued is not printed again.  The period
+restarts each time the scheduler gives the same reason.
 """
 
 
@@ -91,8 +93,8 @@ class QueueRecord(LeaseRecord):
     """Whether the machine was still in the scheduler's queue at the latest check for its address.
     """
     cut_off: Node | None = None
-    """The machine's node, if a request to stop its command got no answer while the scheduler's
-    server was down.  Otherwise None.
+    """The node on this machine that could not be stopped because the scheduler's server was down,
+    or None.
     """
     is_quiet: bool = False
     """Whether it is certain that no command runs on the machine.  Only meaningful once the machine
@@ -423,8 +425,10 @@ class QueuePoller:
         return held.is_abnormal or self.listing.is_near(record.identity.run_id)
 
     def _tick(self, watched: Sequence[QueueRecord]) -> None:
-        """Report ended machines and commands for which the wait for the scheduler's explanation is
-        over, and update the warning about unreachable machines.
+        """Send the delayed reports of ended machines and commands that are now due, and update the
+        warning about unreachable machines.
+
+        Such reports are delayed to give the scheduler time to name the cause.
         """
         now = monotonic()
         silent = {}

@@ -188,8 +188,9 @@ class Scheduler:
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
     def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether to start the command, or read its result, through files on the shared disk
-        instead of logging in to the machine.
+        """Return whether the node's startup can go ahead without a login to its machine.
+
+        The start request and the command's result then pass through files on the shared disk.
         """
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
@@ -219,11 +220,11 @@ class Scheduler:
         return replace(answer, wait=timedelta(seconds=self._poller.seconds_to_next_lookup(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
-        """Return the state of a machine that is not connected, and that this process neither
-        created nor took over.
+        """Return whether a machine that is not connected is queued, starting or gone, as a lookup
+        result.  Raises ProviderError if an untracked machine has stopped.
 
-        The scheduler is asked directly, because background polling covers such a machine only once
-        it has an address.
+        For a machine that this process does not track, the scheduler is asked directly, because
+        background polling does not cover that machine.
         """
         if record.identity in self.records:
             return self._in_queue(record)
@@ -336,12 +337,12 @@ class Scheduler:
         return end
 
     def _cut_off_by_server(self, record: QueueRecord) -> Node | None:
-        """Return the record's node if it runs a job and is unreachable because the scheduler's
+        """Return the machine's node if it is a job that became unreachable because the scheduler's
         server went down.  Otherwise return None.
 
         Such a job is worth waiting for: it may have succeeded, and its machine cannot be replaced
-        during the outage anyway.  The node is still returned after the server is back, until it has
-        reconnected.
+        during the outage anyway.  The node counts as cut off until it reconnects, even if the
+        server is back.
         """
         if self.leases.disk or record.answers or record.has_died or not record.lifecycle.is_job:
             return None

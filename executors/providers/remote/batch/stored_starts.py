@@ -71,8 +71,8 @@ which Linux limits to 128 kB.
 """
 AWAY_S = 10.0
 FEW, BRIEF_S = 8, 3.0
-"""With more than FEW machines, the reconciler connects to a self-starting job only after the job
-has run for BRIEF_S seconds.  A short job then needs no connection at all.
+"""With more than `FEW` machines, the reconciler waits `BRIEF_S` seconds before it connects to a job
+that has started by itself.  A shorter job then needs no connection at all.
 """
 
 _STARTER = """folder=$1
@@ -335,11 +335,11 @@ class StoredStarts:
     # -- the end ----------------------------------------------------------------------------------
 
     def stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """Cancel the start request saved on the shared disk, and return a result which says that
-        the command never ran.
+        """Cancel the start request that is saved on the shared disk.  Return a result which says
+        that the command never ran, or None if the command may have started.
 
-        Return None if the command may have started already.  If the result has `is_last` set, only
-        destroying the machine can keep the command from starting.  Raises ProviderError.
+        If the cancellation could not be saved, the result has `is_last` set, so that the reconciler
+        destroys the machine.  Raises ProviderError.
         """
         with record.lock:
             awaiting = self._awaiting.pop(record.identity, None)

@@ -95,9 +95,9 @@ class Addresses:
     def _takes_turn(self, query: _Query) -> bool:
         """Return whether the rate limit allows asking the cloud for this machine's address now.
 
-        Normally only the longest-waiting half of the machines qualifies.  The limit is lifted after
-        two requests in a row have returned new addresses, because machines rented together tend to
-        get their addresses together.
+        A machine is refused if more than half of the waiting machines have waited longer.  All
+        machines are allowed after two requests in a row have returned new addresses, because
+        machines rented together tend to get their addresses together.
         """
         if self._news < 2:
             if self._allowance.wait():

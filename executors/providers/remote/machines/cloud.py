@@ -47,8 +47,8 @@ class CloudRecord(LeaseRecord):
     connection was down.
     """
     was_kept: bool = False
-    """Whether the machine has ever gone offline and been waited for, instead of replaced, because
-    it held a job's results.
+    """Whether the reconciler has ever kept this machine while it was offline, because it might hold
+    a job's results.
     """
 
     @property
@@ -269,11 +269,10 @@ class Cloud:
                 self._give_up(record, f"{records.name_of(record.machine)} {reason}")
 
     def _time_to_keep(self, record: CloudRecord) -> float:
-        """Return the seconds to wait for an offline machine that may hold a job's results, or 0 for
-        no such wait.
+        """Return the seconds to wait for an offline machine that may hold a job's results.
 
-        Waiting is allowed only if a total budget caps the spending, or if it is free.  For nodes
-        that run together as a gang, all of their machines must be free.
+        The result is 0 if waiting would cost money and the run has no total budget.  For a node in
+        a gang, the cost of all the gang's machines counts.
         """
         if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
             return 0.0

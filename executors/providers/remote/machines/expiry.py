@@ -45,16 +45,18 @@ class Expiry:
         self.wall_times = WallTimes(records, listing)
         self._has_limits = False
         self._gangs: dict[tuple[RunId, str], tuple[int, asyncio.Future[list[bool]]]] = {}
-        """A cache of which nodes in a gang wrote outputs before their machines' time limit.  It
-        maps the run and group to the sequence number of the command's start and one answer per
-        node.
+        """A cache of which nodes in each gang wrote outputs before their machines' time limit.
+
+        Each key is a run id and a group name.  Each value has the sequence number of the gang's
+        start, and a future with one boolean per node.
         """
 
     def take_limits(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Reschedule when commands are stopped, based on the time limits of the listed machines.
+        """Schedule each command to stop before the time limit that `listed` gives for its machine.
 
-        This is skipped if no limit was ever seen, unless `may_be_lifted` says that a node may still
-        have a deadline from a limit that has since been removed.
+        This normally does nothing if no machine has ever been listed with a limit.  Set
+        `may_be_lifted` to force the update, for a node that may still have the deadline of a
+        removed limit.
         """
         self._has_limits |= any(machine.time_left is not None for machine in listed.all())
         if self._has_limits or may_be_lifted:
@@ -206,7 +208,9 @@ def listed_end(record: LeaseRecord) -> LifeEnd | None:
 
 
 def lost_outputs(record: LeaseRecord) -> NotFetched | None:
-    """Return why the outputs are lost, if their machine ended for lack of a reconciler."""
+    """Return why a job's outputs cannot be fetched, if its machine shut down because no reconciler
+    connected in time.  Otherwise return None.
+    """
     last_words = _last_words(record)
     listed = record.listed
     if last_words is None or listed is None or not is_unattended_end(listed.cause):

@@ -318,9 +318,10 @@ class Leases(Generic[R]):
         return None
 
     def _is_there(self, record: R, listed: Listed) -> bool:
-        """Return whether a machine that is missing from the listing still answers.
+        """Return whether a machine that the provider no longer lists is still reachable.
 
-        Raises ProviderError if it does not answer but the listing is certainly wrong.
+        For an unreachable machine, this raises ProviderError if the provider's list is known to be
+        wrong.  The machine may then still exist.
         """
         if record.machine is None or record.is_ending:
             return False
@@ -373,9 +374,9 @@ class Leases(Generic[R]):
     def stop(self, record: R, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown.
 
-        If the machine is powered off, the first call only raises MachineOff.  A second call powers
-        it on to read the result.  That costs money, so a caller who already knows the result should
-        not call again.
+        If the machine is powered off, the first call raises MachineOff.  A second call powers the
+        machine on to read the result.  Powering on costs money, so call again only if the result is
+        needed.
         """
         self._stop_if_stuck(record)
         if record not in self._resumptions:
@@ -473,8 +474,8 @@ class Leases(Generic[R]):
 
     @contextmanager
     def noting_outage(self, identity: AttemptIdentity) -> Iterator[None]:
-        """Mark a ProviderError from the `with` block as part of a provider outage (`is_away`), if
-        listing the machines fails too.
+        """Re-raise any ProviderError from the `with` block.  If the latest request to list the
+        machines has failed too, mark the error as a provider outage (`is_away`).
         """
         try:
             yield

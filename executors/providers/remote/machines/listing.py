@@ -321,8 +321,10 @@ class QueueListing(Listing):
         return self.newest(run_id) or listed
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """Return the run's current machine list.  If the request fails, return the cached list,
-        provided that a background poller is there to report the failure.
+        """Request and return the run's machine list.
+
+        If the request fails while the run is polled in the background, return the cached list,
+        because the poller warns the user.  Without a poller or a cached list, raise the error.
         """
         try:
             return self.fresh(run_id)

@@ -49,8 +49,8 @@ TRY_S = 5 * 60.0
 it is powered off to save money.
 """
 GAP_MAX_S = 120.0
-"""The most seconds between two checks that count as time in which a machine delivered no results.
-A longer gap means that the reconciler itself was suspended.
+"""The most seconds that one check adds to the time for which a machine has delivered no results.  A
+longer gap between checks means that the reconciler was suspended, which is not the machine's fault.
 """
 
 
@@ -90,8 +90,9 @@ class Boots:
     def _log(self, record: LeaseRecord, entry: Machine | None) -> str:
         """Return the last lines of the machine's boot log, formatted for appending to a message.
 
-        The first time that the log is available, this raises a ProviderError that quotes it, so
-        that the node's last error shows it.
+        When the log first arrives, the lines are raised in a ProviderError instead, so that the
+        user sees them as the node's last error.  A log which shows that sshd cannot start raises
+        ProviderError too.
         """
         if not (self._machines.can.boot_log and record.is_unused and entry) or entry.is_queued:
             return ""
@@ -142,9 +143,10 @@ class Boots:
         return Wait(what, unreachable=not record.is_new)
 
     def never_starts(self, record: LeaseRecord, entry: Machine) -> EndpointLookup:
-        """Report that the machine cannot start, raising ProviderError only once for each group.
+        """Show in the node's status that its machine cannot start.  Raise ProviderError for the
+        first such node of a group, and afterwards report the machine as queued.
 
-        The machine is kept: a new one would fail too, and this one starts as soon as someone has
+        The machine is kept, because a replacement would fail too.  It starts as soon as someone has
         removed the cause.
         """
         why = ("" if entry.alive else entry.cause) or entry.waiting or "no reason is given"

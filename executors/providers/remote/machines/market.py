@@ -42,8 +42,8 @@ class _Search(Struct):
     """The number of offers to request, if the service supports a limit."""
     answer: Future[Sequence[Offer]] | None = None
     ended: float = field(default_factory=lambda: monotonic() + AGE_S)
-    """The monotonic time at which the search for offers finished.  While the search runs, this is a
-    time in the near future, so that a hung search also expires.
+    """The monotonic time at which the search for offers finished.  Until then, the value is `AGE_S`
+    seconds after the search began, so that a hung search is eventually repeated.
     """
     has_served: bool = False
     """Whether one of this search's offers was chosen for rental.  If so, searching again may give

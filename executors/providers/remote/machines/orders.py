@@ -41,8 +41,8 @@ from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 SEARCH = timedelta(seconds=0.25)
 STANDING_BY = 3
-"""The number of waiting nodes that retry each time the rate limit allows creating another machine.
-Several retry because the first in line may have been deleted.
+"""The number of waiting nodes that are told to retry when the rate limit next allows creating a
+machine.  One would not be enough, because that node may be deleted meanwhile.
 """
 TURNS_MAX = 4
 """The most rate-limit intervals that a node waits before it asks again to create its machine.  Its
@@ -314,8 +314,8 @@ class Orders:
                 return None, None
 
     def _holds_better_host(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
-        """Return whether another node of the attempt's group has a machine on a host outside
-        `avoided`.  Such a host is worth waiting for, because it is freed when that node's job ends.
+        """Return whether any node of the same group occupies a host that is not in `avoided`.  Such
+        a host is worth waiting for, because it becomes free when that node's job ends.
         """
         others = (record for record in self._held() if _key(record.identity) == _key(identity))
         return any(record.host not in avoided for record in others)
@@ -383,10 +383,11 @@ class Orders:
             record.settled_at = monotonic() + machines.settle_time.total_seconds()
 
     def check_price(self, record: LeaseRecord) -> None:
-        """Raise a ProviderError that ends the attempt if its new, still unused machine costs more
-        than was offered and exceeds `max_price` or the hourly budget.
+        """Raise ProviderError if a new machine's price has risen since its offer, and now exceeds
+        `max_price` or the hourly budget.
 
-        A host can raise its price between the offer and the rental.
+        The error makes the reconciler destroy the machine.  A machine that may have run a command
+        is not checked.
         """
         offer = record.bill.offer
         spec = record.spec

@@ -131,8 +131,8 @@ class LeaseRecord(Struct):
     """Whether this provider instance has requested a start of the stopped machine."""
 
     starter_tag: str = ""
-    """A hash of the settings with which this provider object submitted a job that can start without
-    a reconciler.  Empty for any other machine.
+    """A hash of the batch job's settings, if the job can start without a reconciler.  It is empty
+    if the job cannot, or if an earlier reconciler submitted the job.
     """
     has_stored_start: bool = False
     """Whether a start request may be saved on the shared disk, so that the command may run before
@@ -186,8 +186,8 @@ class LeaseRecord(Struct):
 
     @property
     def starts_alone(self) -> str:
-        """Return a non-empty string if the machine can start its command without a reconciler.  The
-        string is a hash of the settings with which the machine was requested.
+        """Return the hash of the batch job's settings if the job can start its command without a
+        reconciler, and otherwise "".
         """
         return self.starter_tag or (self.listed.tags.get(STARTER, "") if self.listed else "")
 

@@ -271,8 +271,9 @@ class SharedDisk:
     async def _may_be_in_use(self, identity: AttemptIdentity, machine: str) -> bool:
         """Return whether a command may still be running in the machine's directory.
 
-        Unless the scheduler lists the machine as ended, the heartbeat in the directory decides.  An
-        unlisted machine may still run, as on another cluster that shares the disk.
+        The result is False if the scheduler lists the machine as ended.  Otherwise the directory is
+        checked for a recent heartbeat.  Even an unlisted machine may be running, on another cluster
+        that shares the disk.
         """
         listed = self._listed(identity, machine)
         if listed is not None and listed.is_over:

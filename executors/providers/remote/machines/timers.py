@@ -39,15 +39,13 @@ outage or a sleeping laptop must not lose the outputs.
 """
 GRACE_MIN_S = 4 * TICK_S
 LOGIN_S, SPARE_S = 5 * 60.0, 2 * 60.0
-"""The most seconds that a machine's self-destruct timer allows for the reconciler to log in:
-LOGIN_S extra at the first boot, and SPARE_S after a reboot.
+"""The most seconds by which a machine postpones its self-destruction after booting, so that the
+reconciler can log in.  `LOGIN_S` is for the first boot, and `SPARE_S` for a reboot.
 """
 WIND_DOWN_S = 60.0
 """The seconds that the reconciler gets to fetch outputs if the budget runs out unexpectedly."""
 SHORTEN_S = 2.0
-"""The seconds to wait for machines to confirm an earlier self-destruct deadline, as when renting
-another machine makes the budget run out sooner.
-"""
+"""The seconds to wait for a machine to confirm that it has shortened its self-destruct timer."""
 RESULT_S = 5 * 60.0
 """The most seconds that a machine stays on after its job has finished, waiting for the result to be
 fetched, before it powers itself off.
@@ -117,8 +115,8 @@ class Timers:
         """Return the boot script that starts the self-destruct timer of a machine that is about to
         be rented.
 
-        The new machine makes the budget run out sooner, so the other machines' deadlines are moved
-        up first.  Raises ProviderError.
+        This also shortens the other machines' timers, because the new machine makes the budget run
+        out sooner.  Raises ProviderError.
         """
         if not self._traits.self_destruct:
             return ""
@@ -264,7 +262,7 @@ class Timers:
             await asyncio.sleep(MEASURE_S)
 
     async def _shorten(self) -> float:
-        """Move the machines' self-destruct deadlines up to fit the budget, and return the seconds
+        """Shorten the machines' self-destruct timers to fit the budget, and return the seconds
         until the budget runs out.
         """
         before = self._spent_at
@@ -293,8 +291,8 @@ class Timers:
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
         """Renew the machine's self-destruct timer now, or as soon as the machine is connected.
 
-        This must not wait for the next periodic renewal, because a job can postpone the timer only
-        after a renewal has said by how much.
+        The next periodic renewal could be too late.  A renewal tells the machine how long a job may
+        postpone the timer, and until then a job cannot postpone it at all.
         """
         await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):

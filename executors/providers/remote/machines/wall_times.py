@@ -25,14 +25,16 @@ JITTER_S = 2.0
 figures are rounded and arrive late.
 """
 LOOK_S = 5.0
-"""How many seconds before stopping a command for its machine's time limit the scheduler is asked
-whether that limit was extended.
+"""The scheduler is polled this many seconds before a command is due to be stopped, in case the
+machine's time limit has been extended.
 """
 
 _Peers = tuple[RunId, str, int | None]
-"""Identifies a set of nodes whose commands are stopped in a coordinated way before their machines
-expire.  It holds the run, the group, and the sequence number of a gang's joint start, or None for
-services.
+"""The key of a set of nodes whose stop times are planned together, ahead of their machines' time
+limits.
+
+It has the run id, the group name and, for a gang, the sequence number of its start.  For services,
+the last item is None.
 """
 
 

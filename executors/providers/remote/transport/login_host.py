@@ -221,7 +221,11 @@ class RelayConnection:
         return None
 
     def start(self, words: Sequence[str], unset: str, room: int) -> RemoteProgram:
-        """Start a program on the host.  `room` is how many bytes of its output may be in flight."""
+        """Start the command `words` on the login host.
+
+        `unset` is a regex for environment variables to remove.  `room` is how many bytes of output
+        the host may send ahead of the reader.
+        """
         number = next(self._numbers)
 
         def send(kind: Frame, data: bytes) -> None:

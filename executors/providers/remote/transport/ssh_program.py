@@ -102,9 +102,10 @@ async def plain_line(target: Target) -> list[str]:
 async def _without_questions(
     target: Target, log_in: Callable[[bool], Awaitable[Channel]]
 ) -> Channel:
-    """Log in without prompting, using keyboard-interactive authentication only if it asks nothing.
+    """Log in to the host without prompting the user.  Raises Fault.
 
-    The argument of `log_in` says whether to allow that method.  Raises Fault.
+    Keyboard-interactive authentication is a fallback, because some hosts complete it without any
+    prompt.  `log_in(True)` allows that method, and `log_in(False)` forbids it.
     """
     if target.dialog is Dialog.PASSES:
         with suppress(_Asks):
