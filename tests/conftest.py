@@ -122,6 +122,15 @@ def private_user_directories(tmp_path_factory):
     os.environ["XDG_STATE_HOME"] = str(tmp_path_factory.mktemp("state"))
 
 
+@pytest.fixture
+def tmp_path(tmp_path_factory):
+    """Return a folder that is not named after the test, unlike pytest's own.
+
+    The product prints paths, so words from a test's name could decide its assertions on the output.
+    """
+    return tmp_path_factory.mktemp("t")
+
+
 @pytest.fixture(autouse=True)
 def seeded_random():
     random.seed(SEED)

@@ -58,6 +58,7 @@ def test_two_runs_never_share_a_gpu_despite_killed_commands_and_reconcilers(benc
     compete(bench, kinds, ["command", "reconciler"], random.Random(1))
 
 
+@pytest.mark.server
 def test_gpus_of_a_remote_docker_engine_are_listed_and_assigned(bench, machine):
     machine.set(0, **{"memory.used": 9000})
     run = bench.run("a", "remote", "count = 2\ngpu = 'A100:2'").up()

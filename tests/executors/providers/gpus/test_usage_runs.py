@@ -139,6 +139,7 @@ def test_usage_reports_unknown_gpu_readings_when_nvidia_smi_is_unusable(
     assert [reading.gpus for reading in common.readings_in(answer).values()] == [gpus]
 
 
+@pytest.mark.server
 def test_status_shows_gpu_usage_of_a_rented_machine_only_while_the_reconciler_runs(
     tmp_path, machine
 ):

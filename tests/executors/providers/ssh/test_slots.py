@@ -5,10 +5,12 @@ import signal
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, EventKind, Group, RetryPolicy, SshHost
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.gpus.ledger import VISIBLE
+from cluster_reconciler.messages import ProviderLimits
 from tests.kits.gpus.kit import A100, PYTHON, Machine
 from tests.kits.ssh.ssh_kit import assert_clean, await_commands, restarts
 from tests.kits.waiting import DEADLINE_S, until
@@ -189,7 +191,9 @@ def test_a_requeued_job_releases_its_slot_to_the_next_job(lab, start):
 
 def head_and_worker(way):
     if way == "gang":
-        return shape(group("w", 2, f"echo $MASTER_ADDR > ~/peer; {SERVE}", together=True))
+        gang = shape(group("w", 2, f"echo $MASTER_ADDR > ~/peer; {SERVE}", together=True))
+        # With one create at a time, rank 0 gets the first host.
+        return replace(gang, limits={"ssh": ProviderLimits(in_flight=1)})
     worker = group("w", 1, f"echo $PEER > ~/peer; {SERVE}", hosts="h1", env={"PEER": way})
     return shape(group("head", 1, hosts="h0"), worker)
 
