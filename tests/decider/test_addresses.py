@@ -91,7 +91,7 @@ def test_a_node_running_with_an_outdated_address_prevents_convergence():
     d.check_converged(observed, DESIRED)
 
 
-def test_a_lost_node_counts_against_the_repair_limit_only_while_the_node_whose_address_it_uses_runs():
+def test_a_lost_worker_is_exempt_from_the_repair_limit_while_the_node_whose_address_it_uses_is_down():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
     assert gate_of(action(READY, lost), lost, lost.record.desired) == ("w", None)
     assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
@@ -114,7 +114,7 @@ def test_a_node_started_with_an_unresolved_address_reference_is_kept_when_the_re
     assert action(MOVED, node) is None
 
 
-def test_takeover_reconnects_to_a_node_with_its_resolved_addresses_before_doing_a_requested_restart():
+def test_a_new_reconciler_passes_resolved_addresses_when_reconnecting_to_a_node_that_awaits_a_restart():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

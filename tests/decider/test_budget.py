@@ -41,7 +41,7 @@ def test_a_run_that_rents_nothing_has_no_spend():
     assert World(job()).status().spend is None
 
 
-def test_spend_uses_the_reported_rate_and_bills_suspended_time_at_full_price():
+def test_estimated_spend_follows_the_hourly_rates_that_a_machine_reports():
     world = Rented(group("g", 1), prices=(2.0,))
 
     world.cluster.observe("g-0", 1, msg.RateObserved(0.1))
@@ -89,7 +89,9 @@ def test_an_adopted_machine_is_billed_from_its_rental_time(metadata, since):
 @pytest.mark.parametrize(
     ("lasts", "cost"), [(None, 1 + 2 * 10), (HOUR, 1 + 2 * 1), (HOUR * 20, 1 + 2 * 10)]
 )
-def test_time_without_a_reconciler_is_billed_in_full_until_the_machines_shutdown_timer(lasts, cost):
+def test_an_unattended_machine_is_counted_at_full_price_until_its_shutdown_timer_expires(
+    lasts, cost
+):
     assert Bill(2.0, 0.1, T0, 1.0).after_absence(T0 + 10 * HOUR, lasts).before == cost
 
 
@@ -165,7 +167,7 @@ def test_a_higher_max_price_restarts_nothing():
 # -- pace and queues ------------------------------------------------------------------------------
 
 
-def test_rate_limited_creates_proceed_without_failures_and_stop_at_a_drain():
+def test_machines_are_created_at_the_pace_of_the_providers_rate_limit_without_counting_as_retries():
     world = Rented(group("g", 10), pace=timedelta(seconds=4.5))
 
     world.run(14)
@@ -211,7 +213,7 @@ def test_endpoint_timeout_pauses_while_the_machine_is_queued():
 # -- total ----------------------------------------------------------------------------------------
 
 
-def test_a_run_stops_fetches_and_destroys_machines_before_exceeding_its_budget():
+def test_a_run_saves_its_outputs_and_shuts_down_before_exceeding_its_total_budget():
     world = Rented(job(count=2, outputs=("model.pt",)), budget=Budget(total=10))
     assert world.status().spend.stops_in == 5 * HOUR - timedelta(minutes=5, seconds=10)
 
@@ -366,7 +368,9 @@ def test_a_run_stops_at_once_if_its_budget_cannot_pay_for_the_time_reserved_for_
 
 
 @pytest.mark.parametrize(("per_hour", "hours"), [(None, 2), (2, 4)])
-def test_machine_shutdown_timers_reserve_budget_for_nodes_not_yet_rented(per_hour, hours):
+def test_a_machines_shutdown_timer_is_shortened_to_leave_budget_for_machines_not_yet_rented(
+    per_hour, hours
+):
     world = Rented(group("g", 4), budget=Budget(per_hour, total=8), pace=HOUR)
     assert (len(world.live), world.seconds_left()) == (1, hours * 3600)
 
@@ -511,9 +515,7 @@ def test_a_paid_machine_with_unfetched_outputs_is_kept_through_a_provider_outage
         (Budget(total=41.0, margin=10 * HOUR), ("free", {}), 1.0),
     ],
 )
-def test_a_machines_price_limit_reserves_budget_for_other_machines_and_for_time_without_a_reconciler(
-    budget, other, share
-):
+def test_the_price_limit_for_a_machine_is_its_share_of_the_remaining_budget(budget, other, share):
     provider, options = other
     own = msg.RunNodeGroupSpec(1, "own", count=2, provider="cloud")
     wanted = replace(own.shape, options=options)

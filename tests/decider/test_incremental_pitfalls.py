@@ -35,7 +35,7 @@ from tests.kits.driver.stale_faults import STALE_FAULTS
 # -- moments --------------------------------------------------------------------------------------
 
 
-def test_a_passed_deadline_remains_the_planners_wake_up_time_until_the_timeout_is_applied_to_its_node():
+def test_the_planner_keeps_an_expired_deadline_as_its_wake_up_time_until_the_timeout_is_handled():
     life = Life(*many(creating(), 2), next_attempt=3)
     second = life.nodes["g-1"]
     life.put(but(second, pending=replace(second.pending, deadline=at(500))))
@@ -106,7 +106,7 @@ def test_an_action_that_was_not_applied_is_planned_again():
     assert life.plan(1) == first
 
 
-def test_cached_inserts_and_restarts_get_the_currently_free_attempt_ids():
+def test_cached_actions_that_add_or_restart_nodes_are_planned_with_the_next_free_attempt_ids():
     life = Life(named(destroyed(), 1), count=2, next_attempt=5)
     insert, restart = life.plan().actions
     assert (insert.attempt, restart.new_attempt) == (5, 6)
@@ -132,7 +132,7 @@ def test_a_new_generation_does_not_replan_nodes_with_unchanged_specs(monkeypatch
     assert decided == []
 
 
-def test_the_incremental_planner_deletes_nodes_whose_spec_changed_or_vanished_with_no_node_event():
+def test_a_shape_change_alone_makes_the_incremental_planner_delete_changed_and_removed_nodes():
     life = Life(*many(w.creating(), 2), next_attempt=3)
     life.plan()
 
@@ -266,7 +266,7 @@ def test_a_changed_in_flight_limit_applies_to_the_next_plan():
     assert plans == [["g-1", "g-2"], ["g-1"], []]
 
 
-def test_a_startup_cancellation_blocked_by_the_concurrency_limit_becomes_a_destroy_at_its_deadline():
+def test_a_nodes_machine_is_destroyed_directly_if_the_call_to_cancel_its_startup_is_queued_past_its_deadline():
     first = but(deleting(bootstrapping()), cancel_deadline=at(900))
     second = but(first, cancel_deadline=at(60), cancel_failures=1, next_operation_sequence=9)
     life = Life(named(first, 0), named(second, 1), count=0, in_flight=1, next_attempt=3)

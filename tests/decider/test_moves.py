@@ -19,7 +19,7 @@ def attempts(world):
     return [node.attempt for node in world.status().nodes]
 
 
-def test_move_gives_a_node_a_new_machine_while_restart_keeps_the_machine():
+def test_moving_a_node_gives_it_a_new_machine_even_if_it_normally_restarts_on_the_same_machine():
     world = World(service(restart_on="same-machine", outputs=("state",)))
 
     world.order("restart", "g-0")
@@ -100,7 +100,7 @@ def test_evicted_services_are_all_replaced_at_once(services):
 
 
 @pytest.mark.parametrize("make", [service, job, gang])
-def test_a_machine_too_faulty_to_start_a_command_is_replaced_without_using_a_retry_or_restoring_outputs(
+def test_a_machine_too_faulty_to_start_a_command_is_replaced_without_using_a_retry(
     make,
 ):
     world = World(make(count=2, retries=0, outputs=("model",)))
@@ -114,7 +114,7 @@ def test_a_machine_too_faulty_to_start_a_command_is_replaced_without_using_a_ret
     assert not world.running["g-0"].life.resumes
 
 
-def test_a_failed_machine_destroy_is_retried_at_once_when_its_obstacle_is_reported_gone():
+def test_a_failed_destroy_call_is_retried_at_once_after_a_report_that_cleanup_is_unblocked():
     world = World(group("g", 1))
     unblocked = NodeObserved("g-0", 1, CleanupUnblocked())
     world.cluster.tell(unblocked)

@@ -163,7 +163,7 @@ def test_a_worker_whose_stop_fails_does_not_delay_the_head():
     assert stops(world) == {"w-0": 0, "head-0": 0}
 
 
-def test_a_worker_stuck_in_its_start_call_delays_stopping_the_head_node_only_until_its_stop_timeout():
+def test_the_head_node_waits_no_longer_than_the_stop_timeout_for_a_worker_whose_start_call_hangs():
     world = World(plain("head"))
     world.slow(world.provider.script.start("w-0"), 100)
     world.change(plain("head"), plain("w", env=HEAD))

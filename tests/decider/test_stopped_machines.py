@@ -48,7 +48,9 @@ class Machine:
 
 @pytest.mark.parametrize("restart", ["never", "on-failure"])
 @pytest.mark.parametrize("outputs", [(), MODEL])
-def test_a_success_on_a_powered_off_machine_is_recorded_when_it_starts_again(restart, outputs):
+def test_a_job_that_succeeded_before_its_machine_powered_off_is_marked_succeeded_once_the_machine_boots(
+    restart, outputs
+):
     world = World(job(restart=restart, outputs=outputs))
     machine = Machine(world)
 
@@ -82,7 +84,7 @@ def test_a_gang_waits_for_the_result_of_a_member_on_a_powered_off_machine():
     assert world.commands("g-1") == [(2, "run")]
 
 
-def test_a_jobs_success_is_read_from_a_powered_off_machine_that_boots_again_despite_failed_stop_calls():
+def test_failed_calls_to_an_unreachable_machine_do_not_lose_the_result_of_a_job_that_succeeded_on_it():
     world = World(job(outputs=MODEL))
     machine = Machine(world)
     machine.fault = ProviderError("it does not answer")
@@ -184,7 +186,9 @@ def test_the_fetch_timeout_does_not_apply_to_a_machine_that_keeps_its_disk():
 
 
 @pytest.mark.parametrize(("code", "failures"), [(0, 0), (3, 1), (None, 1)])
-def test_a_failure_is_reported_only_after_the_powered_off_machine_has_been_read(code, failures):
+def test_a_job_on_a_powered_off_machine_is_not_reported_as_failed_until_the_machine_boots_again(
+    code, failures
+):
     world = keeping(job(restart="never"))
     machine = Machine(world, code)
 

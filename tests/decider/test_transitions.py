@@ -137,7 +137,7 @@ def test_the_dispatch_action_records_the_provider_call_as_the_nodes_pending_oper
 
 
 @pytest.mark.parametrize("node", [w.unsure_create(), w.unsure_start()], ids=["create", "start"])
-def test_a_lookup_for_a_node_being_deleted_is_marked_as_creating_nothing_and_keeps_the_nodes_stage(
+def test_an_ambiguous_provider_call_is_repeated_only_as_a_lookup_when_its_node_is_being_deleted(
     node,
 ):
     looking = w.dispatched(deleting(node), at(1), None)
@@ -151,7 +151,7 @@ def test_a_lookup_for_a_node_being_deleted_is_marked_as_creating_nothing_and_kee
     [w.starting(), ready(), w.unsure_create(), w.answered(w.creating(), w.failed())],
     ids=["start pending", "ready", "unknown outcome", "backing off"],
 )
-def test_starting_to_delete_a_node_clears_its_backoff_unless_a_provider_calls_outcome_is_unknown(
+def test_deleting_a_node_clears_its_backoff_except_after_a_provider_call_with_an_unknown_outcome(
     before,
 ):
     unsure = before.retry.ambiguous_operation is not None

@@ -150,7 +150,7 @@ def test_a_node_fails_when_an_address_lookup_is_still_unsuccessful_after_the_end
     assert over.retry.consecutive_failures == 1
 
 
-def test_past_the_endpoint_timeout_a_timed_out_lookup_fails_the_node_but_a_found_address_is_accepted():
+def test_an_address_lookup_that_ends_after_the_endpoint_timeout_fails_the_node_only_if_unsuccessful():
     node = dispatched(w.leased(), at(590))
 
     assert expire(node, at(710), POLICY).record.stage is NodeStage.FAILED
@@ -161,7 +161,7 @@ def test_past_the_endpoint_timeout_a_timed_out_lookup_fails_the_node_but_a_found
 # -- the deadline for the join --------------------------------------------------------------------
 
 
-def test_a_nodes_join_timeout_runs_from_its_first_start_call_and_is_reset_when_a_start_call_succeeds():
+def test_the_join_timeout_is_reset_by_a_successful_start_call_but_not_by_merely_retrying_the_call():
     node = dispatched(w.reachable(), at(10))
     assert node.progress == join_wait(610)
 
@@ -183,7 +183,7 @@ def test_an_unsuccessful_start_after_the_join_timeout_fails_the_attempt(answer):
     assert not_run.record.failed_at is None
 
 
-def test_a_nodes_startup_deadline_is_renewed_by_a_later_stage_and_by_joining_but_not_by_mere_output():
+def test_a_nodes_startup_deadline_is_extended_by_startup_progress_but_not_by_printing_output():
     node = fold(bootstrapping(), w.seen(BootstrapStage.BOOT_CHECKING), at(10))
     for news in (
         w.seen(BootstrapStage.BOOT_CHECKING, 5),
@@ -262,7 +262,7 @@ def test_a_node_in_its_final_startup_call_is_rechecked_at_the_earlier_of_the_cal
     [(w.looking_up, ENDPOINT_OVER), (w.starting, NO_JOIN)],
     ids=["look-up", "start"],
 )
-def test_a_not_yet_started_node_past_its_startup_deadline_fails_only_when_its_next_provider_call_fails(
+def test_a_node_whose_startup_deadline_passes_during_a_backoff_gets_one_more_provider_call_before_failing(
     make, reason
 ):
     node = answered(make(), replace(BUSY, disposition=Disposition.AMBIGUOUS), at(5))
@@ -298,7 +298,7 @@ def test_a_machine_is_destroyed_anyway_after_cancelling_its_nodes_startup_has_fa
 
 
 @pytest.mark.parametrize("seconds", [60, 61])
-def test_a_startup_cancellation_that_fails_after_its_deadline_delays_the_next_call_by_the_usual_backoff(
+def test_a_cancel_call_that_fails_after_its_deadline_is_followed_by_the_normal_backoff(
     seconds,
 ):
     node = w.cancelling()

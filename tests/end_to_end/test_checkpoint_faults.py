@@ -181,7 +181,7 @@ def test_a_partial_checkpoint_left_by_a_crash_is_not_copied_during_the_retry(new
     assert [(one / "ckpt/last").read_text() for one in job.copies()] == ["whole\n"] * 2
 
 
-def test_a_checkpoint_copy_resumes_after_a_disconnect_and_after_a_takeover(new):
+def test_a_checkpoint_download_resumes_after_a_disconnect_and_after_a_reconciler_restart(new):
     host = (job := new()).lab.host()
     line = SlowLine(job.lab, host, 4 * 10**6)
     job.write("fill 40 ckpt/last; cp ckpt/last $SIGNS; after end; echo done >model")
@@ -203,7 +203,7 @@ def test_a_checkpoint_copy_resumes_after_a_disconnect_and_after_a_takeover(new):
 
 
 @pytest.mark.proof
-def test_a_checkpoint_with_thousands_of_files_links_and_a_sparse_file_is_copied(new):
+def test_a_checkpoint_of_thousands_of_files_is_copied_with_its_links_and_sparse_files(new):
     job = new()
     job.lab._add("127.0.0.1", free_port(), ("prlimit", "--nofile=256"), "")
     job.write(

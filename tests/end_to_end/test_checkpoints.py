@@ -103,7 +103,7 @@ def copies(project):
 
 
 @pytest.mark.server
-def test_the_last_two_downloaded_checkpoints_are_kept_and_hard_link_unchanged_files_across_a_takeover(
+def test_checkpoint_copies_share_unchanged_files_by_hard_link_even_after_a_reconciler_restart(
     project,
 ):
     start_saving(project, steps=3)
@@ -131,7 +131,7 @@ def test_status_shows_the_latest_checkpoint_copy_and_its_age(project):
 
 
 @pytest.mark.server
-def test_a_job_shut_down_mid_save_resumes_from_its_last_complete_checkpoint_with_the_failed_flag(
+def test_rerunning_a_job_that_was_stopped_during_a_save_resumes_from_its_last_complete_checkpoint(
     project,
 ):
     # given

@@ -74,7 +74,7 @@ def test_a_job_gets_its_inputs_before_setup_and_its_variables_from_env_file(user
 READS_INPUT = "cat set/deep/rows; echo up ${#HF_TOKEN}; exec sleep 300"
 
 
-def test_a_takeover_keeps_a_service_with_edited_inputs_and_stores_no_env_file_value(user):
+def test_a_new_reconciler_does_not_restart_a_service_whose_input_files_were_edited(user):
     # given a service with an input
     user.write(count=1, command=READS_INPUT, more=f'{KEYS}inputs.set = "code/data"')
     user("up -d --trace trace.jsonl")
@@ -104,7 +104,7 @@ def test_apply_command_replaces_a_service_whose_input_has_a_new_source(user):
 
 
 @pytest.mark.parametrize("key", ["command", "setup"])
-def test_a_job_outlives_a_takeover_that_cannot_read_its_env_file(user, key):
+def test_a_job_keeps_running_when_a_new_reconciler_cannot_parse_the_jobs_env_file(user, key):
     lines = {"command": "true", key: "exec sleep 300"}
     keys = "".join(f'{name} = "{line}"\n' for name, line in lines.items())
     (user.folder / "cluster.toml").write_text(f'[groups.w]\nrestart = "never"\n{keys}{KEYS}')
@@ -129,7 +129,7 @@ def test_the_env_file_is_left_out_of_the_code_copied_for_a_service(user):
     user("down")
 
 
-def test_run_links_inputs_into_the_current_folder_and_replaces_nothing_there(user):
+def test_run_command_symlinks_inputs_into_the_current_folder_and_refuses_a_name_that_is_taken(user):
     line = "--inputs base.pt --env-file code/.env -- sh -c 'cat d/deep/rows base.pt && echo $MODE'"
 
     shown = user(f"run -q --inputs d=other {line}")
@@ -143,7 +143,9 @@ def test_a_setup_is_stopped_after_setup_time(user):
     assert "setup_time" in user("run --setup 'sleep 300' --setup-time 200ms -- true", 5)
 
 
-def test_a_running_setup_command_survives_a_takeover_with_a_changed_setup_time_setting(user):
+def test_a_new_reconciler_with_a_different_setup_timeout_does_not_restart_a_running_setup_command(
+    user,
+):
     user.write(count=1, more='setup = "exec sleep 300"')
     user("up -d --timeout 100ms", 4)
     pids = user.commands(1)

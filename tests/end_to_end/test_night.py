@@ -124,7 +124,9 @@ def night(kind, tmp_path, monkeypatch):
         ),
     ],
 )
-def test_a_job_outlasts_the_end_of_its_reconciler(night, kind, number, morning):
+def test_an_unattended_job_runs_to_completion_after_its_reconciler_is_killed(
+    night, kind, number, morning
+):
     night.write()
     up = night.up()
 
@@ -193,7 +195,7 @@ def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_h
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
-def test_applying_the_unattended_finish_setting_lets_a_running_job_outlive_its_reconciler(
+def test_a_running_job_outlives_its_reconciler_once_the_unattended_setting_is_changed_to_finish(
     night, kind
 ):
     night.write(top="")

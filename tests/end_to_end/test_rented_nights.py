@@ -258,7 +258,7 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
 @pytest.mark.parametrize(
     ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
 )
-def test_a_machine_powered_off_for_a_long_time_leaves_enough_budget_for_the_queued_job_to_run(
+def test_time_that_a_machine_spends_powered_off_does_not_use_up_the_budget_of_a_queued_job(
     cloud, how
 ):
     cloud.set_price(36.0)
@@ -446,7 +446,7 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 
 @ON_VAST
-def test_a_budget_spent_mid_download_powers_the_machine_off_and_the_down_command_gets_the_outputs(
+def test_down_command_fetches_outputs_from_a_machine_powered_off_mid_download_by_the_budget_limit(
     cloud,
 ):
     cloud.set_price(36.0)
@@ -494,7 +494,7 @@ def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("how", ["up", *proofs("frozen")])
-def test_with_an_unattended_timeout_a_machine_that_loses_its_reconciler_destroys_itself_as_up_warned(
+def test_a_rented_machine_without_a_reconciler_destroys_itself_after_the_unattended_timeout(
     cloud, how
 ):
     project = cloud.project

@@ -104,7 +104,9 @@ def test_tasks_reuse_ec2_instances(tmp_path):
 
 
 @pytest.mark.server
-def test_a_takeover_fetches_from_a_stopped_machine_and_runs_the_remaining_task(project):
+def test_a_new_reconciler_fetches_outputs_from_a_stopped_machine_and_runs_the_remaining_task(
+    project,
+):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.kill()
     machine.box.run("touch /run/go")
@@ -118,7 +120,9 @@ def test_a_takeover_fetches_from_a_stopped_machine_and_runs_the_remaining_task(p
 
 
 @pytest.mark.server
-def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_remaining_task(project):
+def test_a_reconciler_resumed_after_sigstop_fetches_outputs_from_a_machine_that_stopped_meanwhile(
+    project,
+):
     machine = first_task(project, f"unattended = 'finish'\n{BUDGET}")
     project.process.send_signal(signal.SIGSTOP)
     machine.box.run("touch /run/go")
@@ -132,7 +136,7 @@ def test_an_unfrozen_reconciler_fetches_from_a_stopped_machine_and_runs_the_rema
 
 
 @pytest.mark.server
-def test_down_command_fetches_the_outputs_of_a_running_task_before_its_machine_goes(project):
+def test_down_command_fetches_the_outputs_of_a_running_task_before_destroying_its_machine(project):
     first_task(project)
     assert project.run("exec", "worker-0", "--", "cat", "model") == (0, "worker-0\n")
 
@@ -152,7 +156,7 @@ def lose_state_file(project):
     [pytest.param(TWO.replace("reuse = true", "")), TWO],
     ids=["own machine", "pool"],
 )
-def test_down_without_the_state_file_still_fetches_the_outputs(project, keys):
+def test_down_command_without_the_state_file_still_fetches_the_outputs(project, keys):
     project.write(keys + FIRST_WAITS, f"unattended = 'finish'\n{BUDGET}")
     project.up()
     project.until(lambda: "| began" in project.said(), "the first task runs")

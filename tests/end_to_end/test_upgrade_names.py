@@ -55,7 +55,9 @@ def on_kind(kind, keys=""):
 
 
 @pytest.mark.parametrize("kind", sorted(ONCE_FREE))
-def test_a_plug_in_named_like_a_built_in_kind_is_used_if_only_it_accepts_the_settings(site, kind):
+def test_a_plug_in_is_chosen_when_the_built_in_provider_of_the_same_name_rejects_the_settings(
+    site, kind
+):
     loading = loading_of(on_kind(kind, 'queue = "long"'))
 
     assert loading.loaded.providers["lab"] == ProviderEntry(

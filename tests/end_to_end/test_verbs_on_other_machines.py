@@ -56,7 +56,7 @@ def site(request, user):
     return site
 
 
-def test_a_takeover_keeps_remote_nodes_and_their_logs(user, site):
+def test_a_new_reconciler_keeps_the_running_remote_nodes_and_their_logs(user, site):
     assert "2 kept" in user("up -d")
 
     assert all(node["host"] for node in user.json("status")["nodes"])
@@ -86,7 +86,7 @@ def test_down_command_needs_neither_the_shape_file_nor_the_original_docker_host(
     assert not site.machines()
 
 
-def test_down_without_a_reconciler_saves_the_last_log_lines_from_an_ssh_host(user, ssh):
+def test_down_command_without_a_reconciler_saves_the_last_log_lines_from_an_ssh_host(user, ssh):
     command = "trap 'echo last; exit' TERM; echo up; while true; do sleep 1 & wait; done"
     user.write(count=1, command=command, more=ssh.keys)
     user("up -d")

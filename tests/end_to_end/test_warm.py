@@ -28,7 +28,9 @@ def project(tmp_path):
         project.run("down")
 
 
-def test_a_second_up_runs_the_edited_code_on_the_kept_machine_without_repeating_setup(project):
+def test_a_second_up_command_runs_the_edited_code_on_the_kept_machine_without_repeating_setup(
+    project,
+):
     script, outputs = project.folder / "train.sh", project.folder / "outputs"
     script.write_text("echo first >model; exit 3")
     code, said = project.run("up")
@@ -43,7 +45,7 @@ def test_a_second_up_runs_the_edited_code_on_the_kept_machine_without_repeating_
     assert len(project.fake.rentals) == 1
 
 
-def test_new_requirements_repeat_setup_and_a_shorter_idle_timeout_releases_the_machine(project):
+def test_changing_the_requirements_file_reruns_the_setup_command_on_a_reused_machine(project):
     outputs = project.folder / "outputs"
     (project.folder / "train.sh").write_text("echo first >model")
     assert project.run("up")[0] == 0
@@ -60,7 +62,7 @@ def test_new_requirements_repeat_setup_and_a_shorter_idle_timeout_releases_the_m
     assert (project.run("wait")[0], len(project.fake.rentals)) == (0, 1)
 
 
-def test_a_second_up_leaves_a_running_job_alone_and_ctrl_c_stops_it(project):
+def test_a_second_up_command_is_refused_and_does_not_restart_the_running_job(project):
     (project.folder / "train.sh").write_text("echo began | tee model; sleep 1000")
     project.up()
     project.until(lambda: "| began" in project.said(), "the job runs")

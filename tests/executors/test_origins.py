@@ -55,7 +55,7 @@ def test_outputs_fetched_by_a_custom_provider_get_an_origin_record(tmp_path):
     assert (found.ids, found.command, found.exit_code) == ((node.origin,), "echo 1 > o", 0)
 
 
-def test_a_job_gets_its_own_runs_outputs_as_inputs_even_after_another_run_archived_that_folder(
+def test_a_job_gets_its_inputs_from_the_archive_if_another_run_has_replaced_the_outputs_folder(
     tmp_path,
 ):
     # given a start that was given a folder, which another run has then taken

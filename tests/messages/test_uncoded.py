@@ -97,7 +97,9 @@ def test_decoding_keeps_explicit_wait_kind_and_step_fields_instead_of_deriving_t
         ("; its command: train; its last output: one | two", ("train", ["one", "two"])),
     ],
 )
-def test_a_keepers_failure_reason_splits_into_cause_command_and_output(details, parts):
+def test_a_failure_reason_is_split_into_the_cause_and_the_command_with_its_last_output(
+    details, parts
+):
     assert split_reason(f"exited with code 1{details}") == ("exited with code 1", details)
     assert command_and_output(details) == parts
 

@@ -13,7 +13,7 @@ from tests.kits.documents import blocks, read
 GUIDES = "docs/guides/training.md", "docs/guides/sweeps.md"
 
 
-def test_the_guides_match_the_example_files_which_load_without_warnings(repository):
+def test_the_cluster_files_shown_in_the_job_guides_match_the_example_files(repository):
     files = [repository / "examples" / name / "cluster.toml" for name in ("train", "sweep")]
 
     shown = [tomllib.loads(blocks(page, "toml")[0]) for page in GUIDES]
@@ -22,9 +22,7 @@ def test_the_guides_match_the_example_files_which_load_without_warnings(reposito
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 
-def test_the_frameworks_guide_matches_the_recipe_files_which_load_without_warnings(
-    repository, monkeypatch
-):
+def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(repository, monkeypatch):
     monkeypatch.setenv("STUDY", "/shared/study")
     page, recipes = "docs/guides/frameworks.md", repository / "examples" / "recipes"
     folders = [recipes / name for name in re.findall(r"`examples/recipes/(\w+)/`", read(page))]

@@ -136,7 +136,7 @@ def test_the_state_space_search_detects_a_machine_destroyed_before_its_outputs_a
     ("plant", "said"),
     [(forget_results, "repeats a success"), (take_any_session, "is said to have succeeded")],
 )
-def test_the_state_space_search_detects_injected_bugs_that_rerun_succeeded_jobs_and_invent_successes(
+def test_the_state_space_search_detects_injected_bugs_that_forget_or_invent_a_jobs_success(
     plant, said, monkeypatch
 ):
     plant(monkeypatch.setattr)

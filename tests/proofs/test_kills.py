@@ -47,7 +47,9 @@ def test_simulated_clusters_converge_despite_reconciler_kills():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1177206205, 1177206235, 3614114994])
-def test_a_takeover_never_starts_a_node_without_the_addresses_that_it_refers_to(seed):
+def test_a_new_reconciler_never_starts_a_node_before_the_nodes_address_references_are_resolved(
+    seed,
+):
     assert first_failure([seed], Mode.SAFETY) is None
 
 

@@ -150,7 +150,7 @@ def test_the_hypothesis_state_machine_detects_an_injected_bug(fault, monkeypatch
         run_examples(200, phases=(Phase.generate,))
 
 
-def test_every_injectable_bug_but_one_known_exception_is_assigned_to_a_checker_that_must_detect_it():
+def test_all_injectable_bugs_except_one_are_covered_by_a_detection_test():
     found = {*SIMULATION, *SEARCH, *MACHINE, *(fault for fault, _, _ in DISPATCH_POINTS)}
     assert found == FAULTS.keys() - {"a lost create is no reason to look"}
 

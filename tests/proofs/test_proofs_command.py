@@ -34,7 +34,7 @@ def test_proofs_can_be_selected_by_name_and_listed_in_their_quick_form(proofs, c
     assert capsys.readouterr().out.endswith("passes\n            python -m platform --quick\n")
 
 
-def test_the_proof_runner_uses_a_random_seed_unless_given_one_and_seed_zero_with_the_quick_flag(
+def test_the_proof_runners_default_seed_is_random_in_a_full_run_and_zero_in_a_quick_run(
     monkeypatch, capsys
 ):
     runs = []

@@ -84,7 +84,7 @@ def test_bench_command_runs_only_the_requested_measures_and_traces_only_the_smal
     assert [value.figure for value in alone] == ["plan", "full_pass_to_plan"]
 
 
-def test_bench_command_reports_a_larger_clusters_planning_cost_as_a_ratio_to_that_of_1000_nodes(
+def test_bench_command_divides_a_larger_clusters_planning_time_by_the_planning_time_for_1000_nodes(
     monkeypatch,
 ):
     def growth(*nodes):

@@ -173,14 +173,16 @@ def test_the_event_profile_excludes_time_spent_sleeping(monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 21, 1_000, 7_919])
-def test_far_apart_yields_each_node_once_with_large_gaps_between_consecutive_nodes(nodes):
+def test_the_far_apart_function_orders_nodes_so_that_consecutive_nodes_have_distant_indices(nodes):
     order = list(repairs.far_apart(range(nodes)))
     assert sorted(order) == list(range(nodes))
     steps = {(after - before) % nodes for before, after in itertools.pairwise(order)}
     assert all(min(step, nodes - step) >= nodes // 4 for step in steps)
 
 
-def test_the_repair_benchmark_loses_nodes_in_far_apart_order(monkeypatch):
+def test_the_repair_benchmark_simulates_consecutive_losses_on_nodes_with_distant_indices(
+    monkeypatch,
+):
     lost, tell = [], Production.lose
 
     def told(production, node):
@@ -302,7 +304,7 @@ def test_benchmark_time_per_message_is_computed_from_the_fastest_repetition_of_e
     assert of_a_message(runs) == (100 + 50) / 15
 
 
-def test_percentile_returns_the_nearest_rank_value_and_spread_returns_evenly_spaced_items():
+def test_the_percentile_and_spread_helpers_pick_the_expected_items_from_a_sequence():
     times = [float(number) for number in range(200, 0, -1)]
     assert [percentile(times, percent) for percent in (50, 99, 100)] == [100.0, 198.0, 200.0]
     assert percentile([7.0], 99) == 7.0

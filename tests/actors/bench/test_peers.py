@@ -112,14 +112,14 @@ def test_comparison_benchmark_closes_a_library_that_fails_its_trial_run_and_repo
     assert script.said == ["theirs 3 converges", "theirs 3 ends"]
 
 
-def test_comparison_benchmark_raises_an_error_in_our_own_code_instead_of_blaming_the_other_library():
+def test_comparison_benchmark_propagates_an_exception_from_our_own_code_to_the_caller():
     script = Script(ours=[None])
     with pytest.raises(RuntimeError, match="it has changed"):
         script.measure()
     assert script.said[-1] == "ours 50 ends"
 
 
-def test_our_side_of_the_library_comparison_benchmark_converges_and_really_replans_all_nodes():
+def test_comparison_benchmark_replans_all_of_our_nodes_in_a_full_pass_but_not_in_a_steady_state_pass():
     ours = OurCluster(20)
     assert ours.converge() > 0
     driver = ours.loop.driver

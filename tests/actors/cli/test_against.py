@@ -31,7 +31,7 @@ def write(name, run_id=7, generation=None, count=2):
 @pytest.mark.parametrize("run_id", [7, 8])
 @pytest.mark.parametrize("generation", [2, 3, 4])
 @pytest.mark.parametrize("count", [2, 3])
-def test_validating_a_file_against_its_predecessor_refuses_the_same_changes_as_a_running_cluster(
+def test_validate_with_the_against_flag_refuses_the_same_edits_that_a_running_cluster_would_refuse(
     run_id, generation, count
 ):
     old, new = write("old.yaml", generation=3), write("new.yaml", run_id, generation, count)

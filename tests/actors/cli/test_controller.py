@@ -74,7 +74,9 @@ def test_changing_or_removing_the_controller_key_of_a_live_run_is_refused(file, 
 
 
 @pytest.mark.parametrize("words", ["up", "up -d --failed", "down", "wait"])
-def test_commands_in_a_moved_project_with_a_controller_run_ask_to_move_it_back(file, capfd, words):
+def test_commands_ask_to_move_the_project_folder_back_if_it_was_moved_while_running_on_a_controller(
+    file, capfd, words
+):
     started(file.parent / "old/cluster.toml")
     file.write_text(FAR)
 
@@ -82,7 +84,7 @@ def test_commands_in_a_moved_project_with_a_controller_run_ask_to_move_it_back(f
     assert "move the project back" in capfd.readouterr().err
 
 
-def test_a_run_on_a_remote_controller_is_protected_from_gc_until_the_forget_flag_names_that_host(
+def test_gc_command_with_the_forget_flag_removes_the_local_record_of_a_run_on_the_named_controller(
     file, capfd
 ):
     started(file)
@@ -138,7 +140,7 @@ def test_the_upload_to_a_remote_controller_has_the_project_files_but_no_secrets_
     assert project.run.outputs == (f"{tmp_path}/outputs",)
 
 
-def test_a_run_starting_on_one_controller_host_stays_recorded_and_cannot_start_on_a_second_host(
+def test_a_run_that_is_starting_on_one_controller_is_refused_on_a_second_controller(
     file,
 ):
     run = Controlled("lab1", file=str(file), names=("train",))

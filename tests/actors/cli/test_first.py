@@ -48,7 +48,9 @@ def test_a_missing_cluster_file_exits_2_and_suggests_init(capsys, verb):
     assert "`cluster-reconciler init`" in "".join(capsys.readouterr())
 
 
-def test_validate_reports_a_named_run_by_name_and_writes_no_state(capsys, monkeypatch, tmp_path):
+def test_validate_command_prints_the_runs_name_without_creating_the_state_directory(
+    capsys, monkeypatch, tmp_path
+):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     Path("cluster.toml").write_text('name = "training"\n[groups.w]\ncount = 3\n')
     assert main(["validate"]) == 0

@@ -29,7 +29,7 @@ def documents(path):
             )
 
 
-def test_json_in_golden_files_has_the_same_exit_code_as_the_command():
+def test_the_exit_code_field_in_each_golden_json_output_matches_the_commands_exit_code():
     for path in goldens():
         codes = [(f"[exit {document['exit_code']}]", code) for document, code in documents(path)]
         assert codes, f"{path.name} shows no --json"

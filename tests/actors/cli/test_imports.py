@@ -109,7 +109,7 @@ def test_lazy_package_exports_match_their_type_checking_imports(folder, reposito
         _ = package.absent
 
 
-def test_the_remote_package_offers_its_released_names():
+def test_the_remote_package_still_exports_the_provider_classes_of_earlier_releases():
     from cluster_reconciler import MachinesProvider, SshProvider
     from cluster_reconciler.executors.providers import remote
 

@@ -26,7 +26,9 @@ def configure(file=None, *, verbose=0, quiet=False):
     configure_log(options, output, output.inform)
 
 
-def test_a_log_file_at_the_size_limit_keeps_its_content_and_is_reported_once(tmp_path, capsys):
+def test_a_log_file_that_reaches_the_file_size_limit_causes_a_single_error_message(
+    tmp_path, capsys
+):
     log, (soft, hard) = tmp_path / "log", resource.getrlimit(resource.RLIMIT_FSIZE)
     configure(log, quiet=True)
     resource.setrlimit(resource.RLIMIT_FSIZE, (300, hard))

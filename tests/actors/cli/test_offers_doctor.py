@@ -95,7 +95,7 @@ def test_offers_command_sums_the_hourly_price_only_of_machines_that_run_at_the_s
     assert offers_for(load_shape("cluster.toml")).per_hour == per_hour
 
 
-def test_offers_command_lists_the_cheapest_first_but_prices_the_machines_it_would_rent():
+def test_offers_command_computes_the_hourly_price_from_the_offers_it_would_rent_even_if_others_are_cheaper():
     write(mood="types", w="count = 3")
 
     [group] = offers_for(load_shape("cluster.toml")).groups
@@ -246,7 +246,7 @@ def test_doctor_command_refuses_unknown_prices_under_a_budget(kind):
     assert problem.startswith("error") and ("cost" in problem or "price" in problem)
 
 
-def test_doctor_command_shows_how_to_install_a_missing_package_and_repeats_cluster_file_warnings(
+def test_doctor_command_shows_the_install_command_for_a_missing_optional_package(
     monkeypatch,
 ):
     monkeypatch.setattr(docker.KIND, "extras", {"docker": "not_installed"})
@@ -269,7 +269,7 @@ def test_doctor_command_suggests_uv_when_pip_is_not_installed(monkeypatch):
     assert f"uv pip install --python {shlex.quote(sys.executable)} not_installed" in advice
 
 
-def test_doctor_command_checks_the_local_state_folder_and_containment_without_writing(
+def test_doctor_command_reports_an_unusable_state_directory_and_unavailable_pid_namespaces(
     monkeypatch, tmp_path
 ):
     file = (

@@ -154,7 +154,7 @@ def test_plan_command_uses_colours_on_a_terminal_unless_disabled(
     assert ("w-2: added" in out, "\x1b[" in out) == (True, coloured)
 
 
-def test_plan_command_keeps_nodes_when_max_unavailable_is_set_and_shows_how_many_update_at_a_time(
+def test_plan_command_shows_how_many_nodes_are_replaced_at_a_time_when_max_unavailable_is_set(
     planned,
 ):
     limited = OLD + "  max_unavailable: 1\n"

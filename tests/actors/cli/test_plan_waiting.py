@@ -31,7 +31,7 @@ def _three_lost_nodes(tmp_path, monkeypatch):
         Path(f"{name}.yaml").write_text(f"run_id: {run}\ngroups: {groups}\n")
 
 
-def test_plan_with_a_trace_lists_kept_nodes_that_are_waiting_for_repair():
+def test_plan_command_with_the_trace_flag_lists_lost_nodes_that_are_waiting_for_repair():
     words = "plan", "new.yaml", "--from", "old.yaml", "--trace", "log"
     assert run_verb(*words).out.endswith(f"removed\n! g-1: preempted; waits for {TURN}\n")
     assert json.loads(run_verb(*words, "--json").out)["waiting"] == [

@@ -25,7 +25,9 @@ def on_login1(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_subcommands_name_the_host_of_a_remote_reconciler_and_down_still_works(user, monkeypatch):
+def test_subcommands_say_which_host_to_log_in_to_when_the_reconciler_runs_on_another_host(
+    user, monkeypatch
+):
     user("up -d")
     folder, host = find_run(None), socket.gethostname()
     pid = folder.pid()

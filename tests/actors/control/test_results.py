@@ -177,7 +177,9 @@ def test_results_table_puts_user_selected_columns_between_the_state_column_and_t
 
 
 @pytest.mark.process
-def test_a_matrix_run_suggests_a_results_command_that_can_average_and_sort(user):
+def test_the_results_command_suggested_after_a_matrix_run_accepts_flags_to_average_and_sort_the_rows(
+    user,
+):
     Path("code").mkdir()
     Path("code/t").write_text('echo "{\\"loss\\": $((seed - lr)), \\"n\\": 1}" > m')
     said = user("run --name s --copy code --matrix lr=1,2 --matrix seed=3,4 --summary m -- sh t")
@@ -210,7 +212,7 @@ def test_results_command_escapes_formulas_and_control_characters_per_output_form
     assert (row["=a"], row["d"]) == (" =1+1", "-Infinity")
 
 
-def test_results_table_reads_a_jobs_summary_file_once_and_never_shows_another_runs_file_instead(
+def test_results_table_never_shows_another_runs_summary_file_after_the_outputs_folder_is_replaced(
     monkeypatch,
 ):
     reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summaries._numbers_in
@@ -244,7 +246,7 @@ def test_results_table_reports_a_gangs_summary_file_as_missing_only_if_every_mem
     assert column(table_of(members[0], group=gang), "note") == ["m.json is missing"]
 
 
-def test_the_summary_setting_adds_its_file_to_the_outputs_without_a_restart_or_a_newer_state_format():
+def test_setting_a_summary_file_adds_it_to_the_jobs_outputs_without_restarting_the_job():
     keys = {"command": "go", "restart": "never", "outputs": "model"}
     before, after = Group("w", **keys), Group("w", summary=Path("m.json"), **keys)
 

@@ -69,7 +69,9 @@ def printed(kept, numbers, node="w-0", attempt=1, stream="stdout"):
     kept.flush()
 
 
-def test_the_journal_drops_output_lines_repeated_after_a_takeover(tmp_path, monkeypatch):
+def test_the_journal_does_not_store_output_lines_again_when_they_are_resent_to_a_new_reconciler(
+    tmp_path, monkeypatch
+):
     # given a line of stderr that is overwritten, and a last line that a kill has cut
     monkeypatch.setattr(journal, "OUTPUT_PART", 50)
     first, reader = Journal(tmp_path), OutputReader(tmp_path)

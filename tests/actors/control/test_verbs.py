@@ -13,7 +13,7 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = pytest.mark.process
 
 
-def test_scale_restart_stop_and_start_show_in_status_and_in_followed_logs(user):
+def test_node_changes_made_from_the_command_line_appear_in_the_status_and_the_logs(user):
     user("up -d")
     run = connect("job")
     followed = ThreadPoolExecutor().submit(list, run.logs("w", tail=0, follow=True))
@@ -66,7 +66,7 @@ def test_subcommands_print_json_for_a_converged_run(user):
     assert user.json("events -n 1")["type"] == "run_event"
 
 
-def test_apply_without_a_terminal_shows_the_plan_and_needs_yes(user):
+def test_apply_command_without_a_terminal_exits_2_and_asks_for_the_yes_flag(user):
     user("up -d")
     user.write(count=3, top='name = "job"\nunattended = "2h"')
 
@@ -108,7 +108,7 @@ def test_apply_command_reports_a_stalled_rolling_update_and_keeps_the_other_node
     user.commands(2)
 
 
-def test_a_failing_node_makes_detached_up_exit_4_and_shows_in_status_and_logs(user):
+def test_up_command_in_detached_mode_exits_4_when_a_node_keeps_failing_the_same_way(user):
     user.write(count=1, command="echo no such model >&2; exit 3")
     assert "5 times the same way" in user("up -d", 4)
     assert "code 3" in user("status w-0", 0) and "no such model" in user.out
@@ -120,7 +120,7 @@ def test_a_failing_node_makes_detached_up_exit_4_and_shows_in_status_and_logs(us
     assert "waiting for w-0" in user("wait --timeout 0", 4)
 
 
-def test_editing_a_watched_file_keeps_a_manually_scaled_count_and_down_ends_the_watching_process(
+def test_editing_a_watched_cluster_file_keeps_the_node_count_set_by_the_scale_command(
     user,
 ):
     with subprocess.Popen([*PROGRAM, "up", "--watch", "-q"]) as up:
@@ -138,7 +138,9 @@ def test_editing_a_watched_file_keeps_a_manually_scaled_count_and_down_ends_the_
             up.kill()
 
 
-def test_runs_with_the_same_number_in_different_state_folders_are_distinguished(user):
+def test_two_runs_with_the_same_number_but_different_state_directories_can_be_managed_separately(
+    user,
+):
     for name in "ab":
         user.write(f"{name}.toml", top=f'providers.process.state_dir = "{name}"', count=1)
         user(f"up -d {name}.toml")

@@ -79,7 +79,7 @@ def test_a_malformed_message_neither_kills_the_driver_nor_changes_its_state(garb
 
 
 @pytest.mark.parametrize("both", [(), (LEASED, m.EffectError("but no"))])
-def test_an_operations_outcome_is_unknown_unless_its_result_has_exactly_one_of_value_and_error(
+def test_a_provider_result_with_both_a_value_and_an_error_or_with_neither_counts_as_an_unknown_outcome(
     both,
 ):
     c = Stepped()
@@ -127,7 +127,7 @@ ACTIONS = [
 ]
 
 
-def test_the_driver_ignores_unknown_messages_and_replans_instead_of_applying_an_action_sent_to_it():
+def test_unknown_or_misdirected_messages_leave_the_drivers_state_unchanged():
     c = Stepped()
     c.ready()
     before = c.state
@@ -154,7 +154,7 @@ def ask(c, message):
     return reply.result(timeout=0)
 
 
-def test_the_driver_answers_requests_and_refuses_a_new_shape_after_a_drain():
+def test_the_driver_replies_to_each_type_of_request_with_its_result_or_an_error():
     c = Stepped()
     c.drive()
     assert ask(c, StatusQuery()) == c.status()
@@ -202,7 +202,7 @@ def test_the_driver_does_not_apply_a_cancelled_request():
     assert c.desired == shape()
 
 
-def test_driver_options_restrict_the_allowed_providers_and_enable_comparing_incremental_and_full_plans():
+def test_the_driver_honours_its_options_for_allowed_providers_and_for_plan_checking():
     compared = []
     for options in ({}, {"providers": ["memory"], "check_plans": True}):
         driver = Driver(shape(), d.RetryPolicy(), **options)
@@ -213,7 +213,7 @@ def test_driver_options_restrict_the_allowed_providers_and_enable_comparing_incr
         driver.offer(shape(replace(group(), provider="cloud"), generation=2), T0)
 
 
-def test_a_reconcile_pass_whose_message_was_lost_is_queued_again_at_the_second_periodic_check():
+def test_the_driver_recovers_from_a_lost_request_to_reconcile_at_the_second_periodic_check():
     c = Stepped(check_invariants=False)
     c._actor.actor_inbox.get()
     dispatched = []
@@ -223,7 +223,7 @@ def test_a_reconcile_pass_whose_message_was_lost_is_queued_again_at_the_second_p
     assert (dispatched, c._driver.planning.compared) == ([0, 1], 1)
 
 
-def test_a_reconcile_pass_adds_no_further_node_after_a_planned_node_has_the_wrong_attempt_id(
+def test_a_reconcile_pass_stops_adding_nodes_at_the_first_planned_node_with_a_wrong_attempt_id(
     monkeypatch,
 ):
     def crossed(state, desired, now):
@@ -255,7 +255,7 @@ def test_the_driver_wakes_at_the_earliest_deadline_of_its_plan_and_its_new_opera
     assert c.due_at == at(due_s)
 
 
-def test_used_up_attempt_ids_are_reported_once_and_nodes_can_still_be_deleted():
+def test_running_out_of_attempt_ids_causes_one_warning_and_does_not_prevent_deleting_nodes():
     last = d.ATTEMPT_ID_MAX - 1
     c = Stepped(shape(group(count=2)), first_attempt=last)
     [create] = c.drive()
@@ -307,7 +307,7 @@ def test_status_of_a_node_blocked_by_the_concurrency_limit_shows_the_deadline_of
     assert c.status().requeue_at == at(120)
 
 
-def test_a_ready_node_shows_its_earlier_error_only_as_the_last_failure():
+def test_status_of_a_recovered_node_clears_the_last_error_field_but_keeps_the_last_failure_field():
     c = Stepped()
     [create] = c.drive()
     c.refuse(create, "sold out")

@@ -14,7 +14,9 @@ def codes(cluster):
 
 
 @pytest.mark.parametrize(("given", "shown"), [(0, 0), (3, 3), (-15, 143), (None, None)])
-def test_the_exit_code_comes_from_the_first_failure_report_and_not_from_its_text(given, shown):
+def test_a_nodes_exit_code_is_taken_from_the_exit_code_field_of_its_first_failure_report(
+    given, shown
+):
     cluster = Stepped()
     cluster.bootstrapping()
 
@@ -43,7 +45,7 @@ def test_a_failure_reported_before_the_start_result_keeps_its_exit_code():
         b'{"type":"NodeLost","reason":"r"}',
     ],
 )
-def test_messages_from_older_traces_encode_to_the_same_bytes(old):
+def test_decoding_and_reencoding_a_message_from_an_older_trace_gives_the_original_bytes(old):
     value = msgspec.json.decode(old, type=m.Endpoint | m.NodeObservation)
 
     assert msgspec.json.encode(value) == old

@@ -30,7 +30,7 @@ def waits(seconds):
 # -- failures -------------------------------------------------------------------------------------
 
 
-def test_a_refused_node_start_destroys_the_machine_at_once_and_creates_the_next_after_a_backoff():
+def test_a_node_whose_start_call_is_refused_gets_a_new_machine_only_after_a_backoff():
     c = Stepped(retry=waits(10))
     [destroy] = c.refuse(c.leased(), "no shell")
     assert isinstance(destroy.command, m.DestroyLease)
@@ -124,7 +124,7 @@ def test_duplicate_and_stale_node_loss_reports_are_ignored():
     assert (c.node(), before.attempt) == (before, 2)
 
 
-def test_status_and_events_report_the_direct_lookup_of_a_machine_missing_from_the_providers_list():
+def test_status_says_that_a_node_awaits_a_lookup_when_its_machine_is_missing_from_the_providers_list():
     # given a ready node whose machine a listing lacks
     c = Stepped()
     c.ready()
@@ -185,7 +185,9 @@ def test_the_status_says_which_lost_nodes_wait_for_the_repair_of_others():
     ],
     ids=["machine", "session", "failure"],
 )
-def test_a_result_from_an_earlier_attempt_is_refused_and_its_resources_are_reported(result, made):
+def test_a_provider_result_for_an_earlier_attempt_is_refused_with_an_event_naming_what_the_call_created(
+    result, made
+):
     c = Stepped()
     [create] = c.drive()
     assert c.seen(m.NodeLost("gone")) == []
@@ -227,7 +229,7 @@ def test_a_provider_result_of_the_wrong_type_leaves_the_operations_outcome_unkno
 # -- deadlines ------------------------------------------------------------------------------------
 
 
-def test_an_expired_create_is_ambiguous_and_its_late_results_are_refused():
+def test_results_that_arrive_after_a_machine_creation_has_timed_out_are_refused():
     c = Stepped()
     [create] = c.drive()
     assert c.advance(119) == []
@@ -265,7 +267,7 @@ def test_an_expired_start_is_retried_within_the_same_attempt():
     assert brief(c.advance(1)) == [(op(1, 3), m.StartBootstrap)]
 
 
-def test_after_an_ambiguous_start_the_session_is_found_and_cancelled_before_the_destroy():
+def test_deleting_a_node_after_an_ambiguous_start_call_cancels_its_startup_before_destroying_its_machine():
     c = Stepped()
     c.fail(c.leased(), "connection reset", ambiguous=True)
     c.drive()

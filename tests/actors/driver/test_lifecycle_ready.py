@@ -161,7 +161,7 @@ def test_an_outdated_planned_action_leaves_the_state_unchanged_and_queues_anothe
 # -- the way to ready -----------------------------------------------------------------------------
 
 
-def test_a_node_is_ready_after_create_start_join_and_hand_over():
+def test_a_node_becomes_ready_after_all_its_startup_steps_succeed_in_order():
     c = Stepped()
     start = c.leased()
     assert brief([start]) == [(op(1, 2), m.StartBootstrap)]

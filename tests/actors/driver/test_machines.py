@@ -52,7 +52,7 @@ def test_creates_back_off_when_the_provider_always_returns_the_same_machine():
     assert c.node("g-0").record.lease == TAKEN.lease
 
 
-def test_a_machine_returned_for_two_nodes_is_destroyed_for_the_second_only_after_the_first_is_removed():
+def test_a_node_wrongly_given_another_nodes_machine_does_not_destroy_it_while_the_owner_exists():
     # given a node whose machine is being destroyed, and another that is given the same machine:
     # some providers give a name out again
     c, create = two_nodes()

@@ -171,7 +171,9 @@ def test_status_keeps_warning_after_the_incremental_planner_has_failed():
     assert (before, cluster.status().warnings) == ((), (warning,))
 
 
-def test_a_due_deadline_replans_a_node_whose_cached_decision_is_stale(monkeypatch):
+def test_a_node_is_retried_when_its_backoff_ends_even_if_the_planners_cached_decision_is_stale(
+    monkeypatch,
+):
     # given a reconciler that does not know when a backoff ends
     STALE_FAULTS["backoff"].plant(monkeypatch.setattr)
     cluster = production()

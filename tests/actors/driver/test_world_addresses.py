@@ -67,7 +67,7 @@ def test_an_address_change_restarts_dependent_nodes_and_the_trace_replays(tmp_pa
     assert proved(tmp_path / "trace").state == world.cluster.state
 
 
-def test_an_address_change_during_an_ambiguous_start_replaces_the_dependent_node():
+def test_a_node_is_replaced_if_an_address_it_uses_changes_while_the_outcome_of_its_start_call_is_unknown():
     world = world_of(group("s"), group("w", S="s-0"))
     world.provider.script.start(node="w-0").lose_reply()
     world.settle()
@@ -77,7 +77,7 @@ def test_an_address_change_during_an_ambiguous_start_replaces_the_dependent_node
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_a_node_whose_address_its_group_needs_is_repaired_despite_the_repair_limit():
+def test_a_lost_node_bypasses_the_repair_limit_when_the_rest_of_its_group_needs_its_address():
     # Given w-1 with the only place for repairs
     world = world_of(group("w", 3, S="w-0"))
     world.settle()

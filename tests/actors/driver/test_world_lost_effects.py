@@ -18,7 +18,7 @@ def leases(world):
 
 
 @pytest.mark.parametrize("late", [121, 300, 3000])
-def test_a_create_that_answers_after_its_deadline_leads_to_one_machine(late):
+def test_a_create_call_that_returns_after_its_deadline_causes_no_duplicate_machine(late):
     world = World()
     world.slow(world.script.create(), seconds=late, late_reply=True)
     world.run(late + 60)

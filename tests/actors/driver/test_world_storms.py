@@ -47,7 +47,7 @@ def test_each_machine_that_vanishes_in_its_bootstrap_is_cleaned_up_and_replaced_
     assert world.cluster.state.next_attempt_id == 1 + 4 + losses
 
 
-def test_jitter_spreads_out_nodes_that_get_the_same_retry_after():
+def test_nodes_that_the_provider_tells_to_wait_the_same_time_retry_at_different_times():
     world = World(50, retry=RetryPolicy(jitter=0.5))
     world.script.create().refuse("throttled", times=50, retry_after=timedelta(seconds=30))
     world.settle()
@@ -57,7 +57,7 @@ def test_jitter_spreads_out_nodes_that_get_the_same_retry_after():
     assert 30 <= waits[0] < 40 < waits[-1] < 45
 
 
-def test_a_slow_provider_and_one_that_refuses_do_not_delay_the_others():
+def test_slow_or_failing_providers_do_not_delay_the_nodes_of_a_healthy_provider():
     counts = {"slow": 70, "picky": 70, "good": 5}
     groups = [replace(group(kind, count), provider=kind) for kind, count in counts.items()]
     world = SteppingWorld(

@@ -38,7 +38,7 @@ def all_running(cluster, restarts=0):
     until(holds, f"all nodes run after {restarts} restarts")
 
 
-def test_metrics_have_every_state_per_group_and_no_node_labels():
+def test_metrics_count_nodes_by_group_and_state_without_naming_individual_nodes():
     with started(shape=shape(group("web", 3), group("spare", 0))) as cluster:
         cluster.stop_nodes("web-2")
         cluster.wait_converged(DEADLINE_S)
@@ -225,7 +225,7 @@ def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monk
     assert pages[0].states("g") == {"running": 2}
 
 
-def test_node_count_metrics_are_cached_in_proportion_to_the_cpu_time_spent_computing_them(
+def test_node_count_metrics_stay_cached_for_a_duration_proportional_to_their_cpu_cost(
     monkeypatch,
 ):
     now = [0.0]

@@ -55,7 +55,9 @@ def holders_of(port, pids):
 
 
 @pytest.mark.process
-def test_a_crashing_node_shows_in_the_metrics_of_up(command, tmp_path):
+def test_up_with_the_metrics_flag_exports_the_failure_and_restart_counts_of_a_crashing_node(
+    command, tmp_path
+):
     (tmp_path / "cluster.toml").write_text(STEADY + CRASHING)
     up = command("up", "--metrics", "127.0.0.1:0", SECRET="hunter2-hunter2")
     port = port_of(up)
@@ -129,7 +131,7 @@ def test_detached_up_refuses_metrics_port_0(project, capfd):
 
 @pytest.mark.process
 @pytest.mark.parametrize("ends", ["down", "service"])
-def test_a_background_run_serves_metrics_and_can_be_ended_after_its_port_is_taken(
+def test_a_run_with_a_dead_reconciler_can_be_taken_down_even_if_another_process_holds_its_metrics_port(
     command, tmp_path, taken, ends
 ):
     (tmp_path / "cluster.toml").write_text(STEADY)

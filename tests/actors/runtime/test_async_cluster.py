@@ -59,7 +59,9 @@ def test_async_cluster_starts_and_restarts_local_nodes_and_streams_their_output(
     assert asyncio.run(host()) == ["up", "up"]
 
 
-def test_async_waits_use_no_thread_and_a_cancelled_read_loses_no_event(provider):
+def test_async_cluster_waits_need_no_extra_thread_and_can_be_cancelled_without_losing_events(
+    provider,
+):
     async def host():
         hang = provider.script.create("g-0").hang()
         async with AsyncCluster.start(nodes(1), providers=[provider]) as cluster:

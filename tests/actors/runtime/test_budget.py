@@ -35,7 +35,7 @@ def age(store, by):
 
 
 @pytest.mark.parametrize(("has_ended", "cost"), [(False, 10.0), (True, 1.0)])
-def test_spend_survives_a_takeover_and_includes_the_time_without_a_reconciler(
+def test_a_new_reconciler_includes_in_the_spend_what_machines_cost_while_no_reconciler_ran(
     tmp_path, has_ended, cost
 ):
     provider, store, one = renting(lasts=HOUR), RunStore(tmp_path / "store"), shape(group("g", 1))
@@ -66,7 +66,7 @@ def test_a_stopped_machine_is_billed_at_its_reduced_rate_while_no_reconciler_run
 
 
 @pytest.mark.parametrize(("is_listed", "rate"), [(True, 0.0), (False, 0.01)])
-def test_a_takeover_does_not_bill_a_gone_or_stopped_machine_at_full_price(
+def test_a_new_reconciler_does_not_count_a_vanished_or_stopped_machine_at_its_full_price(
     tmp_path, is_listed, rate
 ):
     provider, store, two = renting(), RunStore(tmp_path / "store"), shape(group("g", 2))
@@ -86,7 +86,9 @@ def test_a_takeover_does_not_bill_a_gone_or_stopped_machine_at_full_price(
     assert [driver.state.nodes[name].bill.rate for name in ("g-0", "g-1")] == [rate, 1.0]
 
 
-def test_spend_is_capped_at_the_budget_when_a_machines_own_timer_ended_it(tmp_path):
+def test_estimated_spend_is_capped_at_the_budget_for_a_machine_that_shut_itself_down_while_unattended(
+    tmp_path,
+):
     provider, store = renting(lasts=HOUR), RunStore(tmp_path / "store")
     one = replace(shape(group("g", 1)), budget=Budget(total=0.25))
     cluster = Cluster.start(one, providers=[provider], store=store)
@@ -115,7 +117,9 @@ def test_spend_includes_time_while_the_local_host_was_suspended(monkeypatch):
         assert cluster.status().spend.total == pytest.approx(2.0, abs=0.01)
 
 
-def test_a_spent_budget_raises_and_rents_nothing_more_until_it_is_increased(tmp_path):
+def test_a_cluster_whose_budget_is_spent_rents_no_more_machines_until_the_budget_is_increased(
+    tmp_path,
+):
     provider, store = renting(prices=A_CENT_A_SECOND), RunStore(tmp_path / "store")
 
     def start(total):

@@ -59,7 +59,7 @@ def test_two_concurrent_cluster_close_calls_both_return_only_after_the_machines_
     assert (provider.world.leases, provider.closed) == ((), True)
 
 
-def test_a_close_without_a_drain_ends_the_drain_of_another_thread():
+def test_closing_a_cluster_without_draining_makes_a_drain_in_another_thread_raise_drain_incomplete():
     provider = MemoryProvider()
     cluster = started(provider)
     hang = provider.script.destroy("g-0").hang(limit=NEVER)

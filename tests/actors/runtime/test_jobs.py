@@ -47,7 +47,7 @@ def until(cluster, kind, node=None):
 
 
 @pytest.mark.process
-def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(project):
+def test_a_dependent_job_gets_the_outputs_of_a_gang_that_failed_once_and_then_resumed(project):
     Path("train.sh").write_text(
         "echo try >> checkpoint\n"
         'if [ "$CLUSTER_RECONCILER_TRY" = 1 ]; then\n'
@@ -76,7 +76,9 @@ def test_a_gang_resumes_from_its_checkpoints_and_the_next_step_gets_its_outputs(
 
 
 @pytest.mark.process
-def test_queued_tasks_use_the_code_snapshot_and_update_code_skips_succeeded_tasks(project):
+def test_edited_code_runs_only_after_an_update_code_call_and_only_for_tasks_that_have_not_succeeded(
+    project,
+):
     Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')
     task = Group("task", count=2, parallel=1, copy=".", command="sh task.sh", restart="never")
 
@@ -110,7 +112,9 @@ def test_the_update_code_method_restarts_a_plain_service_with_the_edited_files(p
 
 @pytest.mark.process
 @pytest.mark.parametrize("loses_the_file", [False, True])
-def test_a_job_that_ends_without_a_reconciler_does_not_run_again(project, loses_the_file):
+def test_a_job_that_finishes_while_no_reconciler_is_running_is_not_rerun_by_the_next_reconciler(
+    project, loses_the_file
+):
     witness, go, store = (project.parent / name for name in ("witness", "go", "store.json"))
     command = f"echo ran >> {witness}; until [ -e {go} ]; do sleep 0.01; done; echo 1 > result"
     task = Group("task", copy=".", command=command, restart="never", outputs="result")

@@ -44,7 +44,7 @@ def words(count):
     return ["x" * (number + 1) for number in range(count)]
 
 
-def test_the_log_writes_each_stage_of_a_node_once_and_at_most_64_stages(line):
+def test_the_log_records_at_most_64_distinct_startup_stages_per_node_without_repeats(line):
     steps = words(66)
     assert [line(STAGE, step) for step in steps] == [*steps[:64], None, None]
     assert (line(STAGE, steps[0]), line(STAGE, steps[65], node="g-1")) == (None, steps[65])

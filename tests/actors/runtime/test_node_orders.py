@@ -52,7 +52,7 @@ class Keeping(MemoryProvider):
         pass
 
 
-def test_a_takeover_keeps_stopped_nodes_stopped_and_respects_max_unavailable(tmp_path):
+def test_a_new_reconciler_does_not_start_a_stopped_node_during_a_rolling_update(tmp_path):
     provider, store = Keeping(), tmp_path / "store"
     before = started(provider, 4, store=store)
     before.stop_nodes("g-3")

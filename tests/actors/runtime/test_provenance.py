@@ -15,7 +15,9 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def test_a_gang_in_an_unnamed_run_shares_its_checkpoint_after_an_incomplete_fetch(tmp_path):
+def test_gang_members_in_an_unnamed_run_can_use_a_saved_checkpoint_even_if_a_later_fetch_was_incomplete(
+    tmp_path,
+):
     def describe(id_):
         run = world.cluster.desired.run_id
         return origins.Origin(ids=(id_,), run="", run_id=run, node="g-0", attempt=1, fetched_at=NOW)
@@ -62,7 +64,7 @@ def test_a_job_resumes_from_the_previous_checkpoint_if_the_newest_was_deleted(sa
     assert given.resumes == (str(copies[1]) if removed == 1 else "")
 
 
-def test_only_the_newest_checkpoint_of_an_earlier_run_is_kept_under_a_new_name(saved):
+def test_setting_aside_an_earlier_runs_checkpoints_renames_the_newest_and_deletes_the_rest(saved):
     node, provenance, copies = saved
 
     provenance._set_aside(node)

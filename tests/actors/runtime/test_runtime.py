@@ -169,7 +169,9 @@ def test_a_call_that_kills_the_driver_raises_driver_died(monkeypatch):
 
 
 @pytest.mark.parametrize("reclaim", [False, True])
-def test_machines_of_an_earlier_process_are_reported_and_destroyed_only_on_request(reclaim):
+def test_leftover_machines_of_an_earlier_reconciler_are_destroyed_only_if_reclaim_leftovers_is_set(
+    reclaim,
+):
     provider, old = MemoryProvider(), identity("old-0", 41)
     provider.create_lease(old, shape(group("old", 1)).expand()["old-0"])
     with started(provider, reclaim_leftovers=reclaim) as cluster:

@@ -59,7 +59,9 @@ def test_batched_and_unbatched_readers_get_the_same_events_and_gaps():
     assert [event.text[0] for event in gathered] == [*"f2cdel"]
 
 
-def test_batching_does_not_delay_the_first_event_a_full_batch_or_the_close(monkeypatch):
+def test_a_batching_event_reader_returns_at_once_on_the_first_event_or_a_full_batch_or_when_closed(
+    monkeypatch,
+):
     monkeypatch.setattr(subscriptions_module, "GATHER_S", 3600)
     subscriptions = Subscriptions()
     events = subscriptions.gathered()

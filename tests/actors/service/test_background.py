@@ -26,7 +26,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.process
-def test_two_concurrent_detached_starts_create_a_single_run_and_release_their_pipes(user):
+def test_two_concurrent_detached_up_commands_both_succeed_and_create_a_single_run(user):
     def start(_):
         return subprocess.run(
             [*PROGRAM, "up", "-d"], capture_output=True, timeout=DEADLINE_S, check=False
@@ -61,7 +61,7 @@ def test_two_concurrent_downs_both_succeed_and_leave_nothing(user):
 
 
 @pytest.mark.process
-def test_applied_changes_nodes_and_logs_survive_a_killed_reconciler(user):
+def test_a_new_reconciler_keeps_the_nodes_and_logs_of_a_run_that_was_changed_while_running(user):
     # given a run that differs from the file of its start
     user("up -d")
     user.write("new.toml", word="b")
@@ -94,7 +94,7 @@ def test_applied_changes_nodes_and_logs_survive_a_killed_reconciler(user):
 
 
 @pytest.mark.process
-def test_another_unnamed_file_cannot_take_over_a_run(user):
+def test_up_command_refuses_to_take_over_an_unnamed_run_with_a_different_cluster_file(user):
     user.write(top="")
     user.write("other.toml", top="")
     user("up -d")
@@ -120,7 +120,7 @@ def test_down_command_ends_the_nodes_without_the_shape_file_and_with_a_damaged_s
 
 
 @pytest.mark.process
-def test_a_down_command_that_fails_on_a_paused_reconciler_is_completed_by_the_next_start_as_a_service(
+def test_up_with_the_service_flag_finishes_a_shutdown_that_an_earlier_down_command_could_not_complete(
     user, monkeypatch
 ):
     user("up -d")
@@ -201,7 +201,7 @@ def test_a_run_with_unattended_set_to_finish_is_stored_in_a_format_version_that_
         ('unattended = "finish"', "kubernetes", "outputs = ['a']", ""),
     ],
 )
-def test_a_background_start_warns_how_jobs_suffer_if_the_reconciler_goes_offline(
+def test_starting_a_background_run_warns_what_jobs_would_lose_if_the_reconciler_went_offline(
     user, top, kind, keys, cost
 ):
     tables = {"ssh": "hosts = ['lab1']", "kubernetes": "image = 'a'", "process": ""}

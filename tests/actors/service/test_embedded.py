@@ -49,7 +49,7 @@ def test_a_cluster_served_from_python_is_visible_to_the_cli_and_leaves_no_thread
 
 
 @pytest.mark.process
-def test_a_program_and_the_command_line_take_over_from_each_other(user):
+def test_nodes_keep_running_when_a_run_passes_from_the_cli_to_a_python_program_and_back(user):
     user.write(top='name = "job"\nunattended = "1h"')
     user("up -d")
     before = user.commands(2)

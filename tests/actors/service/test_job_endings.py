@@ -51,7 +51,7 @@ def test_down_command_collects_results_of_jobs_that_ended_without_a_reconciler(u
     assert "task-0 stopped" not in said and "task-2 stopped" in said
 
 
-def test_up_with_the_failed_flag_does_not_rerun_a_success_that_down_collected(user):
+def test_up_with_the_failed_flag_does_not_rerun_a_job_that_succeeded_while_no_reconciler_ran(user):
     # given a success that no reconciler saw before `down`
     end_unseen(user, "true", NEVER, count=1, ends=1)
 
@@ -77,7 +77,7 @@ def test_down_command_gives_all_gang_members_the_same_result(user, command, more
     assert [node["state"] for node in user.json("status")["nodes"]] == [state] * 2
 
 
-def test_wait_command_treats_a_stopped_job_as_unfinished_and_suggests_start(user):
+def test_wait_command_keeps_waiting_for_a_stopped_job_and_suggests_the_start_command(user):
     # given a sweep with a step after it
     step = '[groups.then]\ncommand = "true"\nrestart = "never"\nafter = "task"'
     write_jobs(user, "[ $CLUSTER_RECONCILER_INDEX = 0 ] || exec sleep 300", NEVER + step, count=2)

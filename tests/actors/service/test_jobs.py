@@ -104,7 +104,7 @@ def test_up_with_the_once_flag_exits_0_when_its_last_job_is_scaled_away(user):
         assert first.wait(DEADLINE_S) == 0
 
 
-def test_up_with_the_once_flag_allows_all_job_retries_and_stops_early_only_with_a_timeout(user):
+def test_up_with_the_once_flag_waits_through_all_job_retries_unless_a_timeout_is_given(user):
     write_jobs(user, "[ $CLUSTER_RECONCILER_TRY = 7 ]", 'restart = "on-failure"\nretries = 6')
     assert "1 of 1 job succeeded" in user("up --once")
 
@@ -126,7 +126,9 @@ def test_a_run_killed_during_its_final_drain_is_finished_without_rerunning_jobs(
     assert starts() == ["task-0", "task-1"] and user.json("ps")["runs"] == []
 
 
-def test_up_command_shows_unreported_results_once_before_running_the_jobs_again(user, monkeypatch):
+def test_up_command_shows_a_finished_runs_unseen_results_instead_of_rerunning_its_jobs_the_first_time(
+    user, monkeypatch
+):
     # given a run without a name, whose reconciler did not get to its very last step
     Path("cluster.toml").write_text(
         '[groups.task]\nworkdir = "."\nrestart = "never"\ncommand = "echo ran >> witness"'
@@ -168,7 +170,7 @@ def test_up_with_the_failed_flag_on_a_live_run_exits_2_and_suggests_the_restart_
     assert "`restart --failed`" in user("up -d --failed", 2)
 
 
-def test_apply_on_a_run_started_with_the_keep_flag_deploys_edited_code_and_lists_jobs_that_would_rerun(
+def test_apply_command_after_a_code_edit_restarts_services_and_failed_jobs_but_not_succeeded_jobs(
     user,
 ):
     # given a failed and a succeeded job, and services with and without a lifecycle

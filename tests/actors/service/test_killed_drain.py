@@ -55,7 +55,7 @@ def job_after_the_next_down(user):
     return job, report
 
 
-def test_a_job_edited_after_it_succeeded_has_no_result_if_the_reconciler_is_killed_during_shutdown(
+def test_an_edited_job_does_not_regain_its_old_result_when_the_reconciler_is_killed_during_the_drain(
     user,
 ):
     folder = job_that_cannot_be_fetched(user)
@@ -69,7 +69,9 @@ def test_a_job_edited_after_it_succeeded_has_no_result_if_the_reconciler_is_kill
     assert (job.state, job.result, job.outputs) == ("stopped", None, None)
 
 
-def test_a_job_with_abandoned_outputs_is_failed_even_after_a_killed_drain(user):
+def test_a_job_with_abandoned_outputs_is_reported_failed_even_if_the_reconciler_is_killed_during_the_drain(
+    user,
+):
     folder = job_that_cannot_be_fetched(user)
     connect().down(0.1, abandon_outputs=True)
     until(lambda: [one.node for one in attempts(folder)] == ["s-0"])

@@ -68,7 +68,9 @@ def holding(user):
     return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
 
 
-def test_up_with_the_failed_flag_keeps_earlier_successes_that_an_aborted_run_has_not_replaced(user):
+def test_up_with_the_failed_flag_skips_succeeded_tasks_whose_outputs_a_later_aborted_run_left_intact(
+    user,
+):
     # given a finished grid, and a plain start that has numbered its rows anew
     write_grid(user, "abc", holding(user), "parallel = 1")
     user("up")

@@ -87,7 +87,7 @@ def test_up_command_exits_2_when_the_outputs_folder_cannot_be_created(
 
 @pytest.mark.process
 @pytest.mark.parametrize("in_the_way", ["results", "results/new"])
-def test_takeover_and_down_work_when_the_outputs_folder_cannot_be_created(
+def test_a_run_can_be_taken_over_and_ended_even_if_its_outputs_folder_cannot_be_created(
     user, project, in_the_way
 ):
     # given a run whose reconciler is killed, and then a file where its outputs are to go
@@ -139,7 +139,7 @@ def write_job_in(workdir, keys=""):
         ("outputs", "outputs", None),
     ],
 )
-def test_a_workdir_inside_the_outputs_folder_loses_no_file_and_gets_a_notice_if_fetching_moves_it(
+def test_the_user_gets_a_notice_when_fetching_outputs_would_move_the_jobs_workdir(
     user, project, workdir, outputs_to, moved_to
 ):
     # given the user's script in a workdir
@@ -162,7 +162,7 @@ OTHER_JOB = '[groups.k]\nrestart = "never"\ncommand = "true"\nworkdir = "outputs
     [("count = 2", True), (f'{OTHER_JOB}outputs = "n"', True), (OTHER_JOB, False)],
     ids=["same group", "other group", "other group without outputs"],
 )
-def test_a_workdir_that_a_fetch_moves_is_refused_if_other_nodes_write_outputs_there(
+def test_validation_refuses_a_workdir_inside_the_outputs_folder_if_several_nodes_write_outputs_there(
     user, project, keys, is_refused
 ):
     # given a second node that runs in the output folder of j-0

@@ -54,7 +54,9 @@ def drained(first, last, *, wanted=SHAPE, view=VIEW, left=()):
         (LOST, LOST, "failed", ()),
     ],
 )
-def test_a_drained_jobs_result_comes_from_its_final_state(first, last, state, unfetched):
+def test_a_jobs_reported_result_reflects_its_state_at_the_end_of_the_drain(
+    first, last, state, unfetched
+):
     status = drained(first, last)
 
     assert (status.nodes[0].state, status.unfetched, status.finished) == (state, unfetched, True)

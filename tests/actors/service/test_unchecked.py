@@ -93,7 +93,7 @@ def test_a_run_ended_by_an_earlier_release_is_reported_as_unchecked_for_leftover
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_the_clusters_unchecked_method_lists_an_earlier_runs_leftover_machine_only_after_closing():
+def test_an_earlier_runs_leftover_machine_is_listed_as_unchecked_only_after_the_cluster_is_closed():
     provider = MemoryProvider()
     _, lease_id = make(provider, 9, "old-0")
 

@@ -115,7 +115,7 @@ def test_a_python_group_is_a_plain_picklable_group_spec():
 
 
 @pytest.mark.process
-def test_updating_a_file_cluster_with_the_same_python_group_keeps_its_node():
+def test_redefining_a_cluster_files_group_in_python_with_a_higher_count_keeps_the_existing_node():
     command = "echo up; exec sleep 60"
     file = loaded(f'[groups.w]\ncommand = "{command}"\nready.output = "up"')
     with Cluster.start(file.shape, providers=file.make_providers()) as cluster:
@@ -130,7 +130,7 @@ def test_updating_a_file_cluster_with_the_same_python_group_keeps_its_node():
         assert kept.attempt == before.attempt
 
 
-def test_stepping_world_and_stepping_cluster_accept_a_shape_whose_groups_are_a_python_list():
+def test_the_stepping_test_helpers_accept_a_shape_whose_groups_are_given_as_a_list():
     shape, retry = ClusterShape(groups=[Group("w", count=2)]), RetryPolicy()
     world = SteppingWorld(
         shape, retry=retry, providers=lambda now: [MemoryProvider(kind="process", now=now)]

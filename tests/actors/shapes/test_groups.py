@@ -21,7 +21,7 @@ def test_a_group_name_may_resemble_a_configuration_key(name):
         ("comand = 'x'", unknown("8:1: groups[0].web.comand", "comand", "command")),
     ],
 )
-def test_a_named_group_after_a_group_list_is_recognised_with_any_keys(keys, fault):
+def test_a_named_group_table_after_a_toml_list_of_groups_is_parsed_as_a_separate_group(keys, fault):
     assert told(f"{TOML}[groups.web]\n{keys}\n") == [fault] * bool(fault)
 
 
@@ -45,7 +45,9 @@ def test_a_named_group_inside_a_yaml_list_gets_advice_to_remove_the_dash():
         ("json", '{"$schema": "./cluster.schema.json", "groups": {"w": {"args": ["x"]}}}'),
     ],
 )
-def test_top_level_x_prefixed_and_schema_keys_are_accepted(suffix, text):
+def test_a_cluster_file_may_have_a_schema_key_and_extension_keys_starting_with_x_at_the_top_level(
+    suffix, text
+):
     assert read(text, suffix).loaded.shape.groups[0].boot.args == ("x",)
 
 

@@ -28,7 +28,7 @@ def test_load_shape_gives_the_same_run_id_as_up_in_a_fresh_state_directory(file)
     assert first.shape == load(str(file), starts=True).loaded.shape
 
 
-def test_load_shape_returns_warnings_but_they_are_not_stored_or_compared(file):
+def test_load_shape_returns_warnings_that_are_left_out_of_the_stored_copy_of_the_shape(file):
     loaded = load_shape(file)
 
     assert [each.path for each in loaded.warnings] == ["groups.w.env.DATA"]

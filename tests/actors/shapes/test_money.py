@@ -118,7 +118,7 @@ def test_the_notice_about_an_unlimited_bill_appears_only_for_cloud_nodes_without
 
 
 @pytest.mark.parametrize("kind", ["sky", "os:Cloud"])
-def test_gpu_max_price_and_spot_become_provider_options(kind):
+def test_a_groups_rental_settings_are_passed_to_its_provider_as_options(kind):
     keys = 'gpu = "RTX 4090:2"\nmax_price = 0.60\nspot = true'
     options = {"gpu": "RTX 4090:2", "max_price": "0.6", "spot": "true"}
     if kind not in kinds.BUILT_IN:  # A plug-in may make a provider that needs this.
@@ -184,7 +184,7 @@ def test_cloud_nodes_restart_on_the_same_machine_by_default():
     assert job.boot.lifecycle.restart_on == "new-machine"
 
 
-def test_a_plan_shows_a_new_budget_and_keeps_the_nodes_for_a_new_price():
+def test_a_plan_for_a_changed_budget_and_max_price_restarts_no_node():
     old, new = file("max_price = 0.6"), file("max_price = 0.7", top="budget.per_hour = 2")
 
     plan = plan_report(read(old), read(new))
@@ -260,7 +260,7 @@ def test_ec2_validates_gpu_cpus_memory_and_location_like_other_clouds(group, fau
     assert [fault in str(one) for one in at_ec2(group).faults] == [True] * bool(fault)
 
 
-def test_ec2_applies_cpus_as_a_group_setting_but_only_warns_about_cpus_in_the_shape_options_table():
+def test_an_ec2_group_gets_a_warning_if_cpus_is_set_under_shape_options_instead_of_on_the_group():
     released = at_ec2('instance_type = "c5.large"\nshape.options = { cpus = "8", memory = "x" }')
     short = at_ec2('instance_type = "c5.large"\ncpus = 8')
 

@@ -267,7 +267,7 @@ def test_files_in_the_released_long_form_get_no_new_warnings():
     assert [len(read(text).cautions) for text in (released, in_short)] == [0, 2]
 
 
-def test_a_group_with_a_null_run_id_inherits_that_of_the_file():
+def test_a_group_with_a_null_run_id_inherits_the_top_level_run_id():
     assert loaded('{"run_id": 7, "groups": [{"group_id": "w", "run_id": null}]}').shape.run_id == 7
 
 

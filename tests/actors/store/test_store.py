@@ -102,7 +102,7 @@ def test_the_cluster_runs_with_a_warning_while_the_store_disk_is_full_or_hangs(
         until(lambda: len(store.read().attempts) == 3, "the file")
 
 
-def test_start_refuses_a_store_that_is_in_use_of_another_run_or_a_directory(store):
+def test_starting_a_cluster_with_an_unusable_state_file_raises_an_error_with_the_reason(store):
     with started(store=store), pytest.raises(RunLocked, match="another cluster uses"):
         start(store=store.path)
     with pytest.raises(StartFailed, match="belongs to run 7"):
@@ -211,7 +211,7 @@ def test_the_rows_of_a_matrix_are_written_once_and_not_with_each_change(store):
     assert store.read() == of(62, "first", "second")
 
 
-def test_the_state_store_reports_a_missing_change_log_unless_its_final_write_removed_that_log(
+def test_the_state_store_reports_data_loss_when_its_change_log_is_unexpectedly_missing(
     store,
 ):
     changes = Path(f"{store.path}.changes")

@@ -80,7 +80,7 @@ def test_a_node_that_never_reconnects_is_restarted_whatever_its_provider_says(lo
         assert first(events, EventKind.READY).attempt == 2
 
 
-def test_a_network_outage_restarts_only_a_single_node_and_status_warns():
+def test_only_one_node_is_restarted_when_all_nodes_lose_their_heartbeat_connections_together():
     world, provider = World(), MemoryProvider()
     clock = TickingClock(T0)
     world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock)

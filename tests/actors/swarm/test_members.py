@@ -74,9 +74,7 @@ def test_a_node_is_reported_lost_once_and_exactly_when_its_heartbeat_grace_perio
     ],
     ids=["leave", "leave without a reason", "death"],
 )
-def test_a_node_that_leaves_or_dies_is_reported_lost_at_once_and_may_rejoin_only_with_a_newer_session(
-    members, end, reason
-):
+def test_a_node_that_has_left_or_died_can_rejoin_only_with_a_newer_session_id(members, end, reason):
     assert end(members) == Lost(NODE, reason, 1)
     assert not members.is_alive(NODE)
     ended = f"session 5 of run 7, node worker-0, attempt 1 has ended: {reason}"
@@ -150,7 +148,7 @@ def test_resetting_the_heartbeat_timers_gives_every_node_a_full_grace_period_bef
     assert lost == [[], [gone], [NODE]]
 
 
-def test_thousands_of_silent_nodes_are_reported_lost_in_sorted_order_and_leave_no_records_once_removed():
+def test_thousands_of_nodes_that_miss_their_heartbeats_are_all_reported_lost_in_sorted_order():
     members, count = Swarm(), 5_000
     everyone = [attempt(number, f"worker-{number}") for number in range(count)]
     for number, identity in enumerate(everyone):
@@ -253,7 +251,7 @@ def test_a_remote_node_without_heartbeats_is_first_suspected_dead_and_declared_l
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_the_only_local_node_without_heartbeats_is_declared_lost_right_after_the_grace_period(
+def test_a_local_node_is_declared_lost_right_after_the_grace_period_if_no_other_node_misses_heartbeats(
     count,
 ):
     members = patient(count, local=True)
@@ -270,7 +268,9 @@ def test_local_nodes_whose_heartbeats_stop_together_are_suspected_dead_but_not_d
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_an_outage_loses_every_dead_node_and_at_most_one_healthy_node(seed):
+def test_a_network_outage_causes_all_dead_nodes_and_at_most_one_healthy_node_to_be_declared_lost(
+    seed,
+):
     # given an outage for most members, after which each comes back in its own time
     draw = random.Random(seed)
     count, local = draw.randint(1, 9), draw.random() < 0.5

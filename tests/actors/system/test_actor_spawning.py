@@ -79,7 +79,7 @@ def test_a_threaded_actor_survives_exceptions_and_reports_its_death_on_system_ex
     handle.tell("this does not raise")
 
 
-def test_spawning_numbers_duplicate_actor_names(system):
+def test_an_actor_spawned_with_a_duplicate_name_gets_a_numeric_suffix(system):
     spawner = ThreadSpawner(system)
 
     for _ in range(3):
@@ -143,7 +143,7 @@ def test_stepped_actors_take_turns_in_a_fixed_order(system, order, expected):
     assert (pump(spawner), said) == (3, expected)
 
 
-def test_a_manually_stepped_actor_survives_exceptions_dies_on_system_exit_and_stops_on_request(
+def test_a_manually_stepped_actor_keeps_handling_messages_after_an_exception_but_not_after_system_exit(
     system,
 ):
     said, deaths, spawner = [], [], SteppingSpawner(system)

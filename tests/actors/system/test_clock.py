@@ -10,7 +10,7 @@ START = datetime(2026, 1, 1, 12, tzinfo=UTC)
 NAIVE = START.replace(tzinfo=None)
 
 
-def test_the_system_clock_reads_the_wall_once_and_then_follows_the_monotonic_clock():
+def test_the_system_clock_reads_wall_clock_time_once_and_then_follows_the_monotonic_clock():
     ticks, walls = [1000.0], [START.astimezone(timezone(timedelta(hours=5)))]
     clock = SystemClock(wall=walls.pop, monotonic=lambda: ticks[-1])
     assert (clock.now(), clock.now().tzinfo) == (START, UTC)

@@ -77,7 +77,7 @@ def test_correlate_extracts_the_node_attempt_and_operation_of_a_message(message,
     assert correlate(message) == Correlation(*expected)
 
 
-def test_node_history_has_a_line_per_message_failure_and_event():
+def test_node_history_lists_the_nodes_messages_and_events_along_with_any_handler_errors():
     actor = actor_after(
         m.Trigger(),
         seen(m.BootstrapFailed(SESSION, "exit 1:\nfault\x1b[2J")),

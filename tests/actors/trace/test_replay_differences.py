@@ -105,7 +105,7 @@ def test_a_node_changed_only_in_the_run_or_only_in_the_replay_is_reported(in_run
     assert unlike.reason.endswith(end)
 
 
-def test_replay_mismatch_text_explains_a_wrong_attempt_counter_an_untraced_message_and_many_changed_nodes():
+def test_replay_explains_each_kind_of_cluster_state_mismatch_in_words():
     allocator = unlike_state(line_of(STATE), replace(STATE, next_attempt_id=10), [])
     assert (allocator.field, allocator.found) == ("next_attempt_id", "10")
     assert "the replay has 10 and 1" in allocator.reason
@@ -141,7 +141,7 @@ def test_replay_explains_how_its_executor_calls_differ_from_those_of_the_recorde
     assert (unlike.reason, unlike.node, unlike.field) == (reason, None, "calls")
 
 
-def test_replay_explains_a_provider_call_that_differs_from_the_recorded_run_and_a_missing_plan():
+def test_replay_explains_a_mismatch_in_a_provider_call_or_a_plan_in_words():
     other = replace(EFFECT, command=replace(CREATE, adopt_only=True))
     assert unlike_effects([other], [SubmitAnswer(ONE, effect=effect_mark(EFFECT).sum)]).reason == (
         "the effect op(1,1) of n-0, a create_lease, is not the one that the run submitted under "
@@ -160,7 +160,7 @@ def test_the_plan_checksum_covers_every_field_of_the_plan():
     assert submitted == mark
 
 
-def test_a_traced_plan_checksum_covers_the_names_of_a_few_waiting_nodes_but_only_the_count_of_many():
+def test_the_plan_checksum_uses_the_count_of_waiting_nodes_instead_of_their_names_when_there_are_many():
     plan = ReconcilePlan((), 1)
     names = [f"n-{number}" for number in range(NAMED_MAX + 1)]
     few = [plan_mark(plan, [], None, some) for some in (names[1:], set(names[1:]), names[:-1])]

@@ -68,7 +68,7 @@ def test_replay_reconstructs_effects_and_events_that_the_trace_does_not_store(ru
         ("plan_mark", "has no digest: TypeError('strange')", (0, 2, 0)),
     ],
 )
-def test_a_checksum_error_does_not_stop_the_run_and_replay_skips_that_comparison(
+def test_a_trace_still_replays_when_computing_a_checksum_raised_an_exception_during_the_run(
     run, monkeypatch, name, text, missing
 ):
     def fails(*_):
@@ -127,7 +127,7 @@ def test_the_checksum_chain_rejects_a_line_without_a_valid_checksum(raw):
     assert not Chain().fits(raw)
 
 
-def test_the_trace_reader_reports_an_altered_line_once_right_after_that_line(run):
+def test_the_trace_reader_yields_a_single_marker_directly_after_an_altered_line(run):
     run.begin()
     path = run.close()
     lines = path.read_bytes().splitlines(keepends=True)

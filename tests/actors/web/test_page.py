@@ -189,7 +189,7 @@ def test_the_dashboard_shows_html_in_names_as_plain_text(page, address):
     page.unroute_all(behavior="ignoreErrors")
 
 
-def test_the_results_tab_sorts_plots_and_escapes_job_summaries(page, desk, address):
+def test_the_results_tab_shows_job_summaries_as_a_sortable_table_and_a_plot(page, desk, address):
     losses = "0.5", "NaN", "0.25", "1e-5"
     files = {f"{n}.json": f'{{"loss": {x}, "{MARKUP}": "{MARKUP}"}}' for n, x in enumerate(losses)}
     group = 'count = 4\ncopy = "."\nrestart = "never"\nsummary = "m.json"'
@@ -309,7 +309,7 @@ def test_keyboard_navigation_works_and_updates_preserve_focus_and_selection(page
     expect(page.get_by_role("log")).to_be_visible()
 
 
-def test_switching_tabs_by_key_keeps_the_node_filter_but_not_a_cancelled_log_search(page, address):
+def test_switching_dashboard_tabs_with_the_keyboard_keeps_the_node_filter(page, address):
     visit(page, address, "sweep")
     page.keyboard.press("/")
     page.keyboard.type("batch")
@@ -324,7 +324,7 @@ def test_switching_tabs_by_key_keeps_the_node_filter_but_not_a_cancelled_log_sea
     assert re.search(r"find=(batchx|xbatch)(&|$)", page.url)
 
 
-def test_a_hidden_tab_stops_polling_and_is_marked_stale_until_it_refreshes(page, address):
+def test_the_dashboard_stops_polling_while_its_browser_tab_is_hidden(page, address):
     def hide(is_hidden):
         """Returns what the page says at once."""
         return page.evaluate(

@@ -42,7 +42,7 @@ def test_the_dashboard_api_compresses_the_status_for_a_client_that_accepts_gzip(
     assert json.loads(gzip.decompress(packed))["run"]["running"] == 2
 
 
-def test_the_dashboard_api_shows_scales_restarts_and_ends_a_run(site):
+def test_a_run_can_be_inspected_and_controlled_through_the_dashboard_api(site):
     # given a dashboard that was there before the run
     assert site.get("runs") == {"runs": [], "chosen": None}
     with simulated(2) as cluster:

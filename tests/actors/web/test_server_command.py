@@ -19,7 +19,9 @@ __all__ = ["command"]
 
 
 @pytest.mark.process
-def test_dashboard_open_keeps_the_token_out_of_argv_and_ctrl_c_leaves_the_run_up(user, command):
+def test_dashboard_with_the_open_flag_keeps_the_token_out_of_the_browsers_command_line(
+    user, command
+):
     # given two runs, and a browser that notes its command line
     user("up -d")
     user.write("other/cluster.toml", top='name = "other"', count=0)

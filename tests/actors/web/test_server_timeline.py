@@ -82,7 +82,7 @@ def served(user, text):
 
 
 @pytest.mark.process
-def test_the_timeline_shows_queued_failed_and_rerun_jobs_with_causes(site, user):
+def test_the_timeline_shows_each_jobs_phases_with_the_reasons_for_waits_and_failures(site, user):
     with served(user, JOBS):
         line = Timeline(site, "job")
         assert "parallel = 1" in line.becomes("sweep-1", "queued...")[0]
@@ -118,7 +118,7 @@ def test_the_timeline_shows_which_gang_member_failed_and_which_waits(site, user)
 
 
 @pytest.mark.process
-def test_the_timeline_of_a_service_continues_across_a_takeover(site, user):
+def test_the_timeline_of_a_service_keeps_its_earlier_phases_after_a_reconciler_restart(site, user):
     once = f"{user.folder}/once"
     user.write(count=1, command=f"[ -e {once} ] || {{ touch {once}; exit 3; }}; echo up; sleep 300")
     user("up -d")

@@ -57,7 +57,7 @@ def test_a_session_end_reported_before_the_start_call_returns_fails_the_node_whe
     assert node.retry.consecutive_failures == unknown.retry.consecutive_failures + 1
 
 
-def test_a_node_becomes_ready_if_its_session_end_and_then_its_join_arrive_before_the_start_call_returns(
+def test_a_node_becomes_ready_even_if_its_startup_reports_arrive_early_and_in_reverse_order(
     unknown,
 ):
     node = fold(fold(unknown, CLOSED), JOINED)
@@ -66,7 +66,7 @@ def test_a_node_becomes_ready_if_its_session_end_and_then_its_join_arrive_before
     assert started(fold(node, seen(BootstrapStage.CANCELLED))) == started(node)
 
 
-def test_startup_stages_reported_out_of_order_before_the_start_call_returns_keep_the_furthest_stage(
+def test_the_furthest_startup_stage_is_recorded_when_stage_reports_arrive_early_and_out_of_order(
     unknown,
 ):
     node = fold(unknown, seen(BootstrapStage.BOOT_CHECKING, 10))
@@ -136,7 +136,7 @@ def test_the_first_of_two_session_ends_reported_before_the_start_call_returns_gi
     ],
     ids=str,
 )
-def test_a_nodes_buffered_startup_reports_are_dropped_only_when_a_lookup_proves_it_was_never_started(
+def test_buffered_startup_reports_are_dropped_only_when_a_lookup_proves_that_the_node_never_started(
     answer, kept
 ):
     node = fold(w.dispatched(w.unsure_start(), at(500)), JOINED)
@@ -152,7 +152,7 @@ def test_a_nodes_buffered_startup_reports_are_dropped_when_its_start_call_fails_
     assert w.lost(node).kept == ()
 
 
-def test_a_start_call_returning_for_a_deleted_node_records_its_earlier_join_without_making_it_ready():
+def test_a_node_that_joined_and_was_then_deleted_does_not_become_ready_when_its_start_call_returns():
     node = started(w.deleting(fold(starting(), JOINED)))
 
     assert (node.active_bootstrap, node.record.ready) == (SESSION, False)

@@ -37,7 +37,7 @@ def refused(node, news):
 # -- the join and the hand-over -------------------------------------------------------------------
 
 
-def test_a_nodes_join_is_always_recorded_but_advances_its_stage_only_if_the_node_is_still_wanted():
+def test_a_join_report_advances_the_stage_of_a_starting_node_but_not_of_a_node_being_deleted():
     facts = SwactorFacts("swactor-1", at(3))
     progress = join_progress(w.unsure_start(), at(3), w.POLICY)
 
@@ -269,7 +269,7 @@ def test_a_startup_report_is_ignored_unless_its_session_id_is_the_nodes_active_s
 
 
 @pytest.mark.parametrize("news", [seen(Stage.BOOT_CHECKING, 3), w.JOINED, FAILED, CLOSED], ids=str)
-def test_session_reports_work_on_a_hand_built_node_without_bootstrap_facts(news):
+def test_startup_reports_update_a_node_record_normally_even_if_its_bootstrap_field_is_none(news):
     by_hand = but(bootstrapping(), bootstrap=None)
 
     node = fold(by_hand, news, at(5))

@@ -36,7 +36,7 @@ def test_invariant_checks_report_violations_of_limit_plan_and_message_rules(says
     assert_reported(says, check)
 
 
-def test_the_invariant_that_only_the_driver_changes_nodes_holds_when_they_match_the_drivers_copy():
+def test_the_ownership_invariant_passes_when_the_states_nodes_equal_the_drivers_own_copy():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 
@@ -87,7 +87,7 @@ def test_invariant_checks_accept_the_deciders_plan_for_any_two_nodes(limit, next
         check_plan(state, wanted, at(seconds), reconcile(state, wanted, at(seconds)))
 
 
-def test_invariant_checks_accept_current_observations_and_recorded_effects():
+def test_invariant_checks_accept_reports_and_provider_calls_that_match_the_nodes_current_attempt():
     told(w.creating(), w.GONE)()
     told(w.creating(), OperationSucceeded(OperationId(1, 1), w.LEASED))()
     submitted(w.creating(), CreateLease(SPEC))()

@@ -37,7 +37,7 @@ def lose(world, node="g-0"):
     world.run(120)
 
 
-def test_a_lost_job_resumes_without_using_a_retry_while_it_saves_new_checkpoints():
+def test_a_job_that_loses_its_machine_uses_no_retry_if_it_saved_a_new_checkpoint_since_it_started():
     world = World(job(retries=0, setup="install", **KEYS))
 
     for number in range(5):
@@ -118,7 +118,9 @@ def test_a_checkpoint_is_restored_on_a_new_machine_but_not_on_the_same_machine()
         (GONE, "/copy"),
     ],
 )
-def test_the_final_fetch_replaces_the_saved_checkpoint_only_if_it_is_complete(answer, folder):
+def test_a_job_resumes_from_its_fetched_outputs_if_they_are_complete_and_otherwise_from_its_checkpoint(
+    answer, folder
+):
     world = World(job(**SHARING))
     save(world, "/copy")
 
@@ -223,7 +225,7 @@ def test_no_checkpoint_is_uploaded_to_a_gang_member_that_restarts_on_its_existin
     assert not any(session.life.has_inputs for session in world.running.values())
 
 
-def test_a_checkpoint_saved_at_preemption_earns_a_retry_and_outlasts_a_truncated_save():
+def test_a_repeatedly_preempted_job_resumes_from_its_last_completely_fetched_checkpoint():
     world = World(job(retries=1, **KEYS))
 
     for _ in range(3):

@@ -17,7 +17,7 @@ def epochs(world):
     return {session.life.number for session in world.running.values()}
 
 
-def test_a_gang_starts_after_all_setups_with_rank_and_master_address_variables():
+def test_gang_members_start_with_their_rank_variables_only_after_every_member_has_finished_setup():
     world = World(gang(setup="install", env={"MASTER_PORT": "1234"}))
     world.exit("g-0", "g-1")
     assert world.status("g-0").waits_for == "its gang: g-2 must get ready"
@@ -34,7 +34,7 @@ def test_a_gang_starts_after_all_setups_with_rank_and_master_address_variables()
     assert len({session.life.variables["MASTER_PORT"] for session in world.running.values()}) == 1
 
 
-def test_a_member_failure_restarts_the_gang_uses_one_try_and_names_the_first_failure():
+def test_a_gang_restarts_as_a_whole_and_uses_a_single_retry_when_several_members_fail():
     world = World(gang(retries=1, outputs=("model.pt",)))
     world.exit("g-0")
     assert (
@@ -92,7 +92,7 @@ def test_a_gang_succeeds_without_a_restart_when_an_already_finished_member_loses
     assert set(world.states.values()) == {"succeeded"} and len(world.provider.lives.started) == 3
 
 
-def test_a_setup_that_keeps_failing_ends_the_other_setups_and_the_gang():
+def test_the_whole_gang_fails_when_one_members_setup_fails_with_no_retries_left():
     world = World(gang(count=0))
     world.provider.script.create("g-2").play(refuses("no capacity"), None)
     world.provider.script.stop("g-1").play(refuses("no answer"), 2)
@@ -119,7 +119,7 @@ def test_changing_the_count_restarts_the_whole_gang(count, finished):
     assert sizes == [str(count)] * count and world.cluster.converged
 
 
-def test_restart_stop_and_start_of_a_member_apply_to_the_whole_gang():
+def test_stopping_or_restarting_one_gang_member_does_the_same_to_all_members():
     world = World(gang())
 
     world.order("restart", "g-1")
@@ -133,7 +133,7 @@ def test_restart_stop_and_start_of_a_member_apply_to_the_whole_gang():
     assert set(world.running) == set(RANKS)
 
 
-def test_one_failure_restarts_all_members_of_a_service_gang_and_of_a_gang_set_to_get_new_machines():
+def test_one_failed_member_restarts_the_whole_gang_even_if_it_is_a_service_or_restarts_on_new_machines():
     world = World(gang(restart_on="new-machine"), service("s", 2, together=True))
     world.exit("g-2")
 
@@ -247,7 +247,7 @@ def test_a_gang_with_a_missing_member_is_stopped_as_incomplete():
     assert plan.actions[0].reason == "its gang is not complete"
 
 
-def test_a_changed_or_newly_dependent_group_waits_for_its_dependency():
+def test_an_edited_job_stays_queued_while_a_job_it_depends_on_is_running_again():
     world = World(job("a"), job("b", after=("a",)), group("c"))
     world.exit("a-0")
     world.exit("b-0")

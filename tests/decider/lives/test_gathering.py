@@ -33,7 +33,7 @@ def gathering(world, name="g"):
     return world.cluster.state.gatherings.get(name, Gathering())
 
 
-def test_a_partial_gang_releases_machines_after_15_minutes_but_keeps_queued_requests():
+def test_a_gang_still_missing_a_machine_after_15_minutes_releases_the_machines_it_already_has():
     world = Queue(gang(retries=0), slots=2)
     world.run(899)
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3}
@@ -232,7 +232,7 @@ def test_a_gang_that_exceeds_its_quota_stops_renting_until_it_is_restarted():
     world.run_until(lambda: len(world.running) == 2, 1)
 
 
-def test_raising_the_gather_timeout_setting_keeps_a_waiting_gangs_machines_and_its_elapsed_time():
+def test_increasing_the_gather_timeout_extends_the_deadline_of_a_gang_that_is_waiting_for_machines():
     world = Queue(impatient(), slots=2)
     world.run(LIMIT - 1)
 
@@ -255,7 +255,7 @@ def test_a_gangs_timer_for_getting_all_its_machines_is_dropped_when_it_is_stoppe
     assert not world.cluster.state.gatherings
 
 
-def test_the_gather_timeout_and_its_backoff_continue_across_takeovers():
+def test_a_gang_waiting_for_machines_keeps_its_deadlines_across_reconciler_restarts():
     world = Queue(impatient(), slots=2)
     world.run(LIMIT / 2)
 
@@ -269,7 +269,7 @@ def test_the_gather_timeout_and_its_backoff_continue_across_takeovers():
     assert machines(world) == {"g-2": 3} and world.status("g-0").until == until
 
 
-def test_takeover_starts_a_gang_that_got_all_its_machines_meanwhile_even_if_its_wait_has_timed_out():
+def test_a_new_reconciler_starts_a_gang_that_has_all_its_machines_even_if_the_gather_timeout_has_passed():
     world = Queue(impatient(), slots=2)
     world.provider.slots = 3
 
@@ -278,7 +278,7 @@ def test_takeover_starts_a_gang_that_got_all_its_machines_meanwhile_even_if_its_
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_takeover_gives_a_timed_out_incomplete_gang_30_more_seconds_and_remembers_earlier_timeouts():
+def test_a_new_reconciler_gives_a_gang_past_its_gather_timeout_30_more_seconds_to_get_its_machines():
     world = Queue(impatient(), slots=2)
 
     world.take_over(down=2 * LIMIT)

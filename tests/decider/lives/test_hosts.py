@@ -105,7 +105,9 @@ def test_failures_on_a_bad_host_do_not_use_up_retries_even_for_a_job_that_fails_
 
 
 @pytest.mark.parametrize("reuse", [False, True])
-def test_with_zero_retries_a_task_that_fails_after_another_has_succeeded_runs_once(reuse):
+def test_a_failed_task_with_zero_retries_is_not_rerun_even_if_another_task_succeeded_on_another_host(
+    reuse,
+):
     world = Fleet(job(count=2, retries=0, reuse=reuse), fails=on(), hosts="ab")
     if reuse:
         world.exit("g.pool-0", "g.pool-1")
@@ -146,7 +148,7 @@ def record_a_failure_after_a_success(path, *, as_version_0_4=False):
     return path
 
 
-def test_a_trace_with_a_final_failure_under_zero_retries_replays(tmp_path):
+def test_the_trace_of_a_job_that_fails_with_zero_retries_replays_identically(tmp_path):
     path = record_a_failure_after_a_success(tmp_path / "trace.jsonl")
 
     assert replayed(path)[0].difference is None
@@ -191,7 +193,7 @@ def test_a_job_runs_on_a_known_bad_host_if_it_is_the_only_host_and_fails_after_l
 
 
 @pytest.mark.slow
-def test_a_takeover_remembers_bad_hosts_and_refunded_tries():
+def test_a_new_reconciler_keeps_avoiding_a_host_that_was_found_to_be_bad():
     world = Fleet(job(count=8), fails=lambda index, host: host == "a" or index == 0, seconds=30)
     world.work(until=lambda: blamed(world))
     warnings, before = world.status().warnings, world.jobs_on("a")
@@ -204,7 +206,7 @@ def test_a_takeover_remembers_bad_hosts_and_refunded_tries():
     assert (world.jobs_on("a"), len(world.starts("g-0"))) == (before, 8)
 
 
-def test_a_resumed_host_gets_jobs_again_also_after_a_takeover():
+def test_a_bad_host_that_the_user_has_resumed_gets_jobs_again_even_after_a_reconciler_restart():
     world = Fleet(job(count=12), fails=on("a"))
     world.work(until=lambda: blamed(world))
     world.fails, before = on(), world.jobs_on("a")
@@ -245,7 +247,7 @@ def test_changing_the_command_clears_bad_host_warnings():
     assert not world.status().warnings
 
 
-def test_stopped_jobs_and_gangs_get_no_tries_refunded_for_a_bad_host():
+def test_neither_a_gang_nor_a_stopped_job_gets_extra_retries_for_having_failed_on_a_bad_host():
     groups = job(count=2, retries=1), gang("h", count=1, retries=1)
     world = Fleet(*groups, fails=on("a", "c"), seconds=30)
     world.work(until=lambda: world.results["failed"] == 2)
@@ -268,7 +270,7 @@ def test_a_host_counts_as_bad_only_while_at_least_three_jobs_have_failed_on_it_a
     assert not judge.standings()
 
 
-def test_a_success_on_an_unknown_host_blames_no_other_host():
+def test_a_host_where_a_job_failed_is_not_marked_bad_if_the_job_then_succeeds_on_an_unidentified_host():
     success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
 
     judge = Judge({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})

@@ -49,7 +49,7 @@ def test_a_dependent_job_is_skipped_when_no_task_has_succeeded():
 
 @pytest.mark.parametrize("verb", ["restart", "start"])
 @pytest.mark.parametrize(("failures", "way"), [(2, "`stop t-1 t-2`"), (6, "`stop t`")])
-def test_starting_a_job_whose_dependencies_failed_is_refused_with_a_stop_command_that_unblocks_it(
+def test_the_refusal_to_start_a_job_with_failed_dependencies_suggests_stopping_the_failed_tasks(
     verb, failures, way
 ):
     world = sweep(failures + 1)

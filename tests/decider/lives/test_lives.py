@@ -48,7 +48,7 @@ def test_a_service_restarts_on_its_machine_after_a_backoff_and_is_set_up_once():
     assert world.cluster.converged and world.status("g-0").restarts == 1
 
 
-def test_a_failed_setup_is_tried_again_on_the_same_machine_and_may_be_corrected():
+def test_a_failed_setup_command_is_retried_on_the_same_machine_even_after_it_is_edited():
     world = World(job(setup="instal"))
     world.exit("g-0", code=127)
     world.run(1)
@@ -70,7 +70,7 @@ def test_a_failed_setup_is_tried_again_on_the_same_machine_and_may_be_corrected(
         (service(restart_on="new-machine"), [(1, "run"), (2, "run")]),
     ],
 )
-def test_a_service_restarts_for_a_new_command_is_replaced_for_a_new_image_and_runs_on_for_new_outputs(
+def test_an_edited_service_is_restarted_or_replaced_only_if_the_changed_setting_requires_it(
     changed, commands
 ):
     world = World(service())
@@ -210,7 +210,7 @@ def test_a_job_fails_when_its_tries_are_used_up(keys, attempts):
     assert "restart" not in world.told("failed")[-1]
 
 
-def test_a_lost_machine_and_a_refused_start_cost_a_try_and_a_refused_create_does_not():
+def test_a_job_uses_a_retry_for_a_lost_machine_or_refused_start_but_not_for_a_refused_machine_request():
     world = World(job(count=0, retries=2))
     world.provider.script.create("g-0").play(refuses("no capacity"), 5)
     world.provider.script.start("g-0").play(refuses("no secret"), 1)
@@ -325,7 +325,7 @@ def test_a_start_with_a_lost_reply_is_stopped_without_a_session_lookup():
     assert world.commands() == [(1, "run"), (1, "new")]
 
 
-def test_automatic_retries_use_a_jobs_original_code_but_manual_restarts_and_updates_use_the_latest():
+def test_a_job_picks_up_edited_code_on_a_manual_restart_but_not_on_an_automatic_retry():
     world = World(job(count=3, retries=1), code={"g": "first"})
     world.exit("g-0")
     world.exit("g-1", "g-2", code=1)
@@ -343,7 +343,7 @@ def test_automatic_retries_use_a_jobs_original_code_but_manual_restarts_and_upda
     assert {n: s.life.code for n, s in world.running.items()} == {"g-1": "third", "g-2": "third"}
 
 
-def test_a_succeeded_job_reruns_for_a_new_command_but_not_for_a_stop_and_start_or_a_new_retry_limit():
+def test_a_succeeded_job_reruns_when_its_command_changes_but_not_when_its_retry_limit_changes():
     world = World(job(count=2))
     world.exit("g-0")
 
@@ -467,7 +467,9 @@ def test_changing_the_outputs_to_setting_unblocks_a_fetch_into_a_full_folder():
 
 
 @pytest.mark.parametrize("answer", [refuses("full"), lambda *_: Fetching(1)])
-def test_a_drain_waits_for_the_fetch_until_the_outputs_are_abandoned(answer):
+def test_a_drain_blocked_by_a_stuck_output_fetch_finishes_once_the_user_abandons_the_outputs(
+    answer,
+):
     world = World(service(outputs=("a",)))
     world.may_pause()
     world.provider.script.fetch("g-0").play(lambda *given: world.pause(9) or answer(*given), None)

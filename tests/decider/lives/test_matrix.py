@@ -50,7 +50,7 @@ def test_a_run_finishes_only_after_the_machine_of_a_task_removed_from_the_matrix
     assert "destroyed" not in kinds[kinds.index("finished") :]
 
 
-def test_readding_removed_matrix_tasks_keeps_finished_ones_succeeded_and_resumes_interrupted_ones():
+def test_tasks_removed_from_the_matrix_and_added_back_keep_their_results_and_saved_outputs():
     world = World(grid("done", "begun", outputs=("saved",)))
     world.exit("g-0")
     world.change(grid("other", outputs=("saved",)))
@@ -73,7 +73,7 @@ def test_a_task_with_new_matrix_values_inherits_neither_the_old_result_nor_its_f
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_matrix_edits_never_repeat_a_success_or_move_a_value_to_another_node(seed):
+def test_random_matrix_edits_never_rerun_a_succeeded_task_or_change_a_tasks_node_name(seed):
     chance, successes, nodes = random.Random(seed), Counter(), {}
     world = World(grid("a", parallel=2, outputs=("saved",)))
 

@@ -226,7 +226,9 @@ def test_a_pool_machine_is_destroyed_even_if_its_task_cleanup_keeps_failing():
     assert (world.states, world.live) == ({"g-0": "succeeded"}, frozenset())
 
 
-def test_a_pool_machine_is_kept_while_its_tasks_success_cannot_be_stored(tmp_path):
+def test_a_pool_machine_is_kept_while_the_result_of_its_succeeded_task_cannot_be_written_to_disk(
+    tmp_path,
+):
     world = warm(sweep(1))
     record = StoredStateTracker(world.cluster._driver, first_state(None, {}, world.cluster.desired))
     (tmp_path / "disk").write_text("nothing can be written in here")
@@ -391,7 +393,7 @@ def test_a_drain_stops_and_fetches_a_pool_task_before_destroying_its_machine():
 # -- money ----------------------------------------------------------------------------------------
 
 
-def test_a_pool_task_costs_its_own_run_time_and_spend_counts_each_machine_once():
+def test_the_cost_of_a_pool_task_covers_only_its_own_time_on_the_shared_machine():
     world = Rented(sweep(2), prices=(2.0,))
     for node, hours in ((FIRST, 1), ("g-0", 2), ("g-1", 3)):
         world.run(hours * HOUR * (0.5 if node == FIRST else 1))
@@ -411,7 +413,9 @@ def test_the_hourly_budget_limits_the_pool_size_and_all_tasks_still_run():
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-def test_a_spent_budget_stops_a_pool_task_and_abandons_a_fetch_only_if_it_is_too_slow(is_slow):
+def test_a_machine_pool_stays_within_the_total_budget_even_if_fetching_outputs_keeps_failing(
+    is_slow,
+):
     world = warm(sweep(), kind=Rented, budget=msg.Budget(total=1, margin=MINUTE))
     if is_slow:
         world.provider.script.fetch().refuse(times=None)
@@ -469,7 +473,7 @@ def step(world):
 
 
 @pytest.mark.slow
-def test_a_takeover_at_any_point_repeats_no_pool_setup_or_task():
+def test_a_reconciler_restart_at_any_point_reruns_neither_a_pools_setup_nor_its_tasks():
     for steps in count():
         world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
         if not all(step(world) for _ in range(steps)):
@@ -483,7 +487,7 @@ def test_a_takeover_at_any_point_repeats_no_pool_setup_or_task():
     assert steps > 20
 
 
-def test_takeover_keeps_a_running_task_on_its_pool_machine_while_the_other_task_still_waits_for_one():
+def test_a_new_reconciler_keeps_a_running_task_on_its_pool_machine():
     world = World(sweep(2, 2))
     world.exit(FIRST)
 
@@ -494,7 +498,7 @@ def test_takeover_keeps_a_running_task_on_its_pool_machine_while_the_other_task_
     assert len(lives(world)) == 4
 
 
-def test_a_takeover_without_the_state_file_keeps_pool_assignments_and_results():
+def test_a_new_reconciler_reruns_no_pool_task_even_if_the_state_file_is_lost():
     world = warm(sweep(3, 2))
     world.provider.exit(world.identity("g-1"))
 
@@ -509,7 +513,7 @@ def test_a_takeover_without_the_state_file_keeps_pool_assignments_and_results():
 
 
 @pytest.mark.parametrize("is_ready", [False, True])
-def test_takeover_finds_a_pool_task_started_after_the_state_file_was_written_and_runs_it_only_once(
+def test_a_new_reconciler_does_not_rerun_a_running_pool_task_that_is_missing_from_the_state_file(
     is_ready,
 ):
     world = (warm if is_ready else World)(sweep(2))
@@ -575,7 +579,7 @@ def test_the_trace_of_a_pool_run_replays_to_the_same_state(tmp_path):
     assert (replay.difference, replay.state) == (None, world.cluster.state)
 
 
-def test_status_shows_what_pool_tasks_and_machines_wait_for_and_counts_only_tasks():
+def test_status_shows_what_each_task_and_each_machine_of_a_pool_is_waiting_for():
     world = World(sweep(3, 2))
     assert world.states == {
         "g-0": "starting", "g-1": "starting", "g-2": "queued", FIRST: "setup", SECOND: "setup",

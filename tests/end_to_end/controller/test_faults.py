@@ -45,7 +45,7 @@ def edit(laptop, old, new):
     laptop.write("cluster.toml", (laptop.project / "cluster.toml").read_text().replace(old, new))
 
 
-def test_subcommands_fail_while_the_controller_is_off_and_up_takes_over_after_its_reboot(
+def test_up_command_fails_while_the_controller_is_off_and_resumes_the_run_after_it_boots(
     laptop, go
 ):
     laptop("up", "-d")
@@ -68,7 +68,9 @@ def test_subcommands_fail_while_the_controller_is_off_and_up_takes_over_after_it
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_up_and_down_are_refused_when_the_controllers_name_points_to_another_host(laptop, go):
+def test_the_up_and_down_commands_are_refused_when_the_controllers_name_points_to_another_host(
+    laptop, go
+):
     laptop("up", "-d")
     before = laptop.lab.config.read_text()
     laptop.lab.configure_first(f"Host h0\n Port {laptop.lab.host().port}")
@@ -84,7 +86,7 @@ def test_up_and_down_are_refused_when_the_controllers_name_points_to_another_hos
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_up_still_fetches_the_outputs_when_its_stdout_is_closed(laptop, go):
+def test_up_command_still_fetches_the_outputs_when_its_stdout_is_closed(laptop, go):
     edit(laptop, "until", "sleep 2; until")
     go.touch()
     line = ["sh", "-c", '"$@" up 2>&1 | true', "sh", *PROGRAM]
@@ -96,7 +98,7 @@ def test_up_still_fetches_the_outputs_when_its_stdout_is_closed(laptop, go):
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_a_run_stays_bound_to_its_controller_until_its_outputs_are_fetched(laptop, go):
+def test_a_run_cannot_be_moved_off_its_controller_until_its_outputs_are_fetched(laptop, go):
     laptop("up", "-d")
     go.touch()
     until(lambda: any(laptop.there.glob("ended-runs/*")))
@@ -147,7 +149,7 @@ def test_a_run_that_is_up_locally_is_not_also_started_on_a_controller(laptop, go
     assert list(laptop.there.glob("runs/*")) == []
 
 
-def test_down_in_another_project_does_not_stop_the_run_on_the_controller(laptop, go):
+def test_down_command_in_another_project_does_not_stop_the_run_on_the_controller(laptop, go):
     laptop("up", "-d")
     laptop.write("../other/cluster.toml", JOB.format(go=go).replace("train", "other"))
 
@@ -183,7 +185,7 @@ def test_up_command_reports_a_full_disk_on_the_controller(shared_lab, tmp_path, 
 
 
 @pytest.mark.proof
-def test_a_version_with_a_plug_in_is_installed_on_the_controller_without_disturbing_the_running_version(
+def test_installing_another_release_on_the_controller_does_not_restart_a_running_reconciler(
     laptop, go, tmp_path
 ):
     # given a run, and then a plug-in that is installed on the laptop alone

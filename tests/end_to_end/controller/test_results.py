@@ -46,7 +46,9 @@ def await_end(laptop):
     until(lambda: not any(laptop.there.glob("runs/*")))
 
 
-def test_uploading_for_another_shape_file_keeps_an_unfetched_result_on_the_controller(laptop, go):
+def test_uploading_the_project_for_another_run_does_not_overwrite_unfetched_outputs_on_the_controller(
+    laptop, go
+):
     # given an old result here, a new one that only the host has, and files that name the old one
     go.touch()
     edit(laptop, "outputs =", 'outputs_to = "runs"\noutputs =')
@@ -101,7 +103,7 @@ def test_a_second_laptop_with_the_same_project_path_cannot_replace_the_run_or_it
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_wait_without_local_state_fails_if_it_cannot_fetch_the_outputs(laptop, go):
+def test_wait_command_without_local_state_fails_if_it_cannot_fetch_the_outputs(laptop, go):
     lost = {"XDG_STATE_HOME": f"{laptop.state}-lost"}
     go.touch()
     laptop("up", "-d")
@@ -141,7 +143,7 @@ def test_only_one_of_two_concurrent_starts_succeeds_even_with_different_host_ali
 
 
 @pytest.mark.parametrize("case", ["plain", "no outputs", "after a week"])
-def test_up_after_an_unfetched_run_fetches_its_results_instead_of_running_it_again(
+def test_up_command_fetches_the_results_left_by_a_finished_run_instead_of_repeating_its_jobs(
     laptop, go, case
 ):
     starts = go.with_name("starts")
@@ -266,7 +268,9 @@ def test_an_interrupted_upload_or_download_does_not_block_the_next_transfer(lapt
     assert list(laptop.project.glob("outputs/.fetching-*")) == []
 
 
-def test_checkpoints_are_fetched_and_wait_takes_over_after_the_controller_reboots(laptop, go):
+def test_wait_command_starts_a_new_reconciler_and_fetches_the_outputs_after_the_controller_reboots(
+    laptop, go
+):
     # given a job on another host, which is left to finish
     worker = laptop.lab.host()
     (laptop.host.home / ".ssh").symlink_to(laptop.lab.folder)
@@ -294,7 +298,7 @@ def test_checkpoints_are_fetched_and_wait_takes_over_after_the_controller_reboot
         (laptop.host.home / ".ssh").unlink()
 
 
-def test_undeclared_files_saved_from_an_ec2_job_reach_the_laptop_and_the_controller_stores_no_aws_key(
+def test_files_rescued_from_an_ec2_job_with_a_missing_output_reach_the_laptop_through_the_controller(
     shared_lab, tmp_path
 ):
     with project_at_ec2(tmp_path / "cloud") as project:

@@ -181,7 +181,9 @@ def test_apply_command_asks_on_the_laptops_terminal_and_deploys_the_new_code_and
     until(lambda: "begun two" in laptop("logs").stdout)
 
 
-def test_a_second_run_archives_the_first_result_and_fetch_restores_a_deleted_result(laptop):
+def test_fetch_command_downloads_the_latest_outputs_again_after_they_are_deleted_on_the_laptop(
+    laptop,
+):
     laptop.write("cluster.toml", JOB)
     for text, words in ("one", ["up"]), ("two", ["up", "-d"]):
         laptop.write("input", text)

@@ -45,7 +45,7 @@ def test_exec_passes_binary_input_and_output_unchanged(user):
     assert user("exec w-0 -- cat", given=data).stdout == data
 
 
-def test_an_interactive_shell_gets_the_terminals_size_resizes_and_ctrl_c(user):
+def test_an_interactive_shell_follows_the_size_of_the_terminal_and_receives_ctrl_c(user):
     with user.at_terminal("exec w-0") as terminal:
         terminal.type("echo $TERM $(stty size) $(cat mark)\n")
         terminal.shows("vt220 30 100 w-0")
@@ -118,7 +118,7 @@ def test_cp_of_a_missing_file_leaves_the_target_unchanged(user):
     assert (user.folder / "target").read_text() == "old"
 
 
-def test_a_tmux_session_survives_exec_and_ends_when_the_node_restarts(user, kind):
+def test_a_tmux_session_started_through_exec_keeps_running_until_the_node_restarts(user, kind):
     if kind == "docker" or not shutil.which("tmux"):
         pytest.skip("needs tmux on the node")
     tmux = "exec w-0 -- tmux -S ./tmux"

@@ -90,7 +90,7 @@ def test_an_invalid_command_line_is_refused_with_the_cause_and_a_hint(
     assert told in capfd.readouterr().err
 
 
-def test_a_shell_line_passed_as_one_argument_fails_with_a_hint_that_works(user):
+def test_exec_given_a_shell_pipeline_as_one_argument_fails_and_suggests_a_working_command(user):
     failed = user("exec lab w-0 -- 'cat mark | tr w x'", code=127)
 
     assert user(hint_in(failed.said)).out == "x-0\n"
@@ -127,9 +127,7 @@ def test_exec_and_cp_on_a_group_skip_nodes_that_wait_for_a_slot(tmp_path):
 
 @pytest.mark.server
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
-def test_exec_on_a_failed_job_suggests_a_change_to_the_jobs_command_after_which_exec_works(
-    tmp_path, kind
-):
+def test_exec_on_a_failed_job_explains_how_to_keep_the_node_alive_for_debugging(tmp_path, kind):
     command = "echo trace >core; false"
     with user_with_run(tmp_path, kind) as user:
         shape = (tmp_path / "cluster.toml").read_text().replace("count = 2", "count = 1")
@@ -308,7 +306,7 @@ def test_port_forward_reports_a_stopped_node_and_works_once_it_is_started(forwar
     forward.assert_works()
 
 
-def test_port_forward_reports_a_dead_reconciler_and_works_after_a_takeover(forward):
+def test_port_forward_reports_a_dead_reconciler_and_recovers_when_a_new_reconciler_starts(forward):
     forward.assert_works()
 
     os.kill(connect().status(details=False).run.pid, signal.SIGKILL)
@@ -320,7 +318,7 @@ def test_port_forward_reports_a_dead_reconciler_and_works_after_a_takeover(forwa
     forward.assert_works()
 
 
-def test_down_command_ends_port_forward_and_is_not_blocked_by_an_exec_with_unread_output(forward):
+def test_down_command_finishes_despite_an_open_port_forward_and_a_stalled_exec_client(forward):
     with forward.user.starts("exec w-0 -- yes") as unread:
         unread.stdout.readline()
         assert connect().down().drained
@@ -328,7 +326,7 @@ def test_down_command_ends_port_forward_and_is_not_blocked_by_an_exec_with_unrea
     assert (forward.process.wait(), forward.process.stderr.read()) == (0, b"run lab has ended\n")
 
 
-def test_cp_can_save_outputs_while_down_is_unable_to_fetch_them(tmp_path):
+def test_cp_can_copy_outputs_from_a_node_while_the_down_command_is_failing_to_fetch_them(tmp_path):
     more = 'restart_on = "same-machine"\noutputs = ["mark"]\noutputs_to = "blocked/outputs"'
     with user_with_run(tmp_path, more=more) as user:
         (tmp_path / "blocked").write_text("a file is in the way")

@@ -110,7 +110,9 @@ def table(request, tmp_path, monkeypatch):
         yield text
 
 
-def test_a_gang_succeeds_and_files_return_unchanged_locally_over_ssh_and_in_docker(table, tmp_path):
+def test_a_gang_job_succeeds_and_files_survive_a_round_trip_on_providers_without_a_scheduler(
+    table, tmp_path
+):
     write_code(tmp_path)
     write_trees(tmp_path)
     (tmp_path / "cluster.toml").write_text(f"{JOB}{ROUND_TRIP}\n[providers.cluster]\n{table}")
@@ -122,7 +124,9 @@ def test_a_gang_succeeds_and_files_return_unchanged_locally_over_ssh_and_in_dock
 
 
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_a_gang_succeeds_and_files_return_unchanged_on_a_scheduler_without_root(kind, tmp_path):
+def test_a_gang_job_succeeds_and_files_survive_a_round_trip_on_a_scheduler_as_a_non_root_user(
+    kind, tmp_path
+):
     with alice_on(kind, tmp_path) as alice:
         write_code(alice.folder)
         write_trees(alice.folder)
@@ -139,6 +143,6 @@ def test_a_gang_succeeds_and_files_return_unchanged_on_a_scheduler_without_root(
 @pytest.mark.proof
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_killing_the_reconciler_thirty_times_loses_repeats_and_leaks_no_job(kind, tmp_path):
+def test_each_job_runs_exactly_once_although_the_reconciler_is_killed_thirty_times(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         assert not kills_on(alice, 30)

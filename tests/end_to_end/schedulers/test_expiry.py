@@ -56,7 +56,7 @@ def assert_resumed(alice, up, *said):
     assert (log.count("| training"), alice.left()) == (1, [])
 
 
-def test_a_training_survives_a_wall_time_of_one_minute(alice):
+def test_a_training_job_resumes_from_its_outputs_after_reaching_a_wall_time_of_one_minute(alice):
     up = training(alice, "retries = 0\ntime = '1m'")
 
     assert "TIME LEFT" in alice("status")

@@ -64,7 +64,7 @@ def failures(alice):
     return [(one["node"], one["text"]) for one in events if one["kind"] == "failed"]
 
 
-def test_a_queued_gang_runs_without_a_reconciler_and_wait_collects_its_results(alice):
+def test_a_queued_gang_runs_without_a_reconciler_and_the_wait_command_collects_its_results(alice):
     # given a gang in the queue whose last member is slow to set up, and no reconciler
     setup = "[ $RANK = 2 ] && sleep 2; echo setup >>~/runs; printf %s $KEY | wc -c >made"
     command = f"{BEGINS}; {FACTS} $(cat made) >result; echo token $KEY"
@@ -113,7 +113,7 @@ def test_a_failing_gang_member_ends_the_whole_slurm_job_with_that_members_exit_c
     assert alice.left() == []
 
 
-def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
+def test_a_new_reconciler_retries_a_gang_that_failed_while_no_reconciler_was_running(alice):
     # given
     fails = "[ $RANK = 0 ] && sleep 600; until grep -q command0 ~/runs; do sleep 0.1; done; exit 3"
     command = f"{BEGINS}; [ $CLUSTER_RECONCILER_TRY = 2 ] || {{ {fails}; }}"
@@ -129,7 +129,7 @@ def test_a_gang_that_failed_unattended_is_retried_after_a_takeover(alice):
 
 
 @pytest.mark.parametrize("first", ["true", *proofs(WAITS)])
-def test_takeover_of_a_running_slurm_gang_restarts_no_member_even_if_one_has_already_finished(
+def test_a_new_reconciler_restarts_no_member_of_a_running_or_partly_finished_slurm_gang(
     alice, first
 ):
     # given

@@ -101,12 +101,14 @@ class TestJobsThatEndedWithoutAReconciler:
         assert "2 of 2 jobs ended, 2 not collected yet" in said and "queued" not in said
         assert said.count("`wait` to collect its result") == 2
 
-    def test_results_command_lists_uncollected_jobs_and_suggests_wait(self, alice):
+    def test_results_command_lists_uncollected_jobs_and_suggests_the_wait_command(self, alice):
         table = json.loads(alice("results --json"))
         assert [row["state"] for row in table["rows"]] == ["finishing", "failed"]
         assert "`wait` collects the results" in table["warnings"][0]
 
-    def test_fetch_names_the_uncollected_job_that_succeeded_and_suggests_wait(self, alice):
+    def test_fetch_names_the_uncollected_job_that_succeeded_and_suggests_the_wait_command(
+        self, alice
+    ):
         said = alice.run("sh", "-c", f"{PROGRAM} fetch 2>&1 || true")
         assert "succeeded: job-0" in said and "`wait` collects" in said and "queued" not in said
 
@@ -114,7 +116,7 @@ class TestJobsThatEndedWithoutAReconciler:
         ask = "import cluster_reconciler as c; print(*c.connect().status().warnings)"
         assert "may have ended, which `status` shows" in alice.run(sys.executable, "-c", ask)
 
-    def test_ps_and_logs_warn_that_they_are_out_of_date(self, alice):
+    def test_the_ps_and_logs_commands_warn_that_their_information_is_out_of_date(self, alice):
         for verb in ("ps", "logs"):
             assert "`wait` updates it" in alice.run("sh", "-c", f"{PROGRAM} {verb} 2>&1")
 
@@ -178,7 +180,7 @@ def test_the_exit_code_is_recovered_after_slurm_has_purged_the_job(tmp_path):
         assert f"job-0 had ended: its machine with the id {job} no longer runs" in alice("events")
 
 
-def test_takeover_follows_a_slurm_job_that_started_without_a_reconciler_and_does_not_restart_it(
+def test_a_new_reconciler_attaches_to_a_slurm_job_that_started_unattended_without_restarting_it(
     alice,
 ):
     # given
@@ -309,7 +311,7 @@ def test_a_slurm_job_started_without_a_reconciler_is_stopped_in_time_to_save_bef
     assert (alice.folder / "outputs/job-0/checkpoint").read_text() == "saved\n"
 
 
-def test_status_warns_that_a_queued_job_needs_a_reconciler_unless_unattended_is_set_to_finish(
+def test_status_warns_that_a_queued_job_with_an_unattended_timeout_cannot_start_without_a_reconciler(
     alice,
 ):
     # given
@@ -448,7 +450,7 @@ def test_a_slurm_job_cancelled_before_its_start_instructions_were_stored_reruns_
     assert (up.outer.wait(DEADLINE_S), runs(alice)) == (0, ["command"])
 
 
-def test_a_setup_that_outlasts_the_wall_time_uses_up_a_try(alice):
+def test_a_job_without_retries_fails_when_its_setup_command_exceeds_the_wall_time(alice):
     setup = "echo setup >>~/runs; sleep 600"
     write(alice, f'time = "1m"\nsetup = "{setup}"\ncommand = "true"\nrestart = "never"')
 

@@ -36,7 +36,9 @@ def until_logged(alice, words, times=1):
     alice.cluster.until(lambda: alice.log.read_text().count(words) >= times)
 
 
-def test_two_gangs_that_block_each_other_finish_with_their_checkpoints(kind, tmp_path):
+def test_two_gangs_deadlocked_over_machines_both_finish_after_one_releases_its_machines(
+    kind, tmp_path
+):
     # A gang that is a single Slurm job never holds only a part of its machines.
     keys = 'sbatch = "--nodes=1"\n' if kind == "slurm" else ""
     with alice_on(kind, tmp_path) as alice:
@@ -59,7 +61,9 @@ def test_two_gangs_that_block_each_other_finish_with_their_checkpoints(kind, tmp
 
 
 @pytest.mark.proof
-def test_a_gang_larger_than_the_cluster_releases_its_machines_even_after_a_takeover(kind, tmp_path):
+def test_a_new_reconciler_releases_the_machines_held_by_a_gang_too_large_for_the_cluster(
+    kind, tmp_path
+):
     with alice_on(kind, tmp_path) as alice:
         # given a gang that has two of its three machines
         alice.write(gangs(g=3))

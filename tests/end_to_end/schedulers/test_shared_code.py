@@ -56,7 +56,9 @@ def test_code_is_uploaded_once_for_all_slurm_tasks_and_each_task_gets_an_isolate
 
 @pytest.mark.parametrize("verb", ["down", "gc cluster.toml --yes"])
 @pytest.mark.parametrize("jobs", ["run", *proofs("have ended")])
-def test_down_and_gc_remove_the_shared_code_after_the_reconciler_is_killed(tmp_path, verb, jobs):
+def test_the_down_and_gc_commands_remove_the_shared_code_after_the_reconciler_is_killed(
+    tmp_path, verb, jobs
+):
     with alice_on("slurm", tmp_path, hosts=2) as alice:
         write_app(alice)
         alice.write(f"unattended = '1h'\n{SWEEP}count = 2\ncommand = 'echo up; sleep 600'")

@@ -60,7 +60,9 @@ def test_each_launcher_runs_one_distributed_training_across_two_hosts(alice, rep
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_gang_runs_once_in_one_job_whenever_the_reconciler_is_killed(alice, seed):
+def test_a_slurm_gang_runs_exactly_once_although_the_reconciler_is_killed_at_random_times(
+    alice, seed
+):
     command = "echo $RANK >> ~/starts; sleep 2; echo done > result"
     keys = (
         f'count = 3\ntogether = true\nsetup = "true"\noutputs = ["result"]\ncommand = "{command}"'

@@ -20,7 +20,7 @@ from tests.kits.waiting import DEADLINE_S
 ADOPTED = "a_lost_reply_is_adopted"
 
 
-def test_a_correct_provider_passes_every_conformance_law_that_a_broken_provider_fails():
+def test_a_correct_provider_passes_all_conformance_laws_that_apply_to_it():
     held = {law for law in LAWS if outcome(law, Cloud().subject(WithLives)) == "holds"}
 
     assert held == BROKEN.keys() == LAWS.keys() - {TAGS, *BROKEN_PROCESSES}

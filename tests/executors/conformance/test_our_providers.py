@@ -16,7 +16,7 @@ from tests.kits.conformance import subjects
 @pytest.mark.parametrize(
     "law", ["an_ended_command_is_not_run_again", "a_running_life_is_taken_over"]
 )
-def test_process_provider_does_not_run_a_command_again_after_a_takeover(tmp_path, law):
+def test_process_provider_does_not_rerun_a_command_after_a_reconciler_restart(tmp_path, law):
     def make():
         return ProcessProvider(tmp_path, join_after=0.02, unattended=60)
 

@@ -74,7 +74,7 @@ def test_paid_conformance_schedules_every_law_exactly_once():
     assert SKIPPED.keys() <= LAWS.keys()
 
 
-def test_paid_conformance_timers_keep_the_cost_within_the_spend_limit_without_renewal():
+def test_paid_conformance_sets_shutdown_timers_so_that_abandoned_machines_stay_within_the_spend_limit():
     now, ends = [0.0], []
     meter = Meter(1.00, 0.50, lambda: now[0])
 
@@ -86,7 +86,7 @@ def test_paid_conformance_timers_keep_the_cost_within_the_spend_limit_without_re
     assert 0.8 < sum(ends) <= 1.00
 
 
-def test_spend_meter_checks_a_raised_price_instead_of_the_offered_price():
+def test_spend_meter_accepts_a_machines_price_rise_only_within_the_hourly_limit():
     meter = Meter(1.00, 0.50)
     assert meter.open(0, 0.25, 1.00) and meter.open(1, 0.25, 1.00)
 
@@ -292,7 +292,9 @@ def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path
 
 
 @pytest.mark.proof
-def test_paid_conformance_reports_broken_cuda_and_failed_timers_without_secrets(project):
+def test_paid_conformance_report_lists_cuda_and_shutdown_timer_failures_and_contains_no_secrets(
+    project,
+):
     with_cuda(project.fake, error=803)
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
     laws = "the_command_sees_its_gpus", "the_timer_destroys_its_machine", STOPS_A_MACHINE
@@ -307,7 +309,7 @@ def test_paid_conformance_reports_broken_cuda_and_failed_timers_without_secrets(
 
 
 @pytest.mark.server
-def test_the_conformance_check_of_a_broken_shutdown_timer_fails_even_if_the_machine_list_is_empty(
+def test_conformance_check_does_not_mistake_a_wrongly_empty_machine_list_for_a_working_shutdown_timer(
     project,
 ):
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"

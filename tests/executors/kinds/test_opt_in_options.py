@@ -74,7 +74,7 @@ def nodes(text):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_a_version_0_2_file_keeps_its_digests_and_its_ignored_options_stay_ignored():
+def test_a_shape_file_written_for_version_0_2_activates_no_newer_option_and_keeps_its_node_digests():
     specs = nodes(RELEASED)
 
     assert {name: digest_of(spec) for name, spec in specs.items()} == DIGESTS
@@ -85,7 +85,7 @@ def test_a_version_0_2_file_keeps_its_digests_and_its_ignored_options_stay_ignor
     assert containers.COPY_OF not in request["Labels"]
 
 
-def test_validate_warns_of_each_ignored_shape_option_and_explains_how_to_opt_in(capsys):
+def test_validate_command_warns_of_each_ignored_shape_option_and_explains_how_to_opt_in(capsys):
     assert main(["validate", written(RELEASED)]) == 0
 
     told = capsys.readouterr().out
@@ -124,7 +124,7 @@ def test_every_shape_option_added_after_version_0_2_is_opt_in(name):
         ("", "shape.options = { gpu = '2', enable = 'gpu' }"),
     ],
 )
-def test_a_gpu_request_takes_effect_as_a_group_setting_a_provider_default_and_an_opted_in_shape_option(
+def test_every_way_of_requesting_gpus_in_a_shape_file_gives_the_same_gpu_requirement(
     provider, group
 ):
     [spec] = nodes(f"[providers.process]\n{provider}\n[groups.w]\ncommand = 'a'\n{group}").values()
@@ -195,7 +195,7 @@ def test_chdir_in_sbatch_gets_a_notice_and_passes_strict_validation(capsys):
     ("first", "second", "lacks"),
     [("", ".", False), ("", "~/a", True), ("workdir = '~/a'", "~/a", False)],
 )
-def test_validate_warns_if_a_dependent_jobs_workdir_lacks_the_earlier_jobs_outputs(
+def test_validate_command_warns_if_a_dependent_jobs_workdir_lacks_the_earlier_jobs_outputs(
     first, second, lacks, capsys
 ):
     job = "command = 'a'\nprovider = 'slurm'\nrestart = 'never'"

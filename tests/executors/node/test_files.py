@@ -124,7 +124,7 @@ def test_fetch_removes_the_staging_folder_of_a_killed_fetch(tmp_path):
     assert os.listdir(tmp_path / "out") == ["n-0"]
 
 
-def test_fetch_moves_earlier_outputs_aside_only_when_it_brings_different_files(tmp_path):
+def test_fetch_archives_the_earlier_outputs_only_if_the_new_outputs_differ(tmp_path):
     first = {"c/1": "one", "c/last": "->1", "c/unchanged": "same"}
     work, folder = write(tmp_path / "work", first), tmp_path / "out/n-0"
     bring = bringing(work, "c")

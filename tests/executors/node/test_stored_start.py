@@ -27,7 +27,7 @@ def test_a_stored_start_request_can_be_withdrawn_when_the_disk_quota_is_exceeded
     assert not (over_quota / stored_start.STORED).exists()
 
 
-def test_cancelling_a_stored_job_start_reports_that_the_machine_has_already_begun_it(
+def test_withdrawing_a_stored_start_request_too_late_reports_that_the_machine_has_already_taken_it(
     over_quota,
 ):
     (over_quota / stored_start.STORED).rename(over_quota / stored_start.TAKEN)

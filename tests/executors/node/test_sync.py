@@ -111,7 +111,7 @@ def test_a_partial_cp_keeps_the_old_target_and_is_discarded_when_the_source_chan
     assert sorted(os.listdir(tmp_path)) == ["d", "model"]
 
 
-def test_cp_reports_a_file_modified_mid_copy_and_copies_the_rest_while_lenient_mode_accepts_the_file(
+def test_cp_reports_a_file_modified_during_the_copy_as_an_error_except_in_lenient_mode(
     folder, tmp_path
 ):
     def sender_before_an_edit(*, is_lenient):

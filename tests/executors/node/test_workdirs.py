@@ -9,7 +9,7 @@ from cluster_reconciler.executors.node.trees.listing import ENTRIES_MAX
 from cluster_reconciler.executors.node.workdirs import mark_of, use_workdir
 
 
-def test_a_retried_job_counts_its_own_earlier_workdir_files_as_outputs_but_not_those_of_another_run(
+def test_an_old_file_in_the_workdir_counts_as_an_output_only_if_an_earlier_try_of_the_job_wrote_it(
     tmp_path,
 ):
     # given

@@ -84,7 +84,7 @@ def test_a_machine_that_appears_late_in_listings_is_not_created_twice():
     assert (attempt.world.creations(), attempt.world.doubles) == (1, frozenset())
 
 
-def test_the_wait_for_a_possibly_created_machine_starts_when_create_fails_and_lookups_do_not_extend_it(
+def test_a_machine_that_lookups_do_not_find_counts_as_absent_a_fixed_time_after_its_create_call_failed(
     slow,
 ):
     def late(_call, _effect):
@@ -96,7 +96,7 @@ def test_the_wait_for_a_possibly_created_machine_starts_when_create_fails_and_lo
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_an_empty_lookup_begun_right_after_a_failed_create_is_inconclusive_however_late_it_returns(
+def test_a_slow_lookup_started_right_after_a_failed_create_does_not_prove_that_the_machine_is_absent(
     slow,
 ):
     slow.script.create().fail(RuntimeError())
@@ -150,7 +150,7 @@ def test_a_session_found_after_a_lost_start_reply_is_rejected_if_its_id_belongs_
     )
 
 
-def test_retrying_a_start_whose_reply_was_lost_finds_the_ended_session_and_reports_its_end_again(
+def test_retrying_a_start_after_a_lost_reply_reports_that_the_session_has_already_ended(
     attempt,
 ):
     attempt.script.start().close_early()
@@ -176,7 +176,7 @@ def test_a_node_start_repeated_after_a_failure_gets_a_new_session_id(attempt):
     ids=["lease", "session"],
 )
 @pytest.mark.parametrize("error", [RuntimeError("reset"), SystemExit("killed")], ids=repr)
-def test_empty_lookups_are_inconclusive_for_the_providers_settle_time_after_a_create_or_start_crashes(
+def test_finding_nothing_after_a_crashed_provider_call_proves_absence_only_after_the_settle_time(
     slow, make, fail, adopt, unseen, absent, error
 ):
     if make is START:
@@ -185,7 +185,7 @@ def test_empty_lookups_are_inconclusive_for_the_providers_settle_time_after_a_cr
     assert slow.asks(make, 9.9, adopt, 0.1, adopt)[1:] == [unseen, absent]
 
 
-def test_a_lookup_error_is_a_definite_failure_by_itself_but_leaves_a_retried_create_or_start_uncertain(
+def test_a_provider_call_whose_reply_was_lost_stays_ambiguous_while_the_lookup_of_its_result_fails(
     attempt,
 ):
     attempt.script.create().lose_reply()
@@ -211,7 +211,7 @@ def test_a_just_created_machine_missing_from_lookups_counts_as_not_yet_visible_r
     assert attempt.asks(LOOK_UP) == [ABSENT]
 
 
-def test_endpoint_lookup_adopts_a_lease_from_an_earlier_reconciler_without_a_create(slow):
+def test_a_machine_found_by_an_endpoint_lookup_is_adopted_instead_of_being_created_again(slow):
     assert slow.asks(LOOK_UP, 10, LOOK_UP) == [UNSEEN, ABSENT]
     attempt = Attempt()
     attempt.script.lookup().not_yet()
@@ -219,7 +219,7 @@ def test_endpoint_lookup_adopts_a_lease_from_an_earlier_reconciler_without_a_cre
     assert attempt.story == ["lookup_endpoint"]
 
 
-def test_a_fatal_provider_error_stays_fatal_from_an_address_lookup_but_is_downgraded_from_a_destroy(
+def test_a_fatal_provider_error_ends_the_attempt_during_an_address_lookup_but_not_during_a_destroy(
     attempt,
 ):
     attempt.script.lookup().end_attempt()
@@ -270,7 +270,7 @@ def test_a_machine_recreated_after_a_destroy_gets_its_own_destroy_call_to_the_pr
     assert attempt.story == ["create_lease", "destroy_lease"] * 2
 
 
-def test_after_an_unconfirmed_machine_destroy_later_cancel_and_destroy_calls_still_reach_the_provider(
+def test_the_provider_is_still_called_for_a_machine_whose_destruction_is_unconfirmed(
     attempt,
 ):
     attempt.script.destroy().unfinished()
@@ -400,20 +400,20 @@ UNSURE = Holding().making()
         (UNSURE.interrupted(T0), Holding(unresolved=True, call_ended_at=T0)),
     ],
 )
-def test_a_provider_call_with_an_unknown_outcome_records_only_the_time_of_its_first_interruption(
+def test_interrupting_an_unresolved_provider_call_again_does_not_change_its_recorded_end_time(
     before, after
 ):
     assert before.interrupted(LATER) == after
 
 
-def test_the_wait_for_a_possibly_created_machine_starts_at_the_first_lookup_if_create_has_no_end_time():
+def test_the_settle_time_counts_from_the_first_lookup_if_the_end_time_of_the_create_call_is_unknown():
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive
     assert second.not_seen(T0 + settle, settle) == (Holding(), True)
 
 
-def test_the_record_of_an_interrupted_create_is_immutable_and_keeps_its_time_once_the_machine_is_found():
+def test_finding_the_machine_of_an_interrupted_create_call_keeps_the_calls_recorded_end_time():
     found = UNSURE.interrupted(T0).found("lease")
     assert found == Holding("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):

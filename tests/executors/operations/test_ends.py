@@ -40,7 +40,7 @@ def test_stopping_a_command_that_ended_with_nothing_to_clean_up_skips_the_provid
     assert not waits and not rig.spawner.queued and "stop_command" not in rig.world.story()
 
 
-def test_skipping_the_stop_call_for_an_ended_command_does_not_skip_it_for_the_restarted_command():
+def test_stopping_a_restarted_command_calls_the_provider_even_if_the_previous_stop_was_skipped():
     rig = after(CommandEnded(FIRST, EXIT, needs_stop=False))
     rig.submit(effect(3, StopCommand(FACTS, 1)))
 

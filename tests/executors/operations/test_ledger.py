@@ -31,7 +31,7 @@ def ledger_with(*sequences, kept=32):
     return ledger
 
 
-def test_operation_history_recognizes_a_resubmitted_operation_and_rejects_its_id_with_other_input():
+def test_operation_history_accepts_a_repeated_operation_id_only_with_the_same_input():
     ledger = OperationLedger()
     record = ledger.enter(ONE)
     assert ledger.repeated(ONE) is record

@@ -66,7 +66,7 @@ def test_a_second_provider_call_for_a_node_is_refused_while_its_first_is_queued_
     assert rig.outcomes == [FOUND, FOUND]
 
 
-def test_only_a_single_operation_can_queue_behind_an_expired_operation(rig):
+def test_only_one_operation_can_be_queued_while_a_timed_out_operation_is_still_running(rig):
     def expire():
         assert not rig.executors.expire(ONE)
         rig.executors.submit(create(2))
@@ -245,7 +245,9 @@ ENDS = {
 
 
 @pytest.mark.parametrize("why", ENDS)
-def test_executors_ignore_queued_operations_and_reports_after_retire_or_close(rig, why):
+def test_queued_operations_do_not_run_once_their_attempt_is_retired_or_the_executors_are_closed(
+    rig, why
+):
     context = context_of(rig)
     heard = len(rig.observed)
     rig.executors.submit(create(3))

@@ -75,7 +75,7 @@ def test_env_file_variable_expansion_is_limited_in_size():
         variables_in(b"A=x\n" + b"A=${A}${A}${A}\n" * 100, {})
 
 
-def test_a_later_env_file_overrides_an_earlier_file_and_env_overrides_both(tmp_path):
+def test_a_later_env_file_overrides_an_earlier_file_and_the_env_setting_overrides_both(tmp_path):
     (tmp_path / "a").write_text("A=a\nB=a\nC=a")
     (tmp_path / "b").write_text("B=${A}b\nC=b")
 

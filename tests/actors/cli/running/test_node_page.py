@@ -21,7 +21,7 @@ def test_node_status_shows_identical_output_of_several_starts_once():
     assert shown("ab", "ab", "ab") == ["last output, the same in 2 starts before:", "  a", "  b"]
 
 
-def test_node_status_gives_a_lower_bound_when_unsure_how_many_earlier_starts_printed_the_same_output():
+def test_node_status_shows_a_minimum_repeat_count_when_many_starts_printed_the_same_output():
     assert shown(*["abcd"] * 4)[0] == "last output, the same in at least 2 starts before:"
 
 

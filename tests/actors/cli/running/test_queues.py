@@ -73,7 +73,7 @@ def test_startup_stops_waiting_for_a_groups_tasks_once_any_of_them_has_started(s
     assert seconds_waited(IN_QUEUE, begun, coming) == 10
 
 
-def test_startup_waits_for_a_job_without_a_machine_even_if_another_job_is_queued():
+def test_cli_keeps_waiting_for_startup_when_one_job_is_queued_and_another_was_refused_a_machine():
     queued = replace(IN_QUEUE, is_job=True, machine="7")
     refused = NodeView("b-0", "b", "lab", "starting", is_job=True, error="503")
 

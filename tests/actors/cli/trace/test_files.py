@@ -130,7 +130,7 @@ def test_a_trace_filter_without_matches_says_so_and_exits_0(log, question):
         assert (said.code, said.err) == (0, "nothing matches\n")
 
 
-def test_a_trace_that_differs_from_its_replay_is_reported_once(log):
+def test_trace_command_warns_once_when_the_replay_differs_from_the_recorded_run(log):
     log.write_bytes(log.read_bytes().replace(b"lease-1", b"lease-x"))
     said = trace(log, "--node", "worker-0")
     assert said.code == 0

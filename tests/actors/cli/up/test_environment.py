@@ -17,7 +17,9 @@ ready.output = "got"
 """
 
 
-def test_a_node_gets_the_run_name_group_name_and_the_callers_open_file_limit(tmp_path):
+def test_a_node_of_the_up_command_is_told_its_run_and_group_names_and_inherits_the_open_file_limit(
+    tmp_path,
+):
     (tmp_path / "cluster.toml").write_text(SHAPE)
     line = 'ulimit -Sn 500; exec "$0" -m cluster_reconciler up --once --logs'
     env = {**os.environ, "XDG_STATE_HOME": str(tmp_path)}

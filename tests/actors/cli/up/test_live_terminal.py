@@ -98,7 +98,7 @@ def test_up_as_a_background_shell_job_shows_no_live_view(terminal, scene):
     shell.wait_for("drained: nothing is left")
 
 
-def test_the_live_view_shows_stopping_nodes_until_a_second_ctrl_c_restores_the_terminal(
+def test_a_second_ctrl_c_while_nodes_are_stopping_clears_the_live_view_and_restores_the_terminal(
     terminal, scene
 ):
     scene.set(groups={"web": 3}, holds=True)

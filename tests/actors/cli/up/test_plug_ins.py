@@ -129,7 +129,7 @@ def test_a_missing_extra_is_reported_with_its_install_command(
     assert f"pip install {package}" in json.loads(capsys.readouterr().out)["error"]
 
 
-def test_the_plug_in_proxy_masks_secrets_in_errors_and_adds_no_optional_methods():
+def test_the_plug_in_proxy_masks_secrets_in_an_error_raised_by_an_optional_provider_method():
     class Locking:
         def lock_run(self, run_id):
             raise ProviderError("bad open-sesame", Disposition.AMBIGUOUS, 3)
@@ -171,7 +171,7 @@ def machine(node, attempt):
         ([replace(REFUSED, step=Step.TRANSIENT_FAILURE)] * 5, False),
     ],
 )
-def test_up_with_the_once_flag_gives_up_after_five_refused_creates_unless_some_node_gets_a_machine(
+def test_up_with_the_once_flag_gives_up_after_five_refused_machine_requests_with_no_progress_in_between(
     events, gives_up
 ):
     assert any(map(Failures().why_give_up, events)) == gives_up

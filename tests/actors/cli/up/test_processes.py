@@ -52,7 +52,7 @@ def test_up_with_the_once_and_json_flags_prints_a_single_report_with_every_node_
     assert_nothing_left(running)
 
 
-def test_a_second_signal_ends_nodes_that_ignore_term_and_the_next_run_cleans_up(tmp_path, up):
+def test_a_second_ctrl_c_kills_nodes_that_ignore_sigterm(tmp_path, up):
     shape = tmp_path / "stubborn.toml"
     shape.write_text(STUBBORN + 'stop_time = "1h"\n')
     running = up(shape)
@@ -129,7 +129,7 @@ def test_up_command_terminates_by_sigint_after_ctrl_c_so_that_shell_loops_stop(e
     assert running.process.returncode == -signal.SIGINT
 
 
-def test_up_with_the_watch_flag_pipes_a_convergence_line_for_each_version_of_the_cluster_file(
+def test_up_with_the_watch_flag_prints_one_converged_message_for_each_version_of_the_cluster_file(
     tmp_path, up
 ):
     text = '[groups.w]\ncommand = "echo up; exec sleep 300"\nready.output = "up"\ncount = '

@@ -94,7 +94,7 @@ class TestSignals:
             (signal.SIGHUP, 129, True, "SIGHUP"),
         ],
     )
-    def test_the_first_signal_drains_and_says_how_to_force_an_exit(
+    def test_the_first_signal_makes_the_up_command_drain_the_cluster_and_explain_how_to_force_an_exit(
         self, run, number, code, converges, name
     ):
         up = run(converges=converges)

@@ -32,7 +32,7 @@ def shape_lines(heard):
 
 
 class TestAnEdit:
-    def test_a_valid_edit_of_a_watched_cluster_file_is_shown_as_a_plan_applied_and_reported_as_converged(
+    def test_watch_mode_prints_the_plan_for_a_valid_edit_and_then_applies_the_edit(
         self, converged, heard
     ):
         watched, cluster = converged()
@@ -170,7 +170,7 @@ def test_the_watch_timeout_no_longer_applies_after_the_first_convergence(converg
     assert watched.end() == 130
 
 
-def test_watch_mode_warns_before_removing_most_nodes_and_a_new_edit_cancels_the_removal(
+def test_watch_mode_cancels_the_removal_of_most_nodes_if_the_file_is_edited_again_right_after_the_warning(
     converged, heard, monkeypatch
 ):
     def edit_at_the_warning(screen, text, warn=UpScreen.warn):
@@ -223,9 +223,7 @@ def test_up_without_watch_ignores_edits(converged):
     assert (watched.end(), asked(cluster)) == (130, [])
 
 
-def test_watch_mode_with_the_json_flag_prints_a_line_per_edit_and_reports_the_final_generation(
-    converged, heard
-):
+def test_watch_mode_with_the_json_flag_prints_one_json_line_for_each_edit(converged, heard):
     watched, cluster = converged("--json")
     for text, said in (
         (with_count("two"), "not used"),

@@ -80,7 +80,9 @@ def test_status_command_finds_an_ended_run_of_services_only_when_given_the_runs_
     assert "is not up" in user("status", 2)
 
 
-def test_logs_of_an_ended_run_are_readable_with_an_old_or_damaged_record(user, ended_service):
+def test_logs_of_an_ended_run_are_readable_even_if_its_run_json_file_is_damaged_or_in_an_older_format(
+    user, ended_service
+):
     # Earlier releases stored no commands.
     record = Path(ended_service["folder"], "run.json")
     stored = json.loads(record.read_text())

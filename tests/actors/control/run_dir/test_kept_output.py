@@ -94,7 +94,9 @@ def test_output_bursts_on_stdout_and_stderr_are_kept_in_full_even_if_the_command
 
 
 @pytest.mark.server
-def test_oversized_output_keeps_its_tail_and_counts_dropped_lines_across_a_takeover(user, place):
+def test_the_newest_lines_of_oversized_node_output_are_still_in_the_logs_after_a_reconciler_restart(
+    user, place
+):
     # given more than is kept
     lines = "for i in $(seq 6000); do printf '%999s\\n' $i; done"
     up(user, place, f"{lines}; while sleep 0.1; do echo $((i += 1)); done")

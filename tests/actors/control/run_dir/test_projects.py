@@ -100,7 +100,9 @@ def test_each_project_selects_its_own_run_and_suggested_commands_work_as_printed
     assert [run.name for run in list_runs()] == ["a"]
 
 
-def test_a_run_is_found_from_the_folder_where_it_was_started_with_another_projects_file(user, go):
+def test_commands_find_a_run_in_the_folder_it_was_started_from_even_if_its_cluster_file_is_elsewhere(
+    user, go
+):
     user.write("a/cluster.toml", top='name = "a"', count=1)
     user.write("b/cluster.toml", top='name = "b"')
     go("b")
@@ -141,7 +143,7 @@ def test_stop_command_does_not_mistake_a_group_name_for_another_projects_run_of_
     assert "--run" in user("stop w w-0", 2)
 
 
-def test_down_in_a_moved_project_does_not_claim_success(user, go):
+def test_down_command_exits_2_and_names_the_live_run_after_the_project_folder_was_moved(user, go):
     user.write("old/cluster.toml", count=1)
     user("up -d old/cluster.toml")
     os.rename("old", "new")

@@ -37,7 +37,9 @@ class Night:
 
 
 @pytest.mark.parametrize("save_s", [10, 310, 540, 600])
-def test_unsaved_work_is_at_most_a_checkpoint_interval_plus_a_transfer(save_s, monkeypatch):
+def test_checkpoint_copies_lag_behind_the_job_by_at_most_about_one_interval_plus_the_transfer_time(
+    save_s, monkeypatch
+):
     world, night = World(job(outputs=("ckpt",), checkpoints=("ckpt",))), Night(save_s)
     node = world.node("g-0")
     monkeypatch.setattr(checkpoints, "time", SimpleNamespace(monotonic=lambda: night.now))

@@ -24,7 +24,7 @@ def left_by(end):
 
 
 @pytest.mark.parametrize("lease_check", [30, 0.01])
-def test_drain_reports_an_unowned_machine_until_it_is_removed(lease_check):
+def test_a_machine_that_belongs_to_no_node_is_reported_as_leftover_until_it_is_removed(lease_check):
     provider = MemoryProvider(settle_time=60)
     with started(provider, lease_check=lease_check) as cluster:
         stray, lease_id = make(provider, 9, "stray-0")
@@ -173,7 +173,7 @@ def test_a_late_reply_to_an_older_listing_does_not_clear_leftover_machines():
     assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
 
 
-def test_a_second_drain_waits_half_as_long_for_a_providers_machine_list_that_still_hangs(
+def test_a_second_drain_halves_the_timeout_for_listing_machines_if_the_first_listing_still_hangs(
     monkeypatch,
 ):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)
@@ -196,7 +196,9 @@ def test_a_huge_listing_error_is_truncated_and_escaped():
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_machines_made_by_a_refused_create_are_all_reported_as_left(times):
+def test_drain_reports_leftover_machines_that_the_provider_created_despite_returning_an_error(
+    times,
+):
     def make_and_refuse(_call, effect):
         effect()
         raise ProviderError("try later")

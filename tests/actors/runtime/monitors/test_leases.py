@@ -105,7 +105,7 @@ def test_a_leftover_machine_reported_at_startup_is_not_reported_again():
     assert checking.list(4) == [[]] * 4
 
 
-def test_an_unknown_machine_causes_a_single_warning_and_an_incomplete_drain():
+def test_closing_a_cluster_raises_drain_incomplete_when_a_listed_machine_belongs_to_no_node():
     provider = MemoryProvider()
     cluster = started(provider, lease_check=0.02)
     events = cluster.events()

@@ -30,7 +30,7 @@ def test_status_shows_a_node_as_unreachable_instead_of_running_until_its_provide
         assert summary(cluster.status()) == "2 of 2 nodes are running"
 
 
-def test_a_provider_warning_replaces_the_previous_warning_on_its_topic_until_cleared():
+def test_status_shows_only_a_providers_latest_warning_on_each_topic():
     with started(provider := Telling()) as cluster:
         provider.notices.warn("host", "it is slow")
         provider.notices.warn("host", "it is silent")

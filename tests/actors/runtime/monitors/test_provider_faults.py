@@ -93,7 +93,7 @@ def test_a_machine_can_be_reused_after_its_previous_node_is_gone():
 
 
 @pytest.mark.parametrize("kind", [Misspelt, MisspeltListing])
-def test_a_wrong_provider_name_in_leases_is_reported(kind):
+def test_machines_labelled_with_the_wrong_provider_name_cause_a_single_warning(kind):
     with logged("WARNING") as log, started(kind(), count=3, lease_check=0.02) as cluster:
         until(lambda: cluster.status().warnings, "a warning")
         assert cluster.status().warnings == (MISNAMED,)

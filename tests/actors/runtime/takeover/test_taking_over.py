@@ -63,7 +63,9 @@ def running(command, name="g", count=1, env=None, **keys):
     return replace(group(name, count), boot=boot, **keys)
 
 
-def test_a_takeover_keeps_replaces_and_removes_nodes_and_its_trace_replays(run, tmp_path):
+def test_a_new_reconciler_keeps_only_the_existing_machines_that_still_match_the_shape(
+    run, tmp_path
+):
     run.left_with(shape(group("a", 2), group("b"), group("c")))
     run.provider.remove(identity("a-1", 2))
 
@@ -81,7 +83,9 @@ def test_a_takeover_keeps_replaces_and_removes_nodes_and_its_trace_replays(run, 
     assert replay.status.converged
 
 
-def test_restart_counts_survive_a_takeover_and_attempt_ids_are_not_reused_after_a_drain(run):
+def test_a_new_reconciler_continues_the_restart_counts_and_attempt_numbering_of_its_predecessor(
+    run,
+):
     run.provider.script.start("g-0").fail_later(times=2)
     run.left_with(nodes(1))
 
@@ -92,7 +96,7 @@ def test_restart_counts_survive_a_takeover_and_attempt_ids_are_not_reused_after_
     assert (run.attempts(), run.node().restarts) == ([4], 0)
 
 
-def test_a_store_from_a_newer_release_fails_the_takeover_and_changes_nothing(run):
+def test_a_reconciler_refuses_to_start_from_a_state_file_written_by_a_newer_release(run):
     run.left_with(shape(group("a"), group("b")))
     run.file.write_bytes(b'{"version": 99}')
 
@@ -104,7 +108,7 @@ def test_a_store_from_a_newer_release_fails_the_takeover_and_changes_nothing(run
 
 
 @pytest.mark.parametrize("content", [b"", b'{"version": 1}'])
-def test_takeover_renames_a_damaged_state_file_and_keeps_the_machines_whose_spec_checksum_matches(
+def test_a_new_reconciler_keeps_the_machines_of_unchanged_nodes_even_if_the_state_file_is_damaged(
     run, content
 ):
     run.left_with(shape(group("a"), group("b")))
@@ -123,7 +127,7 @@ def test_takeover_renames_a_damaged_state_file_and_keeps_the_machines_whose_spec
     ("listed", "is_kept"),
     [({"digest": "3-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
 )
-def test_takeover_keeps_a_machine_with_an_unrecognized_spec_checksum_but_replaces_a_dead_machine(
+def test_a_new_reconciler_keeps_a_machine_with_an_unrecognized_spec_checksum_but_replaces_a_dead_machine(
     run, listed, is_kept
 ):
     run.left_with(nodes(1), store=None)
@@ -134,7 +138,7 @@ def test_takeover_keeps_a_machine_with_an_unrecognized_spec_checksum_but_replace
     assert (run.attempts() == [1], run.provider.world.size) == (is_kept, 1)
 
 
-def test_a_takeover_destroys_duplicate_machines_in_parallel_while_the_node_runs(run):
+def test_a_new_reconciler_destroys_a_nodes_duplicate_machines_without_delaying_the_node(run):
     for attempt in (1, 2, 3):
         run.provider.create_lease(identity("g-0", attempt), nodes(1).expand()["g-0"])
     hang = run.provider.script.destroy("g-0").hang(times=2, limit=NEVER)
@@ -149,7 +153,7 @@ def test_a_takeover_destroys_duplicate_machines_in_parallel_while_the_node_runs(
     assert run.provider.world.live == {identity("g-0", 3)}
 
 
-def test_a_takeover_completes_an_interrupted_drain(run):
+def test_a_new_reconciler_destroys_the_machines_left_by_an_interrupted_drain(run):
     run.start(nodes(1)).wait_converged(DEADLINE_S)
     run.provider.script.destroy().unfinished(times=None)
     with pytest.raises(DrainIncomplete):
@@ -162,7 +166,9 @@ def test_a_takeover_completes_an_interrupted_drain(run):
     assert (run.attempts(), run.provider.world.size) == ([2], 1)
 
 
-def test_a_takeover_replaces_machines_of_a_provider_that_cannot_keep_nodes_running(run):
+def test_a_new_reconciler_replaces_machines_whose_provider_cannot_keep_nodes_running_unattended(
+    run,
+):
     run.provider = MemoryProvider()
     run.left_with(nodes(1))
 
@@ -170,7 +176,9 @@ def test_a_takeover_replaces_machines_of_a_provider_that_cannot_keep_nodes_runni
     assert (run.attempts(), run.provider.world.size) == ([2], 1)
 
 
-def test_machines_of_a_removed_provider_are_reported_until_it_is_configured_again(run):
+def test_machines_of_an_unconfigured_provider_are_reported_as_leftover_until_the_provider_is_added_back(
+    run,
+):
     run.left_with(nodes(1))
     other, moved = Keeping("other"), shape(running("", provider="other"))
 
@@ -185,7 +193,7 @@ def test_machines_of_a_removed_provider_are_reported_until_it_is_configured_agai
 
 
 @pytest.mark.parametrize("fault", ["hang", "refuse", "empty"])
-def test_a_takeover_reattaches_nodes_when_the_listing_hangs_fails_or_is_empty(
+def test_a_new_reconciler_keeps_running_nodes_even_if_the_provider_fails_to_list_their_machines(
     run, monkeypatch, fault
 ):
     monkeypatch.setattr(resume, "SHORT_TIMEOUT", SHORT if fault == "hang" else NEVER)
@@ -198,7 +206,7 @@ def test_a_takeover_reattaches_nodes_when_the_listing_hangs_fails_or_is_empty(
     assert run.provider.expected[identity("g-0", 1)][1] == "memory-7-g-0-1"
 
 
-def test_a_takeover_keeps_a_running_node_despite_an_unreadable_secret_and_timeouts(
+def test_a_new_reconciler_keeps_a_running_node_whose_secret_is_temporarily_unreadable(
     run, monkeypatch
 ):
     wanted = shape(running("serve", env={"TOKEN": "env:A_TOKEN"}))
@@ -216,7 +224,7 @@ def test_a_takeover_keeps_a_running_node_despite_an_unreadable_secret_and_timeou
     assert run.attempts() == [1]
 
 
-def test_takeover_replaces_a_node_it_cannot_reconnect_to_once_the_unattended_timeout_expires(run):
+def test_a_new_reconciler_replaces_an_unreachable_node_once_the_unattended_timeout_expires(run):
     run.left_with(nodes(1))
     run.provider.unattended = 5 * SHORT
     run.provider.script.start("g-0", attempt=1).refuse(times=None)
@@ -226,7 +234,9 @@ def test_takeover_replaces_a_node_it_cannot_reconnect_to_once_the_unattended_tim
     assert run.attempts() == [2]
 
 
-def test_a_takeover_reattaches_a_node_whose_address_dependency_is_down(run):
+def test_a_new_reconciler_reconnects_to_a_worker_even_if_the_node_whose_address_the_worker_uses_is_down(
+    run,
+):
     wanted = shape(group("a"), running("work", "b", env={"A": "address:a-0"}))
     run.left_with(wanted)
     run.provider.remove(identity("a-0", 1))
@@ -239,7 +249,7 @@ def test_a_takeover_reattaches_a_node_whose_address_dependency_is_down(run):
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
-def test_a_rolling_update_respects_max_unavailable_across_a_takeover(run, has_begun):
+def test_a_rolling_update_respects_max_unavailable_across_a_reconciler_restart(run, has_begun):
     # given a change whose new nodes do not get ready
     old, new = (shape(running(command, count=4, max_unavailable=1)) for command in ("v1", "v2"))
     run.start(old).wait_converged(DEADLINE_S)
@@ -258,7 +268,7 @@ def test_a_rolling_update_respects_max_unavailable_across_a_takeover(run, has_be
     assert run.attempts() == [5, 6, 7, 8]
 
 
-def test_a_stopped_node_stays_stopped_after_a_takeover(run):
+def test_a_stopped_node_stays_stopped_after_a_reconciler_restart(run):
     run.start(nodes(2)).stop_nodes(["g-1"])
     run.attempts()
     run.leave()

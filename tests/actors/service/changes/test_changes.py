@@ -40,7 +40,9 @@ def test_apply_command_refuses_to_change_the_kind_of_a_provider(user, half_done_
 
 
 @pytest.mark.process
-def test_applying_other_resources_reruns_only_the_unfinished_task(user, half_done_sweep):
+def test_changing_the_resources_of_a_half_finished_job_reruns_only_the_unfinished_task(
+    user, half_done_sweep
+):
     run = half_done_sweep
     write_jobs(user, FIRST_ENDS, JOB + "shape.disk_gb = 5\n" + LAB, count=2)
 
@@ -54,7 +56,9 @@ def test_applying_other_resources_reruns_only_the_unfinished_task(user, half_don
 
 
 @pytest.mark.parametrize(("kind", "refused"), [("slurm", "state_dir"), ("process", None)])
-def test_changing_state_dir_of_a_live_run_is_refused_for_slurm_but_not_for_process(kind, refused):
+def test_changing_the_state_dir_of_a_live_run_is_refused_for_the_slurm_provider_but_not_the_process_provider(
+    kind, refused
+):
     old, new = (ProviderEntry(kind, {"state_dir": folder}) for folder in ("/a", "/b"))
 
     assert live_settings._moving_key(old, new) == refused

@@ -63,7 +63,7 @@ def test_an_idle_pool_machine_is_shown_with_its_remaining_time_and_price():
     assert with_counts(RUN, WARM.nodes).spare == 1
 
 
-def test_success_is_notified_while_an_idle_pool_machine_is_still_kept():
+def test_the_notification_that_all_jobs_succeeded_does_not_wait_for_an_idle_pool_machines_release():
     assert [alert.event for alert in Alerts().of_kept(WARM)] == ["succeeded"]
 
 

@@ -67,7 +67,7 @@ def test_scaling_up_shows_the_new_price_and_rents_nothing_if_declined(user, shop
 
 
 @pytest.mark.process
-def test_the_spend_and_an_applied_budget_survive_a_killed_reconciler(user, shop):
+def test_the_spend_and_an_edited_budget_are_restored_after_the_reconciler_is_killed(user, shop):
     # given a run that has already given back one of its machines
     shop.write(count=3, budget="per_hour = 2, total = 25", timed=True)
     user("up -d --yes")
@@ -194,7 +194,7 @@ def test_the_price_shown_before_renting_reflects_the_parallel_limit_job_dependen
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_killed", [False, True], ids=["in a terminal", "killed in its drain"])
-def test_jobs_stopped_by_the_budget_resume_from_their_outputs_when_it_is_raised(
+def test_a_job_stopped_by_a_spent_budget_resumes_from_its_outputs_after_the_budget_is_increased(
     user, shop, is_killed
 ):
     # given a job that has succeeded, and one that has written a checkpoint
@@ -235,9 +235,7 @@ def test_jobs_stopped_by_the_budget_resume_from_their_outputs_when_it_is_raised(
 
 
 @pytest.mark.process
-def test_a_cluster_started_from_python_ends_at_its_budget_and_starting_it_again_needs_the_yes_flag(
-    user, shop
-):
+def test_starting_a_run_again_after_it_spent_its_budget_requires_the_yes_flag(user, shop):
     shop.write(JOB, count=1, budget="total = 2")
     shop.knobs(price=DOLLAR_A_SECOND)
 
@@ -293,7 +291,7 @@ def test_watch_mode_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget
 
 
 @pytest.mark.process
-def test_up_command_takes_over_from_a_reconciler_that_is_only_retrying_its_drain(
+def test_up_command_replaces_a_reconciler_that_is_stuck_retrying_to_destroy_machines(
     user, shop, monkeypatch
 ):
     monkeypatch.setattr(earlier_run, "RETRY_TIMEOUT_S", 1.0)
@@ -414,7 +412,7 @@ def test_down_command_saves_output_printed_while_no_reconciler_ran(user, shop, l
 
 
 @pytest.mark.process
-def test_status_apply_and_up_commands_suggest_the_failed_flag_to_avoid_rerunning_succeeded_jobs(
+def test_commands_suggest_the_failed_flag_when_starting_the_run_again_would_repeat_succeeded_jobs(
     user, shop
 ):
     # given a run that has ended with one of its two jobs done
@@ -464,7 +462,9 @@ def test_down_command_does_not_replace_a_reconciler_that_runs_under_a_service_ma
 
 
 @pytest.mark.process
-def test_a_takeover_asks_before_it_replaces_machines_that_are_gone(user, shop):
+def test_up_command_asks_before_renting_replacements_for_machines_lost_while_no_reconciler_ran(
+    user, shop
+):
     shop.write(timed=True)
     user("up -d")
     user.kill()
@@ -478,7 +478,7 @@ def test_a_takeover_asks_before_it_replaces_machines_that_are_gone(user, shop):
 
 
 @pytest.mark.process
-def test_without_a_reconciler_spend_and_remaining_time_are_capped_by_the_budget(user, shop):
+def test_ps_command_caps_the_estimated_spend_at_the_budget_when_the_reconciler_is_dead(user, shop):
     # given a total that lasts for far less than `unattended`
     shop.write(JOB, count=1, budget='total = 6, margin = "1s"', timed=True)
     shop.knobs(price=DOLLAR_A_SECOND)

@@ -179,7 +179,7 @@ def test_a_notify_command_runs_after_the_project_folder_was_moved(user):
     assert "moved is gone" in needs_folder.cause
 
 
-def test_a_notify_target_gets_only_its_events_and_its_failure_does_not_fail_the_run(user):
+def test_a_failing_notify_command_causes_a_warning_but_does_not_fail_the_run(user):
     targets = '[{ command = "cat >> notifications", on = ["failed"] }, "echo no mail >&2; exit 7"]'
     write(user, f"notify = {targets}", QUICK)
 
@@ -309,7 +309,7 @@ def test_apply_command_adds_a_webhook_without_showing_or_storing_its_url(user, h
     user("down")
 
 
-def test_a_takeover_resends_only_undelivered_notifications(user, hook):
+def test_a_new_reconciler_resends_only_undelivered_notifications(user, hook):
     # given a reconciler that is killed while a webhook does not answer
     write(user, 'notify = [{ url = "env:HOOK", timeout = "1m" }, "cat >> notifications"]', QUICK)
     hook.answers = ["drips"]

@@ -41,7 +41,7 @@ until [ -e {here}/go-$i ]; do sleep 0.02; done'''
 
 
 @pytest.mark.parametrize("fault", ["is older", "is missing", "is damaged"])
-def test_a_stale_or_lost_store_is_reported_and_succeeded_jobs_do_not_rerun(user, fault):
+def test_succeeded_jobs_do_not_rerun_when_the_state_file_is_outdated_or_lost(user, fault):
     folder, early = killed_sweep(user)
     folder.store.write_bytes(early["store.json"] if fault == "is older" else b"torn")
     if fault == "is missing":
@@ -56,7 +56,9 @@ def test_a_stale_or_lost_store_is_reported_and_succeeded_jobs_do_not_rerun(user,
     assert all(node["outputs"] for node in user.json("status")["nodes"])
 
 
-def test_status_uses_stored_results_and_a_normal_takeover_reports_no_data_loss(user):
+def test_status_of_a_run_with_a_dead_reconciler_shows_job_results_that_are_newer_than_the_last_saved_status(
+    user,
+):
     folder, early = killed_sweep(user)
     (folder.path / "status.json").write_bytes(early["status.json"])
 
@@ -68,7 +70,7 @@ def test_status_uses_stored_results_and_a_normal_takeover_reports_no_data_loss(u
     assert "store.json" not in user("up -d")
 
 
-def test_the_run_record_tells_version_0_2_to_upgrade_only_when_it_uses_newer_features(user):
+def test_a_run_that_uses_newer_features_is_stored_so_that_version_0_2_shows_an_upgrade_hint(user):
     user("up -d")
     folder = find_run(None)
     assert json.loads((folder.path / "run.json").read_text())["name"] == "job"

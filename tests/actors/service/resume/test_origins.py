@@ -49,7 +49,9 @@ def refuse_attributes(monkeypatch):
 
 
 @pytest.mark.parametrize("has_attributes", [True, False])
-def test_a_job_gets_back_its_own_checkpoint_after_another_run(user, monkeypatch, has_attributes):
+def test_a_job_resumes_from_its_own_checkpoint_even_if_another_run_wrote_to_the_same_outputs_folder(
+    user, monkeypatch, has_attributes
+):
     # given a run that has failed, and another that has then taken its folder
     if not has_attributes:
         refuse_attributes(monkeypatch)
@@ -205,7 +207,7 @@ def test_identical_outputs_of_two_runs_can_be_resumed_by_both(user):
 
 
 @pytest.mark.server
-def test_a_resumed_job_on_a_host_sends_only_its_new_outputs(user, monkeypatch):
+def test_fetching_from_a_resumed_ssh_job_transfers_only_its_new_output_files(user, monkeypatch):
     sent, receive = [], Receiver.receive
 
     def receiving(receiver, blocks):
@@ -242,7 +244,7 @@ def write_sweep(count, script, value=1):
     )
 
 
-def test_an_empty_outputs_setting_silences_the_advice_to_declare_outputs_but_job_files_are_still_kept(
+def test_a_job_with_an_explicitly_empty_outputs_list_keeps_its_files_without_advice_to_declare_outputs(
     user,
 ):
     write_sweep(1, "echo weights > model")

@@ -72,14 +72,14 @@ def test_a_run_is_found_from_its_project_or_start_folder_with_any_file_format(su
     assert [*map(chosen_in, ("a", "a/src", "b", "b/src", "plain"))] == ["job"] * 5
 
 
-def test_a_project_selects_a_run_started_in_it_but_not_the_run_of_a_nested_project():
+def test_a_projects_default_run_can_be_one_started_in_its_folder_but_not_one_of_a_nested_project():
     write("a/cluster.toml", "b/cluster.toml")
     stored("loose/x.toml", "loose", started_in="a")
     stored("b/inner/cluster.toml", "inner", started_in="b/inner")
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
-def test_a_run_of_a_non_default_cluster_file_is_the_default_run_only_in_the_project_it_was_started_from():
+def test_a_run_of_a_custom_named_cluster_file_is_the_default_only_in_the_project_where_it_was_started():
     write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
     stored("a/train.toml", "visitor", started_in="b")
     stored("c/train.toml", "resident", started_in="c/src")
@@ -97,7 +97,7 @@ def test_several_runs_started_in_the_same_folder_are_ambiguous_without_a_name(us
 
 
 @pytest.mark.parametrize("own", ["b/cluster.toml", "b/train.toml"])
-def test_a_foreign_run_started_in_a_project_is_its_default_only_if_begun_after_its_own_run_ended(
+def test_a_project_does_not_default_to_another_projects_run_that_predates_the_end_of_its_own_run(
     own,
 ):
     stored("a/cluster.toml", "earlier", started_in="b")
@@ -112,7 +112,7 @@ def test_a_foreign_run_started_in_a_project_is_its_default_only_if_begun_after_i
     assert find_run(None, ended=True).origin().name == "later"
 
 
-def test_a_non_project_folder_whose_run_has_ended_does_not_default_to_a_run_started_elsewhere():
+def test_a_folder_outside_any_project_has_no_default_run_once_the_run_started_there_has_ended():
     stored("a/cluster.toml", "unrelated", started_in="a")
     started = stored("b/cluster.toml", "started", started_in="plain")
     assert chosen_in("plain") == "started"
@@ -130,7 +130,9 @@ def test_down_command_exits_2_and_names_an_older_run_whose_start_folder_is_unkno
     assert "run old may have been started here and is still up; `down -r old` ends it" in said
 
 
-def test_down_in_an_inactive_project_mentions_an_ad_hoc_run_started_there(user):
+def test_down_command_in_a_project_that_is_not_running_mentions_a_job_started_there_by_the_run_command(
+    user,
+):
     write("b/cluster.toml", name="b")
     folder = stored("commands/trial.toml", "trial", started_in="b")
     folder.write_record(replace(folder.record(), is_command=True))
@@ -146,7 +148,7 @@ def test_a_folder_whose_run_has_ended_does_not_fall_back_to_the_only_live_run():
 
 
 @pytest.mark.parametrize("file", ["a/cluster.toml", "a/cluster.yaml", "a/cluster.json"])
-def test_a_new_project_at_a_moved_projects_path_defaults_to_the_old_run_only_if_the_run_name_matches(
+def test_a_new_project_created_at_a_moved_projects_path_selects_the_old_run_only_if_the_run_names_match(
     file,
 ):
     stored(file)
@@ -184,7 +186,9 @@ def test_up_and_apply_accept_only_files_from_the_project_that_owns_the_run(
 
 
 @pytest.mark.parametrize("released", [False, True])
-def test_run_ownership_follows_only_the_symlink_that_the_run_was_started_through(released):
+def test_a_run_started_through_a_symlink_still_belongs_to_that_path_after_the_symlink_is_retargeted(
+    released,
+):
     write("real/v1/cluster.toml", "real/v2/cluster.toml")
     os.symlink("real", "data")
     os.symlink("real/v1", "current")
@@ -243,7 +247,7 @@ def start(**options):
 
 
 @pytest.mark.process
-def test_nodes_of_an_exited_python_program_are_reserved_for_its_next_start(user):
+def test_nodes_left_by_a_python_program_can_be_taken_over_only_with_that_programs_state_file(user):
     user.write("b/cluster.toml", top="")
     cluster = start(store=Path("own.json"), serve=True)
     user("wait")

@@ -181,7 +181,7 @@ def test_restart_with_the_failed_flag_refuses_when_the_group_has_unapplied_edits
 
 
 @pytest.mark.process
-def test_stopping_a_failed_task_lets_dependents_run_even_across_a_takeover(user):
+def test_stopping_a_failed_task_lets_dependent_jobs_run_even_across_a_reconciler_restart(user):
     # given a sweep whose last step is skipped, and which would wait for a file
     trial = 'touch o; test "$CLUSTER_RECONCILER_NODE" != t-1; exit'
     step = f"until [ -e {user.folder}/go ]; do sleep 0.05; done; ls outputs > o"
@@ -203,7 +203,9 @@ def test_stopping_a_failed_task_lets_dependents_run_even_across_a_takeover(user)
 
 
 @pytest.mark.process
-def test_the_file_from_init_job_runs_once_and_keeps_its_results(user):
+def test_init_with_the_job_flag_writes_a_cluster_file_whose_job_runs_once_in_the_project_folder(
+    user,
+):
     Path("project").mkdir()
     os.chdir("project")
     user("init --job 'echo $CLUSTER_RECONCILER_NODE >> model.pt'")
@@ -215,7 +217,9 @@ def test_the_file_from_init_job_runs_once_and_keeps_its_results(user):
 
 
 @pytest.mark.process
-def test_the_file_from_init_job_fetches_outputs_once_copy_and_outputs_are_uncommented(user):
+def test_uncommenting_the_outputs_settings_in_a_generated_job_file_makes_the_run_fetch_the_outputs(
+    user,
+):
     Path("project").mkdir()
     os.chdir("project")
     user("init --job 'echo $CLUSTER_RECONCILER_NODE >> model.pt'")

@@ -13,7 +13,9 @@ from tests.kits.waiting import until
 
 
 @pytest.mark.process
-def test_scale_and_stop_survive_damage_to_the_store_or_the_run_record(user):
+def test_manually_scaled_and_stopped_nodes_stay_that_way_when_one_of_the_runs_state_files_is_damaged(
+    user,
+):
     for line in ("up -d", "scale w=3", "stop w-1"):
         user(line)
     before, folder = user.commands(2), find_run(None)
@@ -44,7 +46,7 @@ def unattended_commands(user, monkeypatch):
 
 
 @pytest.mark.process
-def test_up_command_refuses_takeovers_that_would_harm_the_nodes(
+def test_up_command_refuses_to_take_over_a_run_if_doing_so_would_harm_its_running_nodes(
     user, monkeypatch, unattended_commands
 ):
     assert "would end the nodes" in user("up --once", 2)
@@ -70,7 +72,9 @@ def test_up_command_ends_the_nodes_of_a_replaced_provider_despite_a_damaged_stor
     assert not user.commands(2) & unattended_commands
 
 
-def test_a_takeover_accepts_a_new_plug_in_token_but_refuses_a_new_region(user):
+def test_a_new_reconciler_accepts_a_changed_token_for_a_plug_in_provider_but_refuses_a_changed_region(
+    user,
+):
     def start(token, region):
         table = f'[providers.c]\nkind = "a:B"\ntoken = "{token}"\nregion = "{region}"'
         user.write(more=f'provider = "c"\n{table}')

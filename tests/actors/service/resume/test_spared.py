@@ -55,7 +55,7 @@ def spared(shape, *runs, continues=False):
     return sorted(with_spared(folders, status, shape)[1])
 
 
-def test_task_successes_from_before_two_aborted_runs_are_reused_but_their_dependent_job_reruns(
+def test_tasks_that_succeeded_before_two_aborted_runs_are_skipped_but_their_dependent_job_reruns(
     shape,
 ):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b"), success(shape, "best-0")]
@@ -66,28 +66,30 @@ def test_task_successes_from_before_two_aborted_runs_are_reused_but_their_depend
 @pytest.mark.parametrize(
     "other", [{"code": "old"}, {"command_digest": "old"}, {"outputs": "/gone/t-0"}]
 )
-def test_an_earlier_success_is_not_reused_with_other_code_or_missing_outputs(shape, other):
+def test_a_previously_succeeded_task_reruns_if_its_code_changed_or_its_outputs_are_missing(
+    shape, other
+):
     first = [success(shape, "t-0", "a", **other), success(shape, "t-1", "b")]
 
     assert spared(shape, first, begun()) == ["t-1"]
 
 
 @pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
-def test_a_tasks_earlier_success_is_discarded_if_the_task_failed_or_saved_files_in_a_later_run(
-    shape, left
-):
+def test_a_previously_succeeded_task_reruns_if_it_failed_or_saved_files_in_a_later_run(shape, left):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
 
     assert spared(shape, first, begun(**left), begun()) == ["t-1"]
 
 
-def test_successes_are_not_reused_when_a_fully_successful_run_is_repeated(shape):
+def test_resuming_an_aborted_repeat_of_a_fully_successful_run_reuses_no_results_of_the_first_run(
+    shape,
+):
     first = [success(shape, one.node, one.values.get("x")) for one in begun()]
 
     assert spared(shape, first, begun()) == []
 
 
-def test_successes_of_older_runs_are_ignored_if_the_latest_run_already_continued_an_earlier_run(
+def test_resuming_a_run_that_was_itself_resumed_ignores_the_job_results_of_older_runs(
     shape,
 ):
     assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
@@ -98,7 +100,7 @@ def shape_with(text):
     return load("c.toml").loaded.shape
 
 
-def test_a_dependent_jobs_success_is_not_reused_when_its_dependency_has_a_new_result(shape):
+def test_a_previously_succeeded_job_reruns_when_a_job_it_depends_on_has_a_new_result(shape):
     groups = "[groups.t]\nJOB\ncopy = 'code'\n[groups.u]\nJOB\ncopy = 'code'\n"
     shape = shape_with(f"{groups}[groups.best]\nJOB\ncopy = 'code'\nafter = ['t']")
     first = [success(shape, "t-0"), job("u-0", result="failed"), success(shape, "best-0")]
@@ -106,7 +108,9 @@ def test_a_dependent_jobs_success_is_not_reused_when_its_dependency_has_a_new_re
     assert spared(shape, first, [success(shape, "t-0"), job("u-0"), job("best-0")]) == []
 
 
-def test_gang_successes_are_not_combined_from_two_runs(shape):
+def test_a_gang_that_succeeded_earlier_reruns_if_only_some_members_succeeded_in_the_latest_run(
+    shape,
+):
     gang = "[groups.t]\nJOB\ncopy = 'code'\ncount = 2\ntogether = true\n"
     shape = shape_with(f"{gang}[groups.u]\nJOB\ncopy = 'code'")
     first = [success(shape, "t-0"), success(shape, "t-1"), job("u-0", result="failed")]
@@ -114,7 +118,7 @@ def test_gang_successes_are_not_combined_from_two_runs(shape):
     assert spared(shape, first, [success(shape, "t-0"), job("t-1"), job("u-0")]) == []
 
 
-def test_an_older_runs_success_is_not_reused_for_a_job_with_the_workdir_setting(shape):
+def test_a_job_with_the_workdir_setting_reruns_if_it_succeeded_only_before_the_latest_run(shape):
     shape = shape_with("[groups.t]\nJOB\nworkdir = 'code'\ncount = 2")
     first = [success(shape, "t-0", code=None), job("t-1", result="failed")]
 

@@ -76,7 +76,7 @@ def test_plan_command_lists_kept_nodes_that_restart_if_an_address_changes():
     ]
 
 
-def test_remote_nodes_that_use_a_local_nodes_address_get_a_warning_until_it_is_set():
+def test_validation_warns_if_remote_nodes_need_a_local_nodes_address_and_the_process_provider_sets_none():
     text = FILE + 'provider = "lab"\n[providers.lab]\nkind = "ssh"\nhosts = ["a", "b"]\n'
     [warning] = warned(text)
     assert 'set address = "HOST" in [providers.process]' in warning

@@ -19,7 +19,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("VAST_API_KEY", "not-a-real-key")
 
 
-def test_checkpoints_are_added_to_outputs_and_need_store_version_5(tmp_path):
+def test_checkpoint_paths_are_added_to_a_groups_outputs(tmp_path):
     group = Group("w", command="go", outputs="model", checkpoints="ckpt", checkpoint_every=90)
 
     lifecycle = group.boot.lifecycle
@@ -33,7 +33,7 @@ def test_checkpoints_are_added_to_outputs_and_need_store_version_5(tmp_path):
     ("keys", "shares"),
     [({}, True), ({"restart_on": "same-machine"}, False), ({"workdir": "."}, False)],
 )
-def test_gang_members_share_checkpoints_unless_set_to_restart_on_the_same_machine_or_to_use_a_workdir(
+def test_gang_members_share_checkpoints_by_default_but_not_with_a_workdir_or_same_machine_restarts(
     keys, shares
 ):
     group = Group("w", command="go", count=2, together=True, checkpoints="ckpt", **keys)

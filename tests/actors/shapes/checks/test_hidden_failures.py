@@ -109,7 +109,7 @@ def test_the_hidden_failure_check_handles_huge_commands_quickly(command):
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_python_group_logs_the_hidden_failure_notice():
+def test_defining_a_group_in_python_logs_a_warning_if_a_shell_pipe_would_hide_the_commands_failure():
     with logged("WARNING") as lines:
         Group("w", command="train | tee log", restart="never")
 

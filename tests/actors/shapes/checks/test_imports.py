@@ -70,7 +70,9 @@ def test_pythonpath_into_the_project_gets_a_notice_only_if_nodes_inherit_it(proj
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_python_group_logs_the_editable_install_notice(project):
+def test_defining_a_group_in_python_logs_a_warning_if_the_copied_project_has_an_editable_install(
+    project,
+):
     (project / SITE / "mine.pth").write_text(f"{project}/src\n")
 
     with logged("WARNING") as lines:

@@ -91,7 +91,9 @@ def test_input_paths_separate_from_the_copied_code_and_the_output_paths_pass_val
     assert loading(keys).faults == ()
 
 
-def test_an_input_that_collides_with_the_copy_is_refused_even_if_the_search_times_out(monkeypatch):
+def test_an_input_named_like_a_copied_file_is_refused_even_if_scanning_the_input_folders_times_out(
+    monkeypatch,
+):
     monkeypatch.setattr(inputs, "SEARCH_S", 0)
 
     [fault] = loading('inputs.data = "set"\ncopy = "code"').faults
@@ -141,7 +143,7 @@ def test_groups_share_a_single_time_limited_symlink_search_of_an_input(monkeypat
         ("", 'setup_time = "3h"', "kept, changed in place", 'setup_time: nothing -> "3h"'),
     ],
 )
-def test_plan_command_shows_the_effect_of_changing_inputs_env_file_or_setup_time(
+def test_plan_command_shows_how_editing_an_input_or_setup_related_setting_affects_the_node(
     old, new, effect, reason
 ):
     report = plan_report(*(loading(f'setup = "go"\n{keys}') for keys in (old, new)))
@@ -155,7 +157,9 @@ def test_plan_command_shows_the_effect_of_changing_inputs_env_file_or_setup_time
     ("keys", "version"),
     [({}, 2), ({"inputs": {"d": "set"}}, 5), ({"env_file": ".env"}, 5), ({"setup_time": 9}, 5)],
 )
-def test_only_runs_with_inputs_env_file_or_setup_time_need_store_version_5(keys, version):
+def test_the_state_file_uses_format_version_5_only_when_a_group_has_a_setting_that_needs_it(
+    keys, version
+):
     shape = ClusterShape(groups=[Group("w", command="go", setup="go", **keys)])
 
     assert version_of(Stored(shape)) == version
@@ -179,6 +183,6 @@ def test_a_provider_that_would_ignore_inputs_is_refused():
         BootSpec(env_file=(".env",)),
     ],
 )
-def test_inputs_env_file_and_setup_time_are_validated_in_python_specs(boot):
+def test_a_boot_spec_with_an_invalid_input_or_setup_related_setting_raises_shape_error(boot):
     with pytest.raises(ShapeError, match=r"input|setup_time|env_file"):
         ClusterShape(groups=[replace(Group("w", command="go"), boot=boot)]).expand()

@@ -112,7 +112,7 @@ def test_an_invalid_job_key_gives_a_single_error_with_its_line_and_a_fix(text, p
     assert read(text).cautions == ()
 
 
-def test_a_python_group_validates_job_keys_but_allows_after_to_name_another_group():
+def test_a_group_defined_in_python_validates_its_job_settings_but_not_the_names_of_its_dependencies():
     with pytest.raises(ShapeFileError, match=r'Group\("w"\): parallel: .*never make room'):
         Group("w", command="go", parallel=2)
     assert Group("w", command="go", after="other").after == ("other",)

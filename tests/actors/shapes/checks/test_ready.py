@@ -112,7 +112,9 @@ def test_plan_command_ignores_ready_and_stop_settings_that_equal_their_defaults(
 @pytest.mark.parametrize(
     ("text", "minutes"), [("", 10), ('verify = ["a", "b"]', 70), ("ready.port = 80", 15)]
 )
-def test_the_up_once_timeout_grows_with_verify_and_ready_checks(text, minutes):
+def test_the_timeout_of_up_with_the_once_flag_is_longer_for_groups_with_startup_checks(
+    text, minutes
+):
     assert once_timeout(read(HEAD + text).loaded.shape) == timedelta(minutes=minutes)
 
 
@@ -151,7 +153,7 @@ def test_stop_time_in_python_accepts_plain_seconds():
     assert shape_of(stop_time=0.5) == shape_of(stop_time=timedelta(milliseconds=500))
 
 
-def test_stop_and_readiness_settings_change_a_traced_calls_checksum_only_at_non_default_values():
+def test_stop_and_readiness_settings_affect_trace_checksums_only_when_they_differ_from_their_defaults():
     boots = {}, {"stop_time": 10}, {"stop_time": 0}, {"verify_time": 1}, {"ready": ReadyCheck(1)}
 
     plain, *sums = (effect_mark(cluster(shape_of(**boot)).drive()[0]).sum for boot in boots)

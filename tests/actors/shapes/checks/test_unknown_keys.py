@@ -41,7 +41,7 @@ def test_an_unknown_key_gives_a_single_error_with_a_hint(lines, text):
     assert text in str(fault)
 
 
-def test_another_tools_key_at_the_top_level_gets_our_key_name_and_where_it_belongs():
+def test_the_error_for_another_tools_top_level_key_names_the_equivalent_key_and_its_table():
     [fault] = told("num_nodes = 2\n[groups.w]")
 
     assert fault.endswith("here it is called count; move it to [groups.NAME]")

@@ -107,7 +107,7 @@ def test_batch_entrypoint_exits_if_no_reconciler_connects_before_the_timeout(sta
 
 
 @pytest.mark.process
-def test_batch_entrypoint_exits_after_the_newest_reconcilers_timeout_once_all_clients_disconnect(
+def test_an_idle_batch_entrypoint_exits_after_the_timeout_set_by_the_last_reconciler_to_connect(
     stack, name
 ):
     first, address = first_process(stack, name), address_of(name)
@@ -212,7 +212,7 @@ def test_batch_entrypoint_closes_a_connection_from_another_user(stack, name):
 
 
 @needs_root
-def test_a_client_of_the_batch_entrypoint_skips_another_users_socket_and_waits_for_its_own_users(
+def test_a_client_of_the_batch_entrypoint_sends_nothing_to_a_socket_owned_by_another_user(
     stack, name
 ):
     other = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))

@@ -28,7 +28,9 @@ def a_second_passes(lines):
 @pytest.mark.parametrize(
     ("then", "more"), [(b"\n", []), (b"\nnext\n", ["next"]), (b"no\n", ["Password: no"])]
 )
-def test_an_unfinished_output_line_is_shown_after_a_second_and_again_when_extended(then, more):
+def test_an_output_line_without_a_newline_is_shown_after_a_second_and_shown_again_if_it_grows(
+    then, more
+):
     lines, shown = lines_of()
     begun = time.monotonic()
     lines.feed(b"Password: ")
@@ -126,7 +128,9 @@ def test_masked_output_is_the_same_however_the_input_is_split_into_chunks(words,
         ("long\r\x1b[2Kno", "no"),
     ],
 )
-def test_backspace_carriage_return_and_erase_codes_are_applied_as_in_a_terminal(line, shown):
+def test_control_characters_that_overwrite_an_output_line_are_rendered_as_in_a_terminal(
+    line, shown
+):
     assert as_terminal_shows(line) == shown
 
 

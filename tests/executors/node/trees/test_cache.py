@@ -117,7 +117,7 @@ def test_upload_cache_can_be_removed_on_nfs_because_its_lock_is_closed_first(tmp
     assert os.listdir(tmp_path) == []
 
 
-def test_code_on_a_shared_disk_is_kept_only_for_runs_that_still_have_a_node_or_may_have_queued_jobs(
+def test_cleanup_of_a_shared_disk_removes_only_the_code_of_runs_that_no_longer_need_it(
     tmp_path,
 ):
     for run in ("ended", "queued", "forgotten", "long"):

@@ -57,7 +57,7 @@ def test_a_failed_delivery_records_no_delivered_version(tmp_path):
     assert delivered(str(tmp_path)) == ""
 
 
-def test_delivery_provides_the_files_of_a_folder_that_the_node_replaced_with_a_symlink(tmp_path):
+def test_code_can_be_delivered_again_after_the_node_replaced_a_code_folder_with_a_symlink(tmp_path):
     write(tmp_path / "from", {"lib/deep/a": "code"})
     bring(tmp_path, "first")
     (tmp_path / "work/lib").rename(tmp_path / "scratch")

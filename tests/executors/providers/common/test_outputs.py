@@ -79,7 +79,9 @@ def test_fetch_makes_internal_symlinks_relative_and_warns_of_large_external_targ
     assert ["leads out of the outputs" in line for line in lines] == [True, True]
 
 
-def test_fetch_with_a_too_deep_path_saves_the_rest_as_incomplete_and_keeps_the_old_result(tmp_path):
+def test_a_fetch_that_fails_on_a_too_deep_path_saves_the_other_files_in_the_incomplete_folder(
+    tmp_path,
+):
     write(tmp_path, {"work/good": "1", "work/" + "d/" * 128 + "x": "", "out/n-0/good": "whole"})
 
     answer = fetch(tmp_path, ".")
@@ -135,7 +137,9 @@ def test_fetching_many_files_needs_few_fsync_calls_and_reports_file_progress(tmp
     assert said == "100 bytes of 100 bytes, 100 of 100 files"
 
 
-def test_partly_fetched_files_are_kept_per_node_until_a_cancel_or_reboot(tmp_path, monkeypatch):
+def test_partly_fetched_files_are_kept_until_the_fetch_is_cancelled_or_the_local_machine_reboots(
+    tmp_path, monkeypatch
+):
     bring, fetches = bringing(write(tmp_path, {"work/a": "1"}), "a"), Fetches()
 
     def cut(transfer):
@@ -185,7 +189,7 @@ def test_fetch_to_a_disk_without_link_support_copies_files_and_warns_of_skipped_
 # -- what plug-ins rely on ------------------------------------------------------------------------
 
 
-def test_match_outputs_gives_plug_ins_independent_entries_with_size_and_mtime(tmp_path):
+def test_the_match_outputs_function_lists_hard_linked_files_as_separate_regular_files(tmp_path):
     work = write(tmp_path / "work", {"a": "123"})
     os.link(work / "a", work / "b")
     os.utime(work / "a", (0, 1.5))
@@ -242,7 +246,7 @@ def fetch_as(run, lease, unreadable=()):
 
 @pytest.mark.parametrize("has_attributes", [True, False])
 @pytest.mark.parametrize("log", ["first", "second try"])
-def test_a_complete_fetch_removes_an_earlier_partial_download_and_archives_its_files_that_differ(
+def test_a_complete_fetch_archives_only_the_differing_files_of_an_earlier_incomplete_download(
     tmp_path, monkeypatch, log, has_attributes
 ):
     if not has_attributes:

@@ -130,7 +130,9 @@ def test_a_disconnected_container_stops_after_the_lost_after_timeout_and_reports
 
 @pytest.mark.proof
 @pytest.mark.usefixtures("fast_heartbeats")
-def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine, monkeypatch):
+def test_a_paused_container_is_reported_as_lost_without_affecting_another_container(
+    make, engine, monkeypatch
+):
     clock = SteppedClock()
     monkeypatch.setattr(watch, "monotonic", clock.monotonic)
     provider = make(lost_after=NEVER)
@@ -147,7 +149,7 @@ def test_a_paused_container_is_lost_and_its_neighbour_stays(make, engine, monkey
 
 
 @pytest.mark.server
-def test_a_new_docker_provider_takes_over_a_running_node_and_stops_the_node_on_close(
+def test_a_new_docker_provider_takes_over_a_running_node_without_restarting_its_command(
     make, engine, tmp_path
 ):
     command, ready = f"echo >>/t/starts; echo up; seq 200; {IDLE}", ReadyCheck(output="up")
@@ -178,7 +180,7 @@ def test_destroying_a_container_from_an_earlier_reconciler_honors_its_stop_time(
 
 @pytest.mark.server
 @pytest.mark.parametrize("last", ["made", "started", "verifying"])
-def test_docker_takeover_finishes_an_interrupted_startup_and_runs_verify_once(
+def test_a_new_docker_provider_finishes_an_interrupted_startup_without_repeating_the_verify_command(
     make, tmp_path, monkeypatch, last
 ):
     first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"
@@ -301,7 +303,9 @@ def test_a_docker_engine_shutting_down_is_reported_with_a_consistent_warning(rel
     ("status", "advice"),
     [(429, "limits pulls; wait"), (503, "is down; try again"), (None, "cannot reach its registry")],
 )
-def test_the_advice_for_a_failed_pull_follows_its_cause(make, registry, status, advice):
+def test_the_error_for_a_failed_image_pull_gives_advice_specific_to_the_cause(
+    make, registry, status, advice
+):
     registry.status = status
     image = registry.image if status else f"127.0.0.1:{free_port()}/app"
 

@@ -47,7 +47,7 @@ def pids(engine):
     return sorted(pid for top in tops for pid, words in top if words == "sleep 1000")
 
 
-def test_containers_of_an_older_release_are_taken_over_and_apply_rolls_out_a_rebuilt_image(
+def test_apply_command_moves_containers_started_by_an_older_release_to_a_rebuilt_image(
     user,  # noqa: F811
     engine,
     tmp_path,

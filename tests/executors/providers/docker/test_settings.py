@@ -48,7 +48,7 @@ def test_the_gpus_setting_becomes_a_docker_device_request(gpus, asked):
     assert request["HostConfig"]["DeviceRequests"] == [{**asked, "Capabilities": [["gpu"]]}]
 
 
-def test_docker_engine_is_chosen_by_host_key_then_docker_host_then_context_then_socket(
+def test_the_docker_engine_address_comes_from_the_configuration_source_with_the_highest_precedence(
     tmp_path, monkeypatch
 ):
     def chosen(host=""):

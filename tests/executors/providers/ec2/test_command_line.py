@@ -138,7 +138,7 @@ def test_spot_instances_keep_running_when_their_price_rises_but_stays_within_the
     assert project.run("down")[0] == 0
 
 
-def test_offers_without_a_budget_shows_the_on_demand_price_for_a_spot_instance(project):
+def test_offers_command_shows_the_on_demand_price_for_a_spot_instance_if_no_budget_is_set(project):
     def per_hour(spot):
         project.write(f"{SERVICE}\nspot = {spot}")
         said = project.run("offers", "--json")[1]  # A slow answer is announced on stderr.
@@ -184,7 +184,7 @@ def test_ec2_setup_has_automatic_apt_upgrades_disabled_and_apt_waits_for_its_loc
     assert 'APT::Periodic::Enable "0"' in project.said()
 
 
-def test_a_spot_service_survives_preemption_and_down_ignores_changed_aws_variables(project):
+def test_a_service_on_a_preempted_spot_instance_restarts_on_a_new_instance(project):
     cloud = project.cloud
     project.write(f"unattended = '5m'\n{SERVICE}\nspot = true")
     project.up()

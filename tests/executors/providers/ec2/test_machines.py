@@ -150,7 +150,7 @@ def test_ec2_rent_uses_the_configured_subnet_security_groups_image_and_profile(c
     assert "packages" not in one.user_data
 
 
-def test_ec2_adds_the_missing_rule_to_a_half_created_security_group_and_keeps_a_rule_the_user_narrowed(
+def test_ec2_completes_a_half_created_security_group_without_overwriting_a_rule_that_the_user_edited(
     cloud, new
 ):
     cloud.faults["AuthorizeSecurityGroupIngress"].append("lost")
@@ -291,7 +291,7 @@ def test_ec2_offers_follow_the_instance_type_order_and_prefer_the_zone_in_use(cl
     assert offers[0].price == pytest.approx(0.096 + EXTRAS, abs=1e-6)
 
 
-def test_gpu_and_max_price_filter_ec2_types_and_the_error_names_the_excluding_key(cloud, ec2):
+def test_ec2_offers_exclude_instance_types_that_fail_the_gpu_or_max_price_requirement(cloud, ec2):
     def types(**requirements):
         offers = ec2.offers(
             shape_of("m5.large g5.xlarge g4dn.xlarge g4dn.12xlarge", **requirements)
@@ -398,7 +398,7 @@ def test_a_spot_instance_has_a_max_price_and_is_listed_as_preempted_until_destro
     assert ec2.destroy(one.id) and ec2.list(TAGS) == new().list(TAGS) == []
 
 
-def test_spot_price_limit_is_capped_at_on_demand_and_the_listing_shows_the_market_price(cloud, new):
+def test_the_price_limit_of_a_spot_instance_defaults_to_the_on_demand_price(cloud, new):
     shape = shape_of(spot=True)
     [offer, *_], [capped, *_] = map(new().offers, (shape, shape_of(spot=True, max_price=0.07)))
     name = new().rent(Order("a", TAGS, shape, replace(offer, price=offer.price_limit)))
@@ -439,7 +439,9 @@ def test_ec2_destroy_stays_unconfirmed_while_a_new_instance_is_not_yet_visible(c
     assert ec2.destroy(name) and not cloud.billing()
 
 
-def test_credentials_of_another_account_do_not_report_a_machine_as_gone(cloud, new, monkeypatch):
+def test_destroying_an_instance_with_another_aws_accounts_credentials_fails_and_names_the_owner(
+    cloud, new, monkeypatch
+):
     name = rent(new())
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", fake_ec2.OTHER_KEY_ID)
 

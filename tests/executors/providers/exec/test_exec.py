@@ -131,7 +131,9 @@ def test_exec_sends_sighup_when_the_client_disconnects_with_unread_input(node, t
 
 
 @pytest.mark.parametrize("end", ["stop", "destroy"])
-def test_a_process_detached_from_exec_survives_a_takeover_and_ends_with_the_node(start, end):
+def test_a_daemon_started_through_exec_survives_a_reconciler_restart_and_ends_with_its_node(
+    start, end
+):
     with start({"unattended": 60}) as node:
         pid = node.sh(f"{STUBBORN}; setsid {SLEEP} >/dev/null 2>&1 & echo $!")
         node.take_over()
@@ -177,7 +179,7 @@ def test_exec_works_on_a_stopped_node_until_its_machine_is_destroyed(start):
             node.sh("true")
 
 
-def test_exec_uses_the_nodes_shell_and_secrets_after_a_takeover(start):
+def test_exec_uses_the_nodes_shell_and_secrets_after_a_reconciler_restart(start):
     with start({"unattended": 60}, shell="env FROM_SHELL=1 sh") as node:
         node.take_over()
 

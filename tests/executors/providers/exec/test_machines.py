@@ -133,7 +133,9 @@ def without_namespace(request, lab):
 
 
 @pytest.mark.server
-def test_an_exec_session_survives_a_node_crash_and_restart_but_ends_on_a_stop(without_namespace):
+def test_an_exec_session_survives_a_crash_of_the_nodes_command_but_ends_when_the_node_is_stopped(
+    without_namespace,
+):
     with trial_of(without_namespace) as trial:
         node = Node(
             trial, f"[ -e crash ] && {STAY}; until [ -e crash ]; do sleep 0.02; done; false"

@@ -197,7 +197,7 @@ def test_a_containers_gpu_claim_stays_while_its_engine_is_unreachable(tmp_path):
         ("success", "exit", 0, False), ("success", "exit", 1, True), (None, "exit", 0, True),
     ],
 )  # fmt: skip
-def test_without_a_reconciler_a_node_keeps_its_gpus_only_if_a_restart_is_possible(
+def test_a_node_whose_command_ended_unattended_keeps_its_gpus_only_if_it_may_be_restarted(
     tmp_path, last, cause, code, holds
 ):
     ledger, own = Ledger(), {**claim(tmp_path / "node"), "run": "a b"}

@@ -91,9 +91,7 @@ def test_a_stopped_gang_waiting_for_more_gpus_lends_its_gpus_to_other_runs(run, 
 
 
 @pytest.mark.process
-def test_gpu_assignment_obeys_the_callers_and_the_groups_cuda_visible_devices_and_prefers_equal_models(
-    machine, run, monkeypatch
-):
+def test_a_node_is_assigned_only_gpus_that_cuda_visible_devices_allows(machine, run, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", f"0,2,{machine.uuids[3][:12]},-1,1")
     machine.set(0, name="NVIDIA L4")
 

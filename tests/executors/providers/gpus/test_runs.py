@@ -157,7 +157,7 @@ def test_two_gangs_take_turns_on_the_gpus_of_hosts_that_share_a_home_folder(benc
 
 
 @pytest.mark.server
-def test_two_scaled_up_gangs_take_turns_and_keep_their_original_gpus(bench, monkeypatch):
+def test_two_gangs_scaled_up_beyond_the_available_gpus_run_one_after_the_other(bench, monkeypatch):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = {"count": 2, "gpu": 1, "together": True, "restart": "never"}
     with (
@@ -180,7 +180,7 @@ def test_two_scaled_up_gangs_take_turns_and_keep_their_original_gpus(bench, monk
 
 
 @pytest.mark.proof
-def test_status_reports_a_gpu_deadlock_of_two_docker_gangs_and_stop_resolves_the_deadlock(
+def test_status_reports_a_gpu_deadlock_between_docker_gangs_and_suggests_a_command_that_resolves_it(
     bench, monkeypatch
 ):
     hook = bench.folder / "hook"
@@ -242,7 +242,9 @@ def test_many_small_gpu_jobs_do_not_starve_a_large_node_of_the_same_run(bench, m
 
 
 @pytest.mark.server
-def test_a_host_whose_nvidia_smi_hangs_still_answers_and_keeps_its_node(bench, monkeypatch):
+def test_a_hanging_nvidia_smi_neither_disconnects_the_host_nor_restarts_its_node(
+    bench, monkeypatch
+):
     pings = Pings(monkeypatch)
     with started(bench, on_hosts(bench), 1, gpu=1) as one:
         one.wait_converged(DEADLINE_S)

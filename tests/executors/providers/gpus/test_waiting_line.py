@@ -87,7 +87,7 @@ def test_of_two_large_gpu_requests_the_earlier_is_served_first(run):
     assert early.ask() == "0,1,2,3"
 
 
-def test_the_ignore_gpu_use_setting_assigns_externally_used_gpus_last_and_never_those_of_another_node(
+def test_the_ignore_gpu_use_setting_assigns_a_gpu_busy_with_an_outside_program_once_no_gpu_is_free(
     run, programs
 ):
     programs.append("GPU-0, 7, 9000, python")
@@ -99,7 +99,7 @@ def test_the_ignore_gpu_use_setting_assigns_externally_used_gpus_last_and_never_
 
 
 @pytest.mark.usefixtures("bench", "programs")
-def test_the_waiting_for_gpus_message_names_a_drained_host_that_has_them_and_how_many_a_gang_needs():
+def test_the_gpu_shortage_message_says_how_many_gpus_are_needed_and_which_gpu_host_is_drained():
     survey, requirement = ledger.Ledger().survey(), Requirement("A100", "A100", 1, None)
     surveys = {"h1": {**survey, "devices": []}, "h2": survey}
     barred = {name: f"{name} is drained" for name in surveys}

@@ -131,7 +131,7 @@ def test_a_run_stays_in_its_namespace_when_the_user_switches_the_context(project
     assert not project.cluster.pods()
 
 
-def test_an_unschedulable_pod_is_reported_with_its_cause_and_removed_by_down(project):
+def test_an_unschedulable_pod_is_reported_with_its_cause_and_removed_by_the_down_command(project):
     project.write(big=f"{SERVICE}\ngpu = 'H100'")
 
     project.up()
@@ -181,7 +181,9 @@ def test_a_kubernetes_job_resumes_from_its_checkpoint_after_an_oom_kill(project)
     assert not project.cluster.pods()
 
 
-def test_a_takeover_gets_the_checkpoint_of_a_container_that_was_killed_meanwhile(project):
+def test_a_new_reconciler_resumes_a_job_from_its_checkpoint_after_its_container_was_killed_unattended(
+    project,
+):
     project.write("unattended = '5m'", w=HUNGRY + "env = { STEP = 'second' }")
     project.up()
     project.says("| ate")
@@ -219,7 +221,7 @@ def test_a_short_outage_of_the_api_server_restarts_nothing(project):
 
 @proof
 @pytest.mark.timeout(300)
-def test_a_minute_without_the_api_server_restarts_nothing_in_the_foreground(project):
+def test_a_one_minute_api_server_outage_restarts_no_node_of_a_foreground_run(project):
     outage(project, seconds=60)
 
 
@@ -344,7 +346,9 @@ def test_a_pod_waits_for_an_unpullable_image_and_starts_once_the_image_exists(pr
 
 
 @proof
-def test_a_pod_with_a_missing_volume_is_deleted_at_start_timeout_and_recreated_by_restart(project):
+def test_a_pod_with_a_missing_volume_is_deleted_at_start_timeout_and_recreated_by_the_restart_command(
+    project,
+):
     template = project.template(
         containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         volumes=[{"name": "v", "configMap": {"name": "late"}}],
@@ -364,7 +368,7 @@ def test_a_pod_with_a_missing_volume_is_deleted_at_start_timeout_and_recreated_b
 
 @proof
 @pytest.mark.parametrize("more", [{}, {"credentialPluginPolicy": "DenyAll"}])
-def test_a_kubernetes_run_survives_kuberc_defaults_removed_labels_and_a_changed_server(
+def test_a_new_reconciler_keeps_a_pod_despite_removed_labels_and_interfering_kubectl_settings(
     project, more
 ):
     options = {"delete": "interactive", "create": "edit", "get": "watch", "exec": "tty"}
@@ -558,7 +562,7 @@ def test_a_reconciler_in_a_pod_uses_its_service_account(kubernetes, tmp_path, mo
     assert not kubernetes.pods()
 
 
-def test_batched_pod_creates_fail_separately(kubernetes):
+def test_an_invalid_pod_does_not_fail_the_other_pods_created_in_the_same_batch(kubernetes):
     def order(name, **options):
         try:
             return machines.create(name, {"n": name}, DesiredNodeShape(IMAGE, options=options))

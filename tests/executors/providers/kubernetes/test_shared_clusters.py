@@ -185,7 +185,9 @@ def test_a_pod_wrapped_in_a_kubernetes_job_keeps_its_checkpoint_when_its_contain
 
 @pytest.mark.usefixtures("owners_only")
 @pytest.mark.parametrize("how", ["deleted", *proofs("suspended")])
-def test_takeover_does_not_adopt_a_replacement_pod_created_by_a_kubernetes_job(project, how):
+def test_a_new_reconciler_does_not_adopt_a_replacement_pod_created_by_a_kubernetes_job(
+    project, how
+):
     job = "restart = 'on-failure'\noutputs = ['out']\nsetup = 'touch /installed'\n"
     job += f"command = 'ls /installed >out || exit; {UNTIL_GO}'"
     project.write("unattended = 'finish'", WRAPPED, w=job)
@@ -214,7 +216,7 @@ def test_takeover_does_not_adopt_a_replacement_pod_created_by_a_kubernetes_job(p
 
 @proof
 @pytest.mark.usefixtures("owners_only")
-def test_takeover_without_the_wrap_in_job_setting_keeps_the_pod_and_removes_its_job_at_the_end(
+def test_a_pods_kubernetes_job_is_still_cleaned_up_after_the_wrap_in_job_setting_is_removed(
     project,
 ):
     job = f"{JOB}\ncommand = '{UNTIL_GO}'"
@@ -306,7 +308,9 @@ def test_a_stalled_pod_log_reader_does_not_block_the_command(project):
 
 
 @proof
-def test_a_pod_over_its_storage_limit_suggests_the_disk_key_and_succeeds_with_that_key(project):
+def test_a_job_whose_pod_exceeds_its_storage_limit_fails_with_advice_to_raise_the_disk_setting(
+    project,
+):
     limits = [{"type": "Container", "default": {"ephemeral-storage": "20Mi"}}]
     head = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "disk"}}
     project.cluster.admin("create", "-f-", stdin=json.dumps(head | {"spec": {"limits": limits}}))
@@ -374,7 +378,7 @@ def test_the_cause_of_a_pods_eviction_is_reported(project, kind, reason, cause):
 # -- without a reconciler -------------------------------------------------------------------------
 
 
-def test_outputs_of_an_unattended_job_stay_in_the_pod_until_wait_fetches_them(project):
+def test_outputs_of_an_unattended_job_stay_in_the_pod_until_the_wait_command_fetches_them(project):
     clock, keys = project.stepped_clock()
 
     def outlast_timeouts():

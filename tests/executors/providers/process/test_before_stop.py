@@ -81,7 +81,7 @@ def test_before_stop_hook_is_rejected_when_stop_time_is_zero():
 
 @pytest.mark.process
 @pytest.mark.parametrize("case", ["exit", "verify", "setup", "forced"])
-def test_before_stop_hook_is_skipped_after_an_exit_during_verify_or_setup_and_on_a_forced_stop(
+def test_before_stop_hook_is_skipped_if_the_main_command_is_not_running_or_the_stop_is_forced(
     new, tmp_path, case
 ):
     ground, waits = new(), f"echo up; {SLEEP}"

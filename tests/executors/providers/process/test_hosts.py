@@ -114,7 +114,7 @@ def test_a_nodes_exit_code_is_reported_when_sigchld_is_ignored(ground, sigchld_i
 
 @pytest.mark.process
 @pytest.mark.parametrize("part", ["keeper", "shim"])
-def test_sigterm_to_a_nodes_supervisor_or_its_parent_stops_the_node_and_is_reported_as_the_reason(
+def test_a_node_whose_keeper_receives_sigterm_is_reported_as_lost_with_the_signal_as_the_reason(
     ground, part
 ):
     node = ground.start()

@@ -38,7 +38,7 @@ def end_with_log(ground, attempt, text="hello"):
     assert ground.destroy(node)
 
 
-def test_find_lookup_and_list_return_exactly_the_existing_local_leases(ground):
+def test_process_provider_finds_and_lists_only_the_leases_that_were_created(ground):
     provider, node, facts = ground.provider, ground.node(), LeaseFacts(KIND, "any")
     other = ground.create("other")
     assert provider.find_lease(node.identity) is None
@@ -181,7 +181,7 @@ def test_a_crash_looping_node_evicts_only_its_own_kept_logs(ground, monkeypatch,
 
 
 @pytest.mark.parametrize(("machine", "state"), [("lab2", "live"), (None, "dead"), ("", "dead")])
-def test_a_node_folder_with_another_boot_id_is_listed_as_dead_unless_it_belongs_to_another_host(
+def test_a_node_folder_from_another_boot_is_listed_as_dead_only_if_it_belongs_to_this_host(
     ground, machine, state
 ):
     node = ground.create()

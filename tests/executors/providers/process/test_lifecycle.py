@@ -18,7 +18,7 @@ pytestmark = pytest.mark.process
 CHECKING, STARTING = "boot_checking", "swactor_starting"
 
 
-def test_a_local_node_starts_joins_stops_and_leaves_its_logs_after_destroy(ground):
+def test_destroying_a_local_node_after_a_normal_run_removes_its_folder_and_keeps_its_logs(ground):
     # Given a lease
     node, provider = ground.create(), ground.provider
     assert provider.find_bootstrap(node.identity) is None
@@ -87,7 +87,7 @@ def test_a_command_gets_its_arguments_environment_and_directory(ground):
     assert node.said == [*own, "n", "0", "7", "a b", "$HOME", "it's"]
 
 
-def test_a_second_start_or_a_cancel_of_another_session_leaves_a_running_node_untouched(ground):
+def test_a_running_node_is_unaffected_by_a_duplicate_start_or_by_cancelling_another_session(ground):
     node = ground.start()
     node.wait_joined()
     before = node.pids()

@@ -151,15 +151,13 @@ def test_a_killed_keeper_marks_the_command_lost_and_a_restart_continues_the_line
         ({"life": 0}, "outdated", "no command has been started"),
     ],
 )
-def test_verify_shell_copy_and_service_exit_failures_each_report_their_end_cause(
-    new, boot, cause, words
-):
+def test_each_kind_of_local_command_failure_is_reported_with_its_cause(new, boot, cause, words):
     end = live(new(), **{"life": 1, "command": "true", **boot}).wait_end()
     assert (end.cause, words in end.reason) == (cause, True), end
 
 
 @pytest.mark.process
-def test_takeover_reports_the_exit_and_output_of_a_command_that_ended_unattended(new):
+def test_a_new_provider_reports_the_exit_code_and_output_of_a_command_that_ended_unattended(new):
     live(ground := new(60), 4, GATED).wait_joined()
     live(ground, 4, GATED).wait_joined()
     (node := live(new(60), 0, GATED)).wait_joined()
@@ -177,7 +175,7 @@ def test_takeover_reports_the_exit_and_output_of_a_command_that_ended_unattended
 
 
 @pytest.mark.process
-def test_a_new_provider_can_stop_or_replace_a_running_command_without_attaching(new):
+def test_a_new_provider_can_stop_or_replace_a_command_that_an_earlier_provider_started(new):
     ground = new(60)
     nodes = [live(ground, 1, SLEEP, name=name) for name in ("n-0", "n-1")]
     for node in nodes:
@@ -242,7 +240,7 @@ def test_the_node_supervisor_refuses_a_start_request_whose_sequence_number_was_c
 
 
 @pytest.mark.process
-def test_a_local_command_inherits_gpu_variables_bash_functions_and_gang_variables(
+def test_a_local_command_gets_the_callers_environment_and_the_variables_of_its_gang(
     new, monkeypatch, tmp_path
 ):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
@@ -270,7 +268,9 @@ def test_looking_up_the_network_interface_for_localhost_returns_an_existing_inte
 
 
 @pytest.mark.process
-def test_a_local_node_receives_code_and_inputs_and_a_code_update_keeps_its_own_files(new, tmp_path):
+def test_a_code_update_on_a_local_node_replaces_the_old_code_and_keeps_files_that_the_node_wrote(
+    new, tmp_path
+):
     ground, app, inputs = new(), tmp_path / "app", tmp_path / "outputs" / "prepare-0"
     for path in (app / "old.py", inputs / "data"):
         path.parent.mkdir(parents=True)

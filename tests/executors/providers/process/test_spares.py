@@ -132,7 +132,9 @@ def test_a_spare_keeper_exits_with_its_reconciler_even_in_unattended_mode(contai
     until(lambda: identify(pid) is None, "the end of the spare")
 
 
-def test_takeover_adopts_a_task_that_runs_under_a_reused_keeper(containment, tmp_path):
+def test_a_new_provider_takes_over_a_task_under_a_reused_keeper_without_restarting_the_task(
+    containment, tmp_path
+):
     grounds = [Ground(tmp_path, containment, 1000) for _ in range(2)]
     command = "echo ran >> witness; echo up; until [ -e go ]; do sleep 0.01; done"
     try:

@@ -43,7 +43,7 @@ def once(up, tmp_path):  # noqa: F811
     return start
 
 
-def test_limit_stop_time_shortens_a_running_stop_but_keeps_a_minimum_grace_period(
+def test_cutting_the_stop_time_to_zero_during_a_stop_still_leaves_a_minimum_grace_period(
     ground, monkeypatch
 ):
     monkeypatch.setattr(stop_limits, "DEFAULT_STOP_TIME", NEVER)

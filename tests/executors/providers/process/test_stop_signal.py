@@ -135,7 +135,9 @@ def test_an_invalid_stop_signal_is_rejected(name):
 
 
 @pytest.mark.parametrize("keys", [{"stop_signal": "INT"}, {"ready": {"http": "http://localhost"}}])
-def test_stop_signal_and_ready_http_raise_the_state_file_version_and_change_the_digest(keys):
+def test_a_group_with_a_stop_signal_or_an_http_readiness_check_is_stored_as_state_file_version_3(
+    keys,
+):
     group = Group("g", count=1, command="nginx", **keys)
 
     assert encoded(Stored(ClusterShape(groups=(group,)))).startswith(b'{"version":3,')

@@ -62,7 +62,7 @@ def change_start(node, change):
     path.write_text(json.dumps(start))
 
 
-def test_local_takeover_keeps_the_running_command_and_reports_its_later_exit(new):
+def test_a_new_provider_keeps_a_running_local_command_and_reports_its_later_exit(new):
     pids = polite(new()).pids()
 
     ground = new()
@@ -96,21 +96,25 @@ def test_a_new_provider_kills_an_unattended_node_that_ignores_sigterm(new):
     assert not node.processes()
 
 
-def test_a_node_stops_gracefully_after_the_unattended_time_of_its_latest_provider(new):
+def test_a_node_stops_gracefully_after_the_unattended_timeout_set_by_the_last_provider_to_attach(
+    new,
+):
     polite(new()).touch("go")
     node = polite(new(0.1))
     assert listed_dead(new()).startswith("no reconciler was attached for 0.1 s")
     assert "saved" in (node.directory / "stdout.log").read_text()
 
 
-def test_a_node_taken_over_with_unattended_zero_ends_when_the_provider_closes(new):
+def test_a_node_taken_over_by_a_provider_with_a_zero_unattended_timeout_ends_when_the_provider_closes(
+    new,
+):
     polite(new())
     node = polite(ground := new(0))
     ground.provider.close()
     assert not node.processes()
 
 
-def test_takeover_reports_an_unattended_exit_without_running_the_command_again(new):
+def test_a_new_provider_reports_a_command_that_exited_unattended_and_does_not_rerun_it(new):
     node, ground = polite(new()), new()
     node.touch("fail")
     listed = lambda: ground.provider.list_leases(7)[0]
@@ -121,7 +125,7 @@ def test_takeover_reports_an_unattended_exit_without_running_the_command_again(n
 
 
 @pytest.mark.parametrize(("protocol", "reason"), [(1, "another command"), (99, "later release")])
-def test_takeover_marks_a_node_lost_if_its_command_or_protocol_version_differs(
+def test_a_new_provider_reports_a_node_as_lost_if_it_runs_another_command_or_a_newer_protocol(
     new, protocol, reason
 ):
     (old := polite(new())).touch("go")
@@ -138,7 +142,7 @@ def test_a_local_lease_from_before_a_reboot_is_listed_as_dead(new):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_killed_or_hung_keeper_is_detected_after_a_takeover(new, monkeypatch, number):
+def test_a_killed_or_hung_keeper_is_detected_after_a_reconciler_restart(new, monkeypatch, number):
     polite(new()).touch("go")
     for module in (reader, session):
         monkeypatch.setattr(module, "BEAT_SECONDS", 0.05)
@@ -167,7 +171,9 @@ def test_a_graceful_stop_continues_after_its_provider_closes(new):
 
 
 @pytest.mark.parametrize("sent", [0, -300, None], ids=["nothing", "half the spec", "all"])
-def test_takeover_after_an_interrupted_start_runs_the_command_exactly_once(new, monkeypatch, sent):
+def test_a_command_whose_start_was_interrupted_runs_exactly_once_when_a_new_provider_takes_over(
+    new, monkeypatch, sent
+):
     write = KeeperProcess.write
     with monkeypatch.context() as patch:
         patch.setattr(KeeperProcess, "write", lambda keeper, data: write(keeper, data[:sent]))

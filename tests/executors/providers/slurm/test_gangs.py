@@ -79,7 +79,9 @@ def test_a_gang_runs_as_a_single_slurm_job_under_a_per_user_job_limit(project, s
 
 @proof
 @pytest.mark.parametrize("where", ["on a login node", "through ssh"])
-def test_logs_and_exec_address_each_gang_member_within_a_shared_slurm_job(project, slurm, where):
+def test_the_logs_and_exec_commands_reach_the_named_gang_member_within_a_shared_slurm_job(
+    project, slurm, where
+):
     with partition(slurm, "MinNodes=2") as key:
         login = project.through_login() if where == "through ssh" else ""
         project.write(gang(f"{FACTS}; {WAITS}", 3, f'{key}\nsbatch = "--export=NONE"'), login)
@@ -179,7 +181,7 @@ def test_a_gang_resumes_in_a_new_slurm_job_after_its_wall_time(project, slurm, s
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), *proofs((2, 3), (3, 2))])
-def test_resizing_a_gang_submits_a_new_slurm_job_keeps_files_and_uses_no_try(
+def test_a_resized_gang_continues_with_its_files_in_a_new_slurm_job(
     project, slurm, submitted, before, after
 ):
     slurm.limit("MaxJobsPerUser=1")
@@ -306,7 +308,7 @@ def test_a_reconciler_killed_during_sbatch_neither_leaks_nor_duplicates_the_gang
 
 
 @pytest.mark.parametrize("then", ["up", "gc"])
-def test_up_and_gc_recover_a_gang_from_its_slurm_comment_without_local_state(
+def test_the_up_and_gc_commands_find_a_gangs_slurm_job_after_the_local_state_is_lost(
     project, slurm, submitted, then
 ):
     project.write(gang(f"{WAITS}; {FACTS} > result", 3), top=FINISH)
@@ -328,7 +330,9 @@ def test_up_and_gc_recover_a_gang_from_its_slurm_comment_without_local_state(
 
 
 @pytest.mark.timeout(300)
-def test_takeover_reports_a_slurm_gang_member_that_failed_unattended(project, slurm):
+def test_a_new_reconciler_reports_the_exit_code_of_a_slurm_gang_member_that_failed_unattended(
+    project, slurm
+):
     project.write(
         gang(f"{WAITS}; [ $RANK = 0 ] && exec sleep 600; exit 3"), project.through_login(), FINISH
     )
@@ -387,7 +391,7 @@ def with_one_member_done(project, slurm, provider=""):
 
 
 @proof
-def test_slurm_records_completed_when_gang_members_finish_before_and_after_a_takeover(
+def test_a_partly_finished_gangs_slurm_job_still_ends_as_completed_after_a_reconciler_restart(
     project, slurm
 ):
     job = with_one_member_done(project, slurm)
@@ -410,7 +414,7 @@ def test_down_command_cancels_a_partly_finished_slurm_gang_under_a_long_poll_int
     assert slurm.record(job)[0].startswith("CANCELLED")
 
 
-def test_takeover_keeps_a_gang_submitted_as_separate_jobs_by_an_older_release(
+def test_a_new_reconciler_keeps_a_gang_that_an_older_release_submitted_as_separate_slurm_jobs(
     project, slurm, submitted
 ):
     release = released_build("cfbb0b7", project.folder / "release") or lacks("the history")

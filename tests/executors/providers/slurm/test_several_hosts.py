@@ -29,7 +29,7 @@ def sleepers(slurm):
     return slurm.run("pgrep", "-xf", "(/usr/bin/)?sleep 600", check=False).split()
 
 
-def test_srun_in_a_multi_host_node_starts_a_task_per_host_and_shutdown_gives_each_time_to_save(
+def test_down_command_gives_the_srun_task_on_each_host_of_a_node_time_to_save(
     project,
 ):
     facts = (
@@ -61,7 +61,9 @@ def test_the_stop_signal_reaches_srun_tasks_on_every_host(project, name):
 
 
 @proof
-def test_restart_kills_srun_tasks_that_ignore_sigterm_and_keeps_the_slurm_job(project, slurm):
+def test_restart_command_kills_srun_tasks_that_ignore_sigterm_and_keeps_the_slurm_job(
+    project, slurm
+):
     script = 'trap "" TERM; exec sleep 600'
     project.write(f'{TWO_HOSTS}stop_time = "1s"\n{tasks(script)}')
     project.start("up")
@@ -83,7 +85,9 @@ def test_a_multi_host_slurm_node_fails_if_state_dir_is_not_shared(project):
 
 
 @proof
-def test_exec_on_a_multi_host_slurm_node_runs_on_the_batch_host_after_a_takeover(project, slurm):
+def test_exec_on_a_multi_host_slurm_node_runs_on_the_batch_host_after_a_reconciler_restart(
+    project, slurm
+):
     # Slurm would put a step on the host without one.
     project.write(f"{TWO_HOSTS}command = 'srun -N1 -n1 -w $(uname -n) sleep 600'")
     project.run("up", "-d")

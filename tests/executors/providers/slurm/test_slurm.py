@@ -84,7 +84,7 @@ def test_a_slurm_job_receives_its_code_and_gpus_and_its_outputs_are_downloaded_t
 
 
 @pytest.mark.server
-def test_a_slurm_service_survives_a_takeover_and_supports_logs_and_exec(project, slurm):
+def test_a_slurm_service_survives_a_reconciler_restart_and_supports_logs_and_exec(project, slurm):
     project.write(f"count = 2\n{SERVICE}")
     project.run("up", "-d", CUDA_VISIBLE_DEVICES="7")
     project.until_ready()
@@ -114,7 +114,7 @@ def test_a_slurm_service_survives_a_takeover_and_supports_logs_and_exec(project,
 
 
 @pytest.mark.server
-def test_a_slurm_node_shows_its_queue_reason_keeps_its_job_and_reports_scancel(project, slurm):
+def test_status_follows_a_slurm_job_from_waiting_in_the_queue_to_being_cancelled(project, slurm):
     first = blocker(slurm)
     project.write(SERVICE)
     project.start("up")
@@ -199,7 +199,7 @@ def test_the_slurm_example_runs_and_produces_outputs(project, repository):
 
 
 @pytest.mark.server
-def test_up_without_slurm_commands_suggests_a_login_node(project):
+def test_up_command_without_slurm_commands_suggests_a_login_node(project):
     project.write(JOB)
     (empty := project.folder / "empty").mkdir()
     (empty / "env").symlink_to("/usr/bin/env")
@@ -358,7 +358,7 @@ def test_two_hundred_queued_slurm_nodes_need_at_most_two_ssh_logins(project, slu
 
 
 @proof
-def test_up_command_works_inside_a_slurm_job_and_a_node_with_a_login_shell_can_run_module_load(
+def test_up_command_run_inside_a_slurm_job_submits_a_job_that_does_not_inherit_the_outer_jobs_gpus(
     project, slurm
 ):
     (slurm.home / ".bash_profile").write_text('module() { export LOADED="$2"; }\n')
@@ -422,7 +422,7 @@ def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
 
 
 @proof
-def test_a_queued_slurm_job_survives_the_endpoint_timeout_and_a_takeover(project, slurm):
+def test_a_queued_slurm_job_survives_the_endpoint_timeout_and_a_reconciler_restart(project, slurm):
     project.write(f"{SERVICE}\nsbatch = '--hold'", top='retry.endpoint_timeout = "15s"')
     project.start("up", "-d")
     job = project.until_waiting("JobHeldUser")[0]["machine"]

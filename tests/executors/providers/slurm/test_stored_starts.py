@@ -51,7 +51,9 @@ def test_a_slurm_job_queued_through_a_login_host_runs_without_the_reconciler(pro
     assert paths_under(slurm.home, "cr-*") == []
 
 
-def test_without_a_shared_disk_the_reconciler_starts_the_queued_job_and_reports_why(project, slurm):
+def test_without_a_shared_disk_a_queued_slurm_job_is_started_by_the_reconciler_with_a_notice(
+    project, slurm
+):
     # given a state directory that the cluster does not see
     queued(project, "")
 

@@ -47,7 +47,9 @@ def test_a_sweep_succeeds_by_avoiding_the_host_on_which_its_tasks_fail(user, lab
     assert len(tasks_on(broken)) <= 3
 
 
-def test_an_avoided_host_stays_avoided_after_a_takeover_until_the_hosts_resume_command(user, lab):
+def test_an_avoided_host_stays_avoided_after_a_reconciler_restart_until_the_hosts_resume_command(
+    user, lab
+):
     sweep(user, lab, 2, count=2, retries=2)
     user("up -d --keep")
     until(lambda: "gets no more jobs" in user("status"), "the host is named")

@@ -28,7 +28,7 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
     ],
     ids=["same", "renamed", "namesake", "another machine", "never seen", "another state_dir"],
 )
-def test_the_record_of_a_node_left_on_an_unreachable_host_applies_only_to_that_same_machine(
+def test_a_node_left_on_an_unreachable_host_is_listed_for_cleanup_only_on_the_same_machine(
     root, login, said, is_there
 ):
     Abandoned(GPU1).store("place", {}, root)
@@ -69,7 +69,7 @@ def test_an_abandoned_host_is_reported_and_cleaned_after_its_provider_is_removed
 @pytest.mark.server
 @pytest.mark.parametrize("verb", ["gc", *proofs("hosts", "down", "up --once")])
 @pytest.mark.parametrize("change", ["list", "state_dir", "alias"])
-def test_hosts_gc_down_and_up_handle_an_abandoned_host_no_longer_in_the_shape_file(
+def test_an_abandoned_host_that_returns_is_cleaned_up_even_if_the_shape_file_no_longer_lists_it(
     user, lab, verb, change
 ):
     host, mend = give_up(user, lab)

@@ -52,7 +52,7 @@ def test_a_host_keeps_its_state_folder_across_renames_and_a_clone_gets_its_own(
     assert [folder_of(**later), folder_of(**later), folder_of()] == [folder, folder, "host-gpu"]
 
 
-def test_a_host_reuses_an_older_releases_state_folder_only_if_its_hostname_a_node_or_its_boot_id_match(
+def test_a_host_reuses_a_state_folder_from_an_older_release_only_if_it_recognizes_the_folder_as_its_own(
     folder_of, tmp_path
 ):
     for name, boot in ("a", "0"), ("b", "0"), ("c", "1"), ("d", "0"):

@@ -169,7 +169,9 @@ def test_the_hosts_option_is_stored_only_for_a_group_that_selects_hosts(read):
         (group("w", 40, "gpu = 1\ntogether = true"), "", ""),
     ],
 )
-def test_validate_reports_unknown_host_selectors_and_too_few_slots(read, groups, faults, cautions):
+def test_validate_command_reports_unknown_host_selectors_and_too_few_slots(
+    read, groups, faults, cautions
+):
     loading = read(LAB, groups)
 
     for found, expected in (loading.faults, faults), (loading.cautions, cautions):

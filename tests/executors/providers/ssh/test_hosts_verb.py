@@ -97,7 +97,7 @@ def test_declaring_a_dead_host_gone_with_the_command_that_status_suggests_moves_
 
 
 @pytest.mark.server
-def test_up_command_works_after_down_is_stuck_on_a_dead_host_and_the_old_node_is_cleaned_later(
+def test_a_run_can_be_started_again_after_the_down_command_timed_out_on_an_unreachable_host(
     user, lab
 ):
     # given a `down` that waits for a host with unfetched outputs
@@ -141,9 +141,7 @@ def test_declaring_a_host_gone_without_a_reconciler_lets_down_finish(user, lab):
 
 
 @pytest.mark.server
-def test_the_replace_after_setting_applies_without_a_restart_and_moves_only_its_group_off_dead_hosts(
-    user, lab
-):
+def test_only_a_group_with_the_replace_after_setting_is_moved_off_an_unreachable_host(user, lab):
     hosts = up(user, lab, 3, {"early": workers(1), "safe": workers(1)}, "slots = 2")
     await_commands(hosts, [1, 1, 0])
     before = [host.processes("sleep") for host in hosts]

@@ -64,7 +64,9 @@ def mac(tmp_path):
 
 
 @pytest.mark.server
-def test_on_macos_a_background_ssh_job_survives_a_takeover_and_delivers_outputs(mac, lab, tmp_path):
+def test_on_macos_a_background_ssh_job_survives_a_reconciler_restart_and_delivers_outputs(
+    mac, lab, tmp_path
+):
     hosts = [lab.host().name, lab.host().name]
     mac.folder.mkdir()
     (mac.folder / "train.sh").write_text(TRAIN)
@@ -94,7 +96,7 @@ def test_on_macos_a_background_ssh_job_survives_a_takeover_and_delivers_outputs(
 
 
 @pytest.mark.server
-def test_on_macos_offers_up_and_conformance_work_with_vast(mac, tmp_path):
+def test_on_macos_a_job_and_a_conformance_check_run_on_vast(mac, tmp_path):
     with project_at_vast(tmp_path, speed=100) as project:
         project.write(f"image = 'pytorch/pytorch'\ncommand = 'date > model'\n{JOB}")
         mac.more = project.env
@@ -133,7 +135,7 @@ def test_on_macos_a_job_runs_in_a_docker_container(mac):
 
 
 @pytest.mark.process
-def test_on_macos_up_and_doctor_report_that_local_nodes_need_linux(mac):
+def test_on_macos_the_up_and_doctor_commands_report_that_local_nodes_need_linux(mac):
     mac.folder.mkdir()
     (mac.folder / "cluster.toml").write_text("[groups.a]\ncommand = 'true'")
 

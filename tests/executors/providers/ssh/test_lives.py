@@ -77,7 +77,9 @@ def provider(lab):
         yield made
 
 
-def test_remote_restarts_share_a_folder_receive_new_code_and_deliver_outputs(provider, tmp_path):
+def test_a_remote_command_restarted_with_new_code_keeps_the_files_that_earlier_starts_created(
+    provider, tmp_path
+):
     old = code.snapshot(write(tmp_path / "old", {"a": "1\n", "gone": ""}), tmp_path)
     new = code.snapshot(write(tmp_path / "new", {"a": "2\n"}), tmp_path)
     inputs = str(write(tmp_path / "prepare-0", {"data": "in\n"})), str(tmp_path / "none")
@@ -97,9 +99,7 @@ def test_remote_restarts_share_a_folder_receive_new_code_and_deliver_outputs(pro
     assert len(lines) == 1 and "(scrap); to keep such files, name them in `outputs`" in lines[0]
 
 
-def test_short_ssh_tasks_share_a_login_and_a_worker_process_that_is_replaced_if_killed(
-    lab, provider, tmp_path
-):
+def test_consecutive_ssh_tasks_reuse_one_worker_process_until_it_is_killed(lab, provider, tmp_path):
     host = lab.host()
     hosts, seen = provider(), []
 
@@ -184,7 +184,9 @@ def test_an_ssh_command_never_runs_twice_across_takeovers_disconnects_and_reboot
     assert_clean([host])
 
 
-def test_an_unreadable_snapshot_fails_only_that_start_of_an_ssh_command(lab, provider):
+def test_an_ssh_command_can_be_started_again_after_failing_on_an_unreadable_code_snapshot(
+    lab, provider
+):
     lab.host()
     job = Job(provider())
 
@@ -261,7 +263,7 @@ def test_fetching_a_random_output_tree_over_ssh_matches_rsync(lab, provider, tmp
     assert described(tmp_path / "w-0") == as_rsync_brings(work, tmp_path / "rsync")
 
 
-def test_a_fetch_resumed_after_a_takeover_transfers_only_the_missing_data(
+def test_a_fetch_resumed_after_a_reconciler_restart_transfers_only_the_missing_data(
     lab, provider, tmp_path, monkeypatch
 ):
     host, pieces, take = lab.host(), [], bulk.Bulk._take
@@ -331,7 +333,7 @@ def test_fetch_from_a_rented_machine_stays_retryable_until_an_unreadable_output_
     job.destroy()
 
 
-def test_an_unreachable_host_is_abandoned_after_its_command_stops_and_keeps_the_outputs(
+def test_outputs_of_a_node_abandoned_on_an_unreachable_host_are_kept_when_the_host_returns(
     clock, lab, provider, tmp_path, pings, monkeypatch
 ):
     monkeypatch.setattr(node, "RECONNECT_S", 0.1)
@@ -362,7 +364,7 @@ def test_an_unreachable_host_is_abandoned_after_its_command_stops_and_keeps_the_
 
 
 @pytest.mark.parametrize("is_rented", [False, True])
-def test_takeover_reports_an_unattended_remote_exit_and_counts_the_restart(
+def test_a_new_reconciler_reports_and_restarts_a_remote_service_that_exited_unattended(
     lab, provider, start, tmp_path, is_rented
 ):
     lab.host()

@@ -139,7 +139,9 @@ def test_draining_a_host_times_out_if_the_moved_service_does_not_start_again(use
 
 
 @pytest.mark.proof
-def test_up_waiting_for_a_drained_host_suggests_the_hosts_resume_command(user, lab, monkeypatch):
+def test_up_command_that_times_out_waiting_for_a_drained_host_suggests_resuming_the_host(
+    user, lab, monkeypatch
+):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)
     lab.host()
     write_project(user.folder, lab, {"w": workers(1)})

@@ -219,7 +219,7 @@ def test_ssh_nodes_end_when_the_reconciler_is_killed_and_the_next_run_cleans_up(
 
 
 @pytest.mark.server
-def test_a_close_without_a_drain_ends_the_nodes(monkeypatch, lab, start):
+def test_closing_a_cluster_without_draining_it_still_ends_its_ssh_nodes(monkeypatch, lab, start):
     monkeypatch.setattr(link, "HANG_UP_S", NEVER_S)
     host = lab.host()
     cluster = start(workers(1))

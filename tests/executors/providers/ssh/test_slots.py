@@ -96,7 +96,7 @@ def test_a_node_limited_only_by_gpus_does_not_count_against_host_slots(tmp_path)
 
 
 @pytest.mark.server
-def test_groups_without_a_host_selector_leave_selected_hosts_to_other_groups(lab, start):
+def test_a_group_that_can_run_on_any_host_avoids_the_hosts_that_another_group_requires(lab, start):
     lab.host(), lab.host()
     hosts = [SshHost("h0", slots=2, labels=("big",), address="fast.lab"), SshHost("h1", slots=3)]
 
@@ -124,7 +124,7 @@ def test_restarting_nodes_keep_their_slots_while_another_run_waits(lab, start):
 
 
 @pytest.mark.server
-def test_a_reserved_slot_survives_a_takeover_and_is_freed_when_its_node_is_removed(
+def test_a_reserved_slot_survives_a_reconciler_restart_and_is_freed_when_its_node_is_removed(
     lab, start, tmp_path
 ):
     host, kept_run = lab.host(), {"store": tmp_path / "run.json", "unattended": 600, "slots": 2}

@@ -34,7 +34,7 @@ def refusing(lab):
     return other
 
 
-def test_takeover_keeps_a_node_on_an_unreachable_host_without_copying_code_again(
+def test_a_new_reconciler_does_not_restart_a_node_whose_host_is_briefly_unreachable(
     lab, resume, tmp_path
 ):
     hosts, app = [lab.host(), lab.host()], tmp_path / "app"
@@ -53,7 +53,7 @@ def test_takeover_keeps_a_node_on_an_unreachable_host_without_copying_code_again
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
 
 
-def test_takeover_moves_a_node_whose_host_was_removed_from_the_list(lab, resume):
+def test_a_new_reconciler_moves_a_node_whose_host_was_removed_from_the_host_list(lab, resume):
     hosts = [lab.host(), lab.host()]
     leave(resume(workers(1)))
 
@@ -63,7 +63,7 @@ def test_takeover_moves_a_node_whose_host_was_removed_from_the_list(lab, resume)
     assert_clean(hosts[:1])
 
 
-def test_takeover_honors_the_previous_reconcilers_longer_timeouts_for_an_unreachable_node(
+def test_a_new_reconciler_waits_for_an_unreachable_node_as_long_as_the_previous_timeouts_require(
     lab, resume
 ):
     lab.host(), lab.host()
@@ -76,7 +76,7 @@ def test_takeover_honors_the_previous_reconcilers_longer_timeouts_for_an_unreach
     assert (status.nodes[0].until - status.at).total_seconds() > 600 + 1200
 
 
-def test_takeover_replaces_an_unreachable_node_only_after_its_command_has_stopped(
+def test_a_new_reconciler_replaces_an_unreachable_node_only_after_the_nodes_command_has_stopped(
     clock, lab, resume, tmp_path, pings
 ):
     hosts = [lab.host(), lab.host()]

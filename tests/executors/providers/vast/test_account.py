@@ -29,7 +29,7 @@ def rent_and_get_killed(project):
 
 
 @pytest.mark.process
-def test_the_vast_image_login_variable_is_required_by_up_but_not_by_down(project):
+def test_an_unset_registry_login_variable_prevents_starting_a_vast_run_but_not_stopping_it(project):
     project.env["LOGIN"] = "-u me -p the-token ghcr.io"
     project.write(JOB, provider="image_login = 'env:LOGIN'")
     rent_and_get_killed(project)
@@ -44,7 +44,7 @@ def test_the_vast_image_login_variable_is_required_by_up_but_not_by_down(project
 
 
 @pytest.mark.process
-def test_another_vast_account_blocks_takeover_and_down_until_the_rental_record_is_deleted(
+def test_down_command_with_another_vast_accounts_key_fails_until_the_local_rental_record_is_deleted(
     project, tmp_path
 ):
     project.write(JOB)
@@ -99,7 +99,9 @@ def test_a_deleted_vast_machine_is_recognized_as_gone_with_a_new_api_key_of_the_
     assert not [*tmp_path.glob("state/*/vast/*")]
 
 
-def test_a_restricted_vast_key_proves_the_same_account_by_listing_a_known_machine(fake):
+def test_a_restricted_vast_key_that_lists_one_known_machine_is_trusted_to_confirm_that_another_is_gone(
+    fake,
+):
     fake.restricted = [KEY, NEW]
     later, [gone, left] = taken_over(fake, account=1, count=2)
     fake.answer("DELETE", f"/api/v0/instances/{gone}/", {}, {}, KEY)
@@ -108,7 +110,9 @@ def test_a_restricted_vast_key_proves_the_same_account_by_listing_a_known_machin
     assert later.destroy(gone) and later.destroy(left)
 
 
-def test_the_renting_vast_key_needs_no_user_read_permission_and_is_not_stored(fake, tmp_path):
+def test_the_vast_key_that_rented_a_machine_can_confirm_it_is_gone_without_reading_the_account(
+    fake, tmp_path
+):
     fake.restricted = [KEY]
     machine = rent(machines_of(fake))
     fake.answer("DELETE", f"/api/v0/instances/{machine}/", {}, {}, KEY)

@@ -289,7 +289,7 @@ def test_the_registry_password_is_hidden_in_api_and_validation_errors(fake):
         ("apt", "", False),
     ],
 )
-def test_vast_boot_log_is_shown_when_login_fails_and_a_broken_sshd_releases_the_machine(
+def test_status_shows_the_boot_log_of_a_vast_machine_when_the_ssh_login_fails(
     fake, monkeypatch, line, then, is_fatal
 ):
     monkeypatch.setattr(logins, "LOG_S", 0.05)

@@ -77,7 +77,9 @@ def test_informal_gpu_model_names_map_to_vast_names(given, name):
         ({"gpu": "RTX 409"}, "check its spelling, or choose one of RTX 4090"),
     ],
 )  # fmt: skip
-def test_no_matching_vast_offer_names_the_most_restrictive_requirement(fake, vast, options, said):
+def test_the_error_for_an_empty_vast_search_names_the_most_restrictive_requirement(
+    fake, vast, options, said
+):
     errors = [error_of(vast.offers, shape(**options)) for _ in range(2)]
 
     assert all(said in str(error) and error.error.needs_user for error in errors)
@@ -117,7 +119,7 @@ def test_vast_offers_are_limited_to_nvidia_gpus_on_x86_unless_a_gpu_model_is_req
         ({"inet_up_cost": 0.04}, {"max_traffic_price": 0.05}),
     ],
 )
-def test_a_vast_offer_below_a_default_minimum_is_offered_once_the_setting_that_doctor_names_is_lowered(
+def test_a_vast_offer_below_a_default_minimum_is_excluded_until_the_minimum_is_lowered(
     fake, vast, lack, keys
 ):
     plain, lowered = (Group("w", provider="vast", image="a", command="a", **k) for k in ({}, keys))
@@ -134,7 +136,7 @@ def test_a_vast_offer_below_a_default_minimum_is_offered_once_the_setting_that_d
     ("lack", "said"),
     [({"inet_up": 9}, "the default floor min_up_mbps"), ({"dph_base": 9}, "can be met from $9")],
 )
-def test_a_failed_vast_search_names_the_limit_that_excludes_the_only_fit_among_many_cheaper_offers(
+def test_an_empty_vast_search_names_the_limit_that_excludes_the_only_offer_with_enough_gpus(
     fake, vast, lack, said
 ):
     fake.offers = [*(offer(n) for n in range(150)), offer(150, num_gpus=2, **lack)]
@@ -180,7 +182,7 @@ def test_a_rented_vast_machine_is_listed_with_its_tags_price_and_port_mappings(f
     assert [vast.destroy(machine.id), vast.destroy(machine.id), vast.list({})] == [True, True, []]
 
 
-def test_vast_rent_is_ambiguous_after_a_lost_reply_and_reports_a_taken_offer_as_gone(fake, vast):
+def test_repeating_a_vast_rental_whose_reply_was_lost_reports_the_offer_as_gone(fake, vast):
     order, fake.loses = Order("name", TAGS, ANY, vast.offers(ANY)[0]), {"create": 1}
 
     assert error_of(vast.rent, order).error.disposition is Disposition.AMBIGUOUS
@@ -511,7 +513,7 @@ def test_vast_group_keys_become_shape_fields_and_options():
         ('[providers.vast]\nurl = "console"', "an address without a path"),
     ],
 )
-def test_validate_rejects_invalid_or_unsupported_vast_settings(text, fault):
+def test_validate_command_rejects_invalid_or_unsupported_vast_settings(text, fault):
     assert fault in "".join(told(text))
 
 

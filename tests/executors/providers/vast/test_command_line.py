@@ -94,7 +94,9 @@ def test_an_outbid_machine_is_destroyed_and_replaced_on_another_host(project):
     assert "outbid" in project.said()
 
 
-def test_takeover_keeps_a_vast_machine_after_its_ssh_keys_are_lost(project, tmp_path):
+def test_a_new_reconciler_regains_access_to_a_vast_machine_after_the_ssh_keys_are_lost(
+    project, tmp_path
+):
     project.write(SERVICE, "unattended = '5m'")
     project.up()
     project.until(lambda: "| started" in project.said(), "the node runs")
@@ -233,7 +235,7 @@ def test_down_command_fetches_outputs_from_a_faulty_vast_machine_after_a_reconci
     assert not [*tmp_path.glob("state/**/address-*")]
 
 
-def test_an_expired_vast_login_fails_down_while_the_shutdown_timer_keeps_retrying(project):
+def test_down_command_fails_and_names_the_cause_while_the_vast_api_key_is_expired(project):
     # given a machine whose reconciler has died, and logins that have expired
     fake = project.fake
     fake.rack.pauses_uptime = True
@@ -277,7 +279,7 @@ def test_a_private_vast_image_with_python_in_a_venv_runs_and_its_registry_passwo
     assert not [path for path in files if token.encode() in path.read_bytes()]
 
 
-def test_a_wrong_registry_login_fails_up_after_a_single_rental(project):
+def test_up_command_with_a_wrong_registry_password_fails_after_renting_only_one_machine(project):
     project.env["LOGIN"], project.fake.image_login = "-u me -p wrong-token", "-u me -p right-token"
     job = "image = 'private/a'\nrestart = 'never'\ncommand = 'true'"
     project.write(job, provider="image_login = 'env:LOGIN'")

@@ -72,7 +72,7 @@ def machines_of(fake, rate_factor=1e9):
         ({"require_verified": True}, "500 501 502"),
     ],
 )
-def test_vast_offers_are_filtered_by_gpu_location_memory_host_and_verification(fake, keys, hosts):
+def test_vast_offers_are_filtered_by_each_machine_requirement_of_the_group(fake, keys, hosts):
     assert [one.host for one in machines_of(fake).offers(group(**keys).shape)] == hosts.split()
 
 
@@ -138,7 +138,7 @@ def test_scheduler_resource_options_reject_a_list_of_gpu_models():
         _ = options.resources
 
 
-def test_requested_gpu_memory_is_a_minimum_by_itself_but_must_match_when_a_model_is_also_named():
+def test_requested_gpu_memory_is_a_minimum_without_a_gpu_model_and_an_exact_size_with_a_model():
     assert [is_model("24GB", "A", mib) for mib in (16384, 23034, 81920)] == [False, True, True]
     assert not is_model("A100 40GB", "A100", 81920)
 

@@ -80,7 +80,9 @@ def test_an_unsuccessful_job_on_a_stopped_vast_machine_fails_and_keeps_its_outpu
     assert (project.folder / "outputs/worker-0/model").exists()
 
 
-def test_a_success_missed_by_a_paused_reconciler_counts_after_the_vast_machine_stops(project):
+def test_a_job_that_succeeds_while_the_reconciler_is_paused_is_collected_from_its_stopped_vast_machine(
+    project,
+):
     rental = start_job(project, f"restart = 'on-failure'\n{OUTPUTS}")
     project.process.send_signal(signal.SIGSTOP)
     for port in rental.ports.values():

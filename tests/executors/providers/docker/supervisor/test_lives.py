@@ -118,7 +118,7 @@ def test_a_job_that_ends_unattended_is_reported_and_fetched_from_its_stopped_con
     assert engine.containers() == []
 
 
-def test_a_killed_containers_command_is_reported_lost_and_a_container_with_unfetched_outputs_is_kept(
+def test_a_killed_container_with_unfetched_outputs_is_kept_when_its_node_is_destroyed(
     make, engine, warnings
 ):
     outputs = {"outputs": ("model",)}
@@ -374,7 +374,7 @@ def test_copying_code_into_a_container_is_refused_when_its_working_folder_is_mou
     assert tree(mounted) == {"a": "old"}
 
 
-def test_docker_takeover_of_a_service_recovers_its_code_version_and_exit_reason(
+def test_a_new_docker_provider_recovers_the_code_version_and_exit_reason_of_an_existing_service(
     make, engine, tmp_path
 ):
     app = write(tmp_path / "app", {"a": "hello\n"})

@@ -12,7 +12,7 @@ SHELLS = ["busybox", *(pytest.param(one, marks=pytest.mark.proof) for one in ("s
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_full_shared_memory_is_reported_and_cleared_of_all_but_setup_files_for_the_retry(
+def test_files_with_which_a_failed_command_filled_shared_memory_are_removed_before_the_retry(
     make, engine, shell
 ):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))

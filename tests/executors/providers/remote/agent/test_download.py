@@ -223,7 +223,7 @@ def test_incremental_fetch_hashes_a_file_modified_shortly_before_the_previous_fe
     assert (tmp_path / "out/2/model").samefile(tmp_path / "out/1/model")
 
 
-def test_incremental_fetch_keeps_the_previous_downloads_permissions_and_never_hard_links_distinct_files(
+def test_incremental_fetch_does_not_hard_link_files_that_changed_mode_or_are_no_longer_linked(
     machine, tmp_path
 ):
     write(machine.work, {"a": "1", "mode": "22"}).joinpath("mode").chmod(0o600)

@@ -54,7 +54,9 @@ def amend(cluster, **keys):
 
 
 @pytest.mark.parametrize("keys", [{}, {"count": 2, "together": True}])
-def test_restart_replaces_a_machine_that_can_never_start_but_keeps_a_queued_machine(pods, keys):
+def test_restart_command_replaces_a_machine_that_can_never_start_but_keeps_a_queued_machine(
+    pods, keys
+):
     pods.batch.is_holding, count = True, keys.get("count", 1)
     with pods.running("touch state", **keys) as cluster:
         await_waits(cluster, WaitKind.QUEUE, count)
@@ -112,7 +114,7 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, delivered_timeouts, be
     assert pods.starts() == ["x"]
 
 
-def test_a_running_jobs_other_files_are_saved_when_an_edit_leaves_its_summary_file_as_the_only_output(
+def test_undeclared_files_are_rescued_after_a_running_jobs_outputs_are_reduced_to_its_summary_file(
     pods,
 ):
     command = f"touch state m model; {WAITS}"

@@ -59,7 +59,7 @@ def test_a_keeper_resumed_from_suspension_waits_for_an_updated_wall_time_before_
     assert (was_near, wall_time.is_near) == (False, True)
 
 
-def test_wall_time_stops_of_services_are_staggered_and_unchanged_by_a_replacement():
+def test_services_with_the_same_wall_time_are_scheduled_to_stop_at_staggered_times():
     nodes = [type("Node", (), {"name": f"w-{n}"})() for n in range(5)]
     terms = dict.fromkeys(nodes[:4], Allocation(0, 1000, 10))
 
@@ -236,7 +236,7 @@ def test_outputs_and_last_log_lines_are_recovered_from_the_shared_disk_after_a_h
 
 
 @pytest.mark.process
-def test_gc_on_a_shared_disk_removes_only_stale_folders_keeps_outputs_and_kills_nothing(site):
+def test_gc_on_a_shared_disk_removes_a_stale_node_folder_but_keeps_its_outputs(site):
     succeed_unwatched(site)
     [place] = site.places.iterdir()
     site.batch.machines.clear()

@@ -50,7 +50,9 @@ def test_a_truncated_or_malformed_termination_message_yields_no_command_result(t
 
 
 @pytest.mark.process
-def test_an_unattended_success_releases_the_machine_and_takeover_reads_the_result_from_disk(jobs):
+def test_a_job_that_succeeds_unattended_releases_its_machine_and_a_new_reconciler_fetches_its_outputs(
+    jobs,
+):
     command = f"{WAITS}; echo 42 > state"
     jobs.leave(command, marks=1)
 
@@ -63,7 +65,9 @@ def test_an_unattended_success_releases_the_machine_and_takeover_reads_the_resul
 
 
 @pytest.mark.process
-def test_takeover_emits_no_failure_event_for_a_success_on_a_released_machine(jobs):
+def test_a_new_reconciler_emits_no_failure_event_for_a_succeeded_job_whose_machine_was_released(
+    jobs,
+):
     jobs.leave(WAITS, marks=1, outputs=None)
     jobs.go()
     jobs.batch.await_end("m0")
@@ -76,7 +80,7 @@ def test_takeover_emits_no_failure_event_for_a_success_on_a_released_machine(job
 
 @pytest.mark.process
 @pytest.mark.parametrize("keys", [{"retries": 1}, {"restart": "always", "retries": None}])
-def test_takeover_retries_a_command_that_failed_unattended_on_a_new_machine(jobs, keys):
+def test_a_new_reconciler_uses_a_new_machine_to_retry_a_command_that_failed_unattended(jobs, keys):
     command = f"{WAITS}; exit 3"
     jobs.leave(command, marks=1, **keys)
 
@@ -137,7 +141,7 @@ def test_a_machine_that_ends_before_running_the_command_does_not_use_up_a_retry(
 
 
 @pytest.mark.process
-def test_takeover_recognizes_a_jobs_success_after_its_pod_has_ended(pods):
+def test_a_new_reconciler_does_not_rerun_a_succeeded_job_whose_pod_has_ended(pods):
     pods.leave(WAITS, outputs=None)
 
     pods.go()
@@ -164,7 +168,7 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_stopped_by_the_unattended_timeo
 
 
 @pytest.mark.process
-def test_an_unattended_pod_with_no_output_files_ends_early_without_counting_as_a_try(pods):
+def test_an_unattended_pod_with_no_output_files_exits_without_waiting_for_the_fetch_timeout(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=HOUR)
 
@@ -176,7 +180,7 @@ def test_an_unattended_pod_with_no_output_files_ends_early_without_counting_as_a
 
 
 @pytest.mark.process
-def test_takeover_reports_outputs_as_lost_when_their_pod_has_ended(pods):
+def test_a_new_reconciler_reports_a_succeeded_jobs_outputs_as_lost_if_its_pod_has_ended(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=0.1)
 

@@ -62,7 +62,7 @@ def wait_kinds(cluster):
 
 
 @pytest.mark.slow
-def test_queued_nodes_are_not_resubmitted_after_a_scheduler_outage_and_a_takeover(
+def test_queued_nodes_are_not_resubmitted_after_a_scheduler_outage_and_a_reconciler_restart(
     monkeypatch, tmp_path, hasty
 ):
     clock = SteppedClock()
@@ -89,7 +89,7 @@ def test_queued_nodes_are_not_resubmitted_after_a_scheduler_outage_and_a_takeove
 
 
 @pytest.mark.slow
-def test_the_default_timeout_of_up_pauses_while_nodes_are_queued(tmp_path, hasty):
+def test_the_default_timeout_of_the_up_command_pauses_while_nodes_are_queued(tmp_path, hasty):
     scheduler, limit = Scheduler(tmp_path, is_full=True), timedelta(seconds=0.2)
     with running(scheduler, workers(1)) as cluster:
         until(lambda: waits(cluster) == IN_QUEUE, "it is queued")
@@ -100,7 +100,7 @@ def test_the_default_timeout_of_up_pauses_while_nodes_are_queued(tmp_path, hasty
         assert not default.has_just_passed(cluster)
 
 
-def test_a_machine_that_can_never_start_fails_up_and_is_not_resubmitted(
+def test_a_queued_machine_that_can_never_start_is_reported_as_an_error_and_is_not_resubmitted(
     tmp_path, hasty, monkeypatch
 ):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)

@@ -160,7 +160,7 @@ def test_the_rental_rate_limiter_gives_the_time_slots_of_deleted_nodes_to_the_no
     assert questions < 20 * 7
 
 
-def test_a_rental_postponed_as_too_expensive_leaves_its_offer_and_rate_limit_slot_to_the_next_node(
+def test_an_offer_that_one_node_cannot_afford_is_immediately_available_to_the_next_node(
     paused_clock,
 ):
     cloud = Seller(create=30)
@@ -306,7 +306,7 @@ def test_an_unknown_price_is_refused_under_a_budget(paused_clock):
 
 
 @pytest.mark.process
-def test_a_machine_costs_the_clouds_reported_current_rate_while_booting_and_full_price_once_reachable():
+def test_a_machine_is_charged_at_its_reduced_rate_while_booting_and_at_full_price_once_reachable():
     cloud, told = Seller(), Told()
     with providing(cloud, told) as provider:
         lease = rent(provider, 0)
@@ -320,7 +320,7 @@ def test_a_machine_costs_the_clouds_reported_current_rate_while_booting_and_full
 
 @pytest.mark.process
 @pytest.mark.parametrize("base", [object, Spending])
-def test_a_budget_tracker_with_the_older_interface_is_told_of_a_price_rise_and_the_machine_is_kept(
+def test_a_budget_tracker_that_implements_the_older_interface_is_still_notified_of_a_price_rise(
     base,
 ):
     class Released(base):
@@ -355,7 +355,7 @@ def test_an_older_plug_in_still_works_if_its_own_attributes_are_named_like_newer
     provider.close()
 
 
-def test_plug_in_proxy_forwards_prices_findings_and_errors_with_secrets_masked(paused_clock):
+def test_plug_in_proxy_masks_secrets_in_the_doctor_findings_and_errors_of_a_plug_in(paused_clock):
     cloud = Seller()
     cloud.diagnose = lambda groups: [Finding("key", "error", "sesame is wrong", "get another")]
 
@@ -415,7 +415,7 @@ def test_a_known_bad_host_is_rented_only_as_a_last_resort_when_the_group_has_no_
     assert cloud.orders == ["o1", "o1", "o0"]
 
 
-def test_a_plug_in_receives_the_avoided_hosts_only_through_create_avoiding():
+def test_a_plug_in_is_told_which_hosts_to_avoid_only_if_it_has_a_create_avoiding_method():
     plain, able, asked = Cloud(), Cloud(), []
     able.traits = Traits()
     able.create_avoiding = lambda *given: asked.append(given[3]) or able.create(*given[:3])

@@ -78,7 +78,7 @@ def test_the_node_supervisor_postpones_a_machines_shutdown_only_up_to_the_latest
     assert orders.read_text() == torn
 
 
-def test_a_finished_unfetched_job_brings_the_shutdown_forward_only_if_its_machine_can_power_itself_off(
+def test_a_machine_holding_unfetched_outputs_shuts_down_early_only_if_it_can_power_off_and_keep_them(
     tmp_path, monkeypatch
 ):
     orders, mark = tmp_path / "orders", tmp_path / "owed"

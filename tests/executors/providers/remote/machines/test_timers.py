@@ -82,7 +82,7 @@ def start(cloud, tmp_path):
     ],
     ids=["a service", "a job in the foreground", "a service with a limit", "a background job"],
 )
-def test_maximum_lifetime_of_an_abandoned_machine_follows_unattended_and_time_limit(
+def test_an_abandoned_machines_lifetime_is_computed_from_the_unattended_and_time_limit_settings(
     unattended, keys, seconds
 ):
     provider = MachinesProvider(Cloud(), unattended=unattended)
@@ -107,7 +107,7 @@ class Stopping(Cloud):
     ],
     ids=["a time limit", "only a budget", "spot", "no self_stop"],
 )
-def test_lifetime_and_disk_retention_of_an_unattended_jobs_machine_depend_on_whether_it_can_power_off(
+def test_the_machine_of_an_unattended_job_keeps_its_disk_only_if_it_can_power_itself_off(
     machines, keys, lasts, keeps_disk, after
 ):
     spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
@@ -192,7 +192,9 @@ def test_the_shutdown_timer_is_renewed_during_setup_and_after_a_reboot(cloud, st
 
 
 @pytest.mark.server
-def test_shutdown_deadlines_follow_the_budget_and_the_number_of_machines(cloud, start, monkeypatch):
+def test_shutdown_deadlines_are_recomputed_when_the_budget_or_the_number_of_machines_changes(
+    cloud, start, monkeypatch
+):
     monkeypatch.setattr(timers, "SHORTEN_S", DEADLINE_S)
     budget = Budget(total=200.0 * HOUR)
     cluster = start(shape(budget=budget), unattended=300 * HOUR)

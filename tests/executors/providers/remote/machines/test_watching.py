@@ -326,7 +326,7 @@ def test_a_job_that_ends_while_its_machine_is_offline_succeeds_when_the_machine_
 @pytest.mark.parametrize(
     "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 1000}], ids=str
 )
-def test_an_offline_machine_is_destroyed_if_it_costs_money_or_belongs_to_a_gang_or_its_fetch_times_out(
+def test_an_offline_machine_that_cannot_be_kept_for_its_outputs_is_destroyed_after_a_timeout(
     clock, tmp_path, hasty, terms
 ):
     with offline_job(tmp_path, **terms) as (cloud, _):
@@ -463,7 +463,9 @@ def test_if_all_nodes_vanish_from_the_listing_only_a_single_node_is_replaced_at_
 
 
 @pytest.mark.process
-def test_crashes_restarts_and_env_changes_reuse_the_rented_machine(tmp_path):
+def test_a_service_keeps_its_rented_machine_when_it_is_restarted_or_its_environment_changes(
+    tmp_path,
+):
     cloud, log = Cloud(), tmp_path / "log"
     log.touch()
     command = f"echo $WORD >> {log}; test $(wc -l < {log}) -ge 3 || exit 1; exec sleep 1000"
@@ -485,7 +487,7 @@ def test_crashes_restarts_and_env_changes_reuse_the_rented_machine(tmp_path):
 
 
 @pytest.mark.process
-def test_replacing_a_machine_after_an_exit_suggests_restart_on_same_machine():
+def test_replacing_a_machine_because_its_command_exited_warns_and_suggests_the_restart_on_setting():
     with running(Cloud(), workers(1, "exit 1")) as cluster:
         assert 'restart_on = "same-machine"' in first(cluster, EventKind.WARNING)
 

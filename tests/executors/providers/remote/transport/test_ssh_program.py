@@ -102,7 +102,7 @@ def test_nodes_survive_the_loss_of_a_control_master_when_a_new_master_is_opened(
 
 
 @pytest.mark.parametrize("has_own_login", [True, False])
-def test_a_hung_ssh_control_master_is_left_running_and_reported_unless_a_direct_login_works(
+def test_a_hung_ssh_control_master_is_bypassed_by_a_direct_login_or_else_reported(
     lab, start, monkeypatch, has_own_login
 ):
     monkeypatch.setattr(ssh_program, "MASTER_S", 0.5)
