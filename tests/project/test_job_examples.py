@@ -13,6 +13,7 @@ from tests.kits.documents import blocks, read
 GUIDES = "docs/guides/training.md", "docs/guides/sweeps.md"
 
 
+@pytest.mark.process
 def test_the_cluster_files_shown_in_the_job_guides_match_the_example_files(repository):
     files = [repository / "examples" / name / "cluster.toml" for name in ("train", "sweep")]
 
@@ -22,6 +23,7 @@ def test_the_cluster_files_shown_in_the_job_guides_match_the_example_files(repos
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 
+@pytest.mark.process
 def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(repository, monkeypatch):
     monkeypatch.setenv("STUDY", "/shared/study")
     page, recipes = "docs/guides/frameworks.md", repository / "examples" / "recipes"

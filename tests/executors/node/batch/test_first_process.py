@@ -199,6 +199,7 @@ def test_batch_entrypoint_tells_its_clients_of_sigterm_and_keeps_serving_until_t
     assert (first.wait(DEADLINE_S), first.stderr.read()) == (program.TERMINATED, b"")
 
 
+@pytest.mark.process
 @needs_root
 def test_batch_entrypoint_closes_a_connection_from_another_user(stack, name):
     first_process(stack, name)
@@ -211,6 +212,7 @@ def test_batch_entrypoint_closes_a_connection_from_another_user(stack, name):
     assert peer.recv(16) == b""
 
 
+@pytest.mark.process
 @needs_root
 def test_a_client_of_the_batch_entrypoint_sends_nothing_to_a_socket_owned_by_another_user(
     stack, name
