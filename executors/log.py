@@ -59,8 +59,8 @@ class Log:
     def __init__(self) -> None:
         self._messages = Backlog("log", _write_all, MESSAGES_MAX, _missing)
         self.first_sink_hides: tuple[str, ...] = ()
-        """The log levels that loguru's default sink accepts but does not display.  They are skipped
-        while no other sink exists.
+        """The log levels, such as DEBUG, that are filtered out of loguru's default output.  To save
+        time, such messages are dropped early unless another log sink was added.
         """
         # A forked process has no thread of ours, and its parent writes what waits.
         os.register_at_fork(after_in_child=self._messages.reset)

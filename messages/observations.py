@@ -40,9 +40,11 @@ class BootstrapObserved(Struct, frozen=True, gc=False, tag=True):
     last_stdout_seq: int | None = None
     last_stderr_seq: int | None = None
     marker: str | None = None
-    """Details from the node, such as the check that failed."""
+    """A note from the node about its startup, such as which of its checks has failed."""
     endpoint: Endpoint | UnsetType = UNSET
-    """The machine's real endpoint, if the machine was still queued when the session started."""
+    """The machine's address, if it became known only during startup.  For example, a queued Slurm
+    job has no address until it gets a host.
+    """
 
 
 @final

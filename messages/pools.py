@@ -23,7 +23,7 @@ class Place(Struct, frozen=True, gc=False, omit_defaults=True):
     """The assignment of a task to one of its group's reusable machines."""
 
     node: LogicalNodeId
-    """The id of the node that stands for the reusable machine."""
+    """The id of the placeholder node that owns the shared machine while tasks take turns on it."""
     attempt: NodeAttemptId
     lease_id: str
     """The provider's id of the reusable machine."""
@@ -32,7 +32,8 @@ class Place(Struct, frozen=True, gc=False, omit_defaults=True):
     machine is not billed a second time for the task.
     """
     is_later: bool = False
-    """Whether earlier tasks have run on this machine, and so have used up part of its time limit.
+    """Whether another task has used this machine before.  If so, this task gets less than the
+    machine's full time limit.
     """
     spoiled: str = ""
     """The reason why the task could not be cleaned off the machine, which must therefore be
@@ -53,7 +54,9 @@ class Turn(Struct, frozen=True, gc=False):
 
     task: AttemptIdentity
     digest: str
-    """The digest of the task's spec."""
+    """A hash of the task's configuration.  A new reconciler uses it to see whether the running task
+    is outdated.
+    """
     place: Place
 
 

@@ -66,7 +66,10 @@ class OurCluster:
 
 
 class Side(Protocol):
-    """The interface through which the benchmark measures a tool's cluster, which starts empty."""
+    """A cluster of one tool in the benchmark, such as Ray or Dask.
+
+    The benchmark calls these methods to start the nodes and to measure the tool's CPU time.
+    """
 
     def converge(self) -> float:
         """Start all nodes and return seconds of CPU time; call this only once."""

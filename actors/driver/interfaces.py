@@ -32,7 +32,10 @@ class Executor(Protocol):
 
 
 class DriverHost(Executor, Protocol):
-    """The interface that carries out a driver's outputs: operations, timers and events."""
+    """The interface through which the driver calls providers, sets timers and publishes events.
+
+    Real clusters, tests and replays each have their own implementation.
+    """
 
     def withdraw(self, operation: OperationId) -> bool:
         """Cancel an operation of a deleted node.
@@ -94,8 +97,8 @@ class BeforeDrain(Struct, frozen=True):
 
     desired: ExpandedShape
     nodes: Mapping[LogicalNodeId, ManagedNode]
-    """The state of the nodes just before the cluster began to shut down.  Nodes without a lifecycle
-    may be left out, since they have no results to report.
+    """The state of the nodes just before the cluster began to shut down.  Plain services may be
+    left out, since they have no results to report.
     """
     at: datetime
     status: ClusterStatus | None = None

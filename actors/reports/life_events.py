@@ -81,10 +81,10 @@ def _turn_news(slot: Place) -> News:
 
 
 def _is_reported(was: Ending | None, now: Ending) -> bool:
-    """Return whether a new report of a command's end repeats an earlier one, and so needs no event.
+    """Return whether the user has already been told why this command ended.
 
-    A repeat (`now`) gives the same cause as the earlier report (`was`).  It only adds that the
-    machine cannot run another command.
+    That is so if the new report, `now`, has the same cause as the earlier report, `was`, and only
+    adds that the machine cannot be used again.
     """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 

@@ -23,14 +23,17 @@ from cluster_reconciler.messages.uncoded import command_and_output
 FAILURES = frozenset({EventKind.FAILED, EventKind.RETRY, EventKind.WARNING})
 _READY, _REAPED = EventKind.READY, EventKind.REAPED
 COUNTED = FAILURES | {_READY, _REAPED}
-"""The event kinds that affect how later failures are logged, and so are tracked at any log level.
+"""The event kinds needed to count a node's repeated failures, as in "(seen 3 times)".  They are
+counted even if the log level hides them.
 """
 _TRANSITIONS = frozenset({EventKind.CONVERGED, EventKind.DIVERGED})
 """The event kinds for a cluster that reaches or leaves its desired state.  Their logging is
 rate-limited, because a crashing node makes them alternate.
 """
 _UNFOLDED = frozenset({EventKind.REFUSED, EventKind.OUTPUT})
-"""The event kinds that are never suppressed as repeats, because they are logged at DEBUG."""
+"""The event kinds that are logged every time, even if they repeat.  They appear only at the DEBUG
+level, so they cannot flood a normal log.
+"""
 
 VARIETY_MAX = 8
 """The maximum number of different failures per node for which the log counts repeats separately."""
@@ -47,7 +50,9 @@ codes and HTTP codes are too short to match.
 """
 
 REPEATED_MAX = 200
-"""The length, in characters, to which a repeated failure's text is cut."""
+"""The most characters of an error message to log when the error repeats.  The first occurrence is
+logged in full.
+"""
 
 
 class _Seen(Struct):
@@ -61,7 +66,11 @@ class _Seen(Struct):
 
 
 class Echoes:
-    """Recognises a node's failed call that only repeats a warning about the whole cluster."""
+    """Detects retry messages that only repeat an earlier warning, so that they can be hidden.
+
+    For example, after a warning that the provider is unreachable, each node may retry with that
+    same error.
+    """
 
     def __init__(self) -> None:
         self._warnings: deque[str] = deque(maxlen=VARIETY_MAX)

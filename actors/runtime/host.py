@@ -47,7 +47,9 @@ class PassNews:
         self.generation = 0
         self.converged = False
         self.may_have_finished = threading.Event()
-        """An event that is set when the last job ends.  Waiters clear it and check the status."""
+        """Wakes the threads that wait for all jobs to end.  A woken thread clears this event, and
+        reads the cluster's status to confirm that the jobs have ended.
+        """
         self.death: str | None = None
         self.closed = False
 
@@ -132,10 +134,10 @@ class RuntimeHost:
             self._timers.schedule("deadline", moment, self._deadline_has_come)
 
     def _deadline_has_come(self) -> None:
-        """Send the driver a `DeadlineDue` message.  This runs in the timer thread.
+        """Tell the driver that its timer has expired.  This runs in the timer thread.
 
-        A concurrent `wake_at` call for the same time may set no timer.  That is harmless, because
-        the driver calls `wake_at` again after this message.
+        No lock is needed.  A race with `wake_at` may leave the timer unset, but the driver sets it
+        again after handling this message.
         """
         self._woken_at = None
         self.tell_driver(DeadlineDue())

@@ -23,8 +23,10 @@ have a separate buffer of the same size.
 PAST_MAX = 1_000
 """How many past events, and how many lines of output, are kept for future subscribers."""
 EARLY, EARLY_MAX = timedelta(seconds=3), 500_000
-"""The duration and line limit of the buffer that holds node output at startup, until a consumer
-registers with `tap_output`.  Nodes that were already running can send output before then.
+"""How long node output is buffered at startup (`EARLY`), and how many lines (`EARLY_MAX`).
+
+After a takeover, running nodes may print before anyone has called `tap_output` to read their
+output.  The buffer saves those lines.
 """
 GATHER_S, GATHER_MAX = 0.05, 200
 """The limits for batching events to a subscriber: a batch is delivered after this many seconds, or
@@ -146,7 +148,10 @@ def _read_gathered(reader: "Reader") -> Iterator[ClusterEvent]:
 
 
 class _Lane:
-    """A bounded queue of either output lines or other events, with their sequence numbers."""
+    """A queue of one subscriber's unread events, which drops the oldest when it is full.
+
+    Output lines get a queue of their own, so that heavy output cannot push out other events.
+    """
 
     def __init__(self, capacity: int, dropped: str, step: Step = Step.OTHER) -> None:
         self.events: deque[tuple[int, ClusterEvent]] = deque(maxlen=capacity)

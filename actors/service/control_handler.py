@@ -268,11 +268,10 @@ class ControlHandler:
             self._down()
 
     def _is_stuck(self) -> bool:
-        """Return whether the shutdown keeps failing to remove rented machines, and is not
-        downloading outputs.
+        """Return whether the shutdown is stuck because rented machines cannot be removed.
 
-        If so, a new reconciler may do better.  Unreachable SSH hosts do not count, because a new
-        reconciler would only wait for them again.
+        A new reconciler may then do better.  Downloading outputs does not count as being stuck.
+        Nor does waiting for an unreachable SSH host, since a new reconciler would have to wait too.
         """
         latest = self._latest.copy().values()
         record = self._run.record

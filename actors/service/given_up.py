@@ -84,12 +84,12 @@ class Search:
                 self.kept.update(try_hosts(self._untried()))
 
     def unchecked(self) -> list[Unchecked]:
-        """Return warnings about nodes that were abandoned on unreachable hosts and may still be
-        running.
+        """Return warnings that abandoned nodes may still be running on unreachable hosts.
 
-        Nodes that one of the run's providers reports itself are left out.  For an unnamed run the
-        warnings are informational, because unnamed runs share an id and the nodes may be another
-        project's.
+        A node is skipped if a provider already warns about it.
+
+        If the run has no name, the warnings are only informational.  Unnamed runs share an id, so
+        the nodes may belong to another project.
         """
         nodes = given_up(self._run_id)
         others = (node for node in nodes if not any(p.owns(node) for p in self._providers))

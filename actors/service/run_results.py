@@ -154,11 +154,10 @@ def _losses(before: Nodes, last: Nodes) -> Iterator[tuple[LogicalNodeId, str]]:
 
 
 def _with_losses(status: RunStatus, reasons: Mapping[LogicalNodeId, str]) -> RunStatus:
-    """Record in the status that these nodes' outputs were lost, and mark those that had succeeded
-    as failed.
+    """Return the status with a "lost outputs" message for each node in `reasons`.
 
-    This works on the status alone, because the saved node states may be incomplete if the
-    reconciler was killed during shutdown.
+    A successful job whose outputs were lost becomes a failed job.  The saved node states are not
+    consulted, because a killed reconciler may have left them incomplete.
     """
     texts: dict[str, str] = {name: lost_outputs(reason) for name, reason in reasons.items()}
     views = (

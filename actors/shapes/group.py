@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     class _Keys(GroupKeys, KindKeys): ...
 
     class Group(RunNodeGroupSpec, frozen=True):
-        """A group with the keys, defaults and checks of `[groups.NAME]` in a shape file."""
+        """Defines a group of nodes in Python, as `[groups.NAME]` does in a shape file."""
 
         def __init__(self, name: str, **keys: Unpack[_Keys]) -> None: ...
 

@@ -22,7 +22,9 @@ class _Worker:
 
     def __init__(self) -> None:
         self.number = 0
-        """The sequence number of the current piece of work."""
+        """The sequence number of the simulated call that this thread runs.  Calls that are due at
+        the same time resume in this order.
+        """
         self.work: Callable[[], object] | None = None
         """The function to run next, or None to end the thread."""
         self.until: datetime | None = None
@@ -53,7 +55,8 @@ class _Worker:
 
 
 _current = threading.local()
-"""Thread-local storage whose `worker` attribute is the current thread's worker."""
+"""Holds each thread's own `_Worker` object, so that `pause` knows which simulated call to suspend.
+"""
 
 
 def _end(idle: list[_Worker]) -> None:

@@ -30,7 +30,7 @@ class Witness(Protocol):
 
 
 class _Listing:
-    """A `Witness` that learns which machines exist from the provider's `list_leases`."""
+    """Tells a test which machines really exist, by asking the provider.  Implements `Witness`."""
 
     def __init__(self, provider: Provider, run_id: RunId) -> None:
         self._provider = provider

@@ -70,7 +70,8 @@ class Unlike(Struct, frozen=True):
     field: str = ""
     """The name of what differs: a node's field, or a name such as `plan.requeue_at` or `calls`."""
     expected: str = ""
-    """The differing field's value in the recorded run, or empty if the trace has only a checksum.
+    """The value that the original run had, and that the replay failed to reproduce.  It is empty if
+    the trace stores only a checksum.
     """
     found: str = ""
     """The differing field's value in the replay."""

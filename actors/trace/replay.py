@@ -62,7 +62,9 @@ class OperationStep(Struct, frozen=True, gc=False):
     """One step in an operation's history, such as its dispatch or its answer."""
 
     what: str
-    """The kind of step: `dispatched`, `answered`, `expired` or `withdrawn`."""
+    """The thing that happened to the provider call: `dispatched` (sent), `answered`, `expired`
+    (timed out) or `withdrawn` (cancelled).
+    """
     effect: PlannedEffect
     seconds: float | None = None
     """The seconds since the operation was dispatched."""
@@ -80,7 +82,7 @@ class Replayed(Struct, frozen=True):
     changes: tuple[NodeChange, ...] = ()
     """The nodes that changed, sorted by id."""
     raised: str | None = None
-    """The exception that the driver raised."""
+    """The text of the exception that the driver raised while replaying this trace line, if any."""
 
 
 class Replay:

@@ -18,7 +18,9 @@ CONNECTIONS_MAX = 128
 STRANGER_S = 10.0
 """The seconds that a connection to the dashboard may stay open without sending the access token."""
 OWNER_S = 120.0
-"""The seconds that an authenticated connection may stay open after its last request began."""
+"""The seconds after its latest request at which a logged-in browser's connection to the dashboard
+is closed.
+"""
 
 HEADERS = {
     "Content-Security-Policy": (

@@ -84,11 +84,11 @@ def fold_session(
 
 
 def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Apply the startup reports that were buffered until the provider confirmed the start of the
-    node's command.
+    """Update the node with the startup reports that arrived too early to be handled.
 
-    A report that the node has joined the cluster is applied first, so that the order of arrival
-    cannot fail a node that has joined.
+    A node may report before its provider has confirmed the start.  Such reports wait in
+    `node.kept`.  A "joined" report is applied first, so that the order of arrival cannot fail a
+    node that has joined.
     """
     kept = [seen for seen in node.kept if seen.session_id == node.active_bootstrap]
     kept.sort(key=_fold_order)

@@ -36,7 +36,11 @@ from cluster_reconciler.messages.spec_changes import SpecChange, change_between,
 
 
 class Condition(Enum):
-    """A property of a node that is counted for each group, such as having a machine."""
+    """A yes-or-no fact about a node, such as "has a machine" or "has succeeded".
+
+    Decisions about a group count these facts.  For example, a gang starts only when all its nodes
+    are PREPARED.
+    """
 
     __hash__ = object.__hash__  # `Enum.__hash__` is slow, and each event needs dozens of hashes.
 
@@ -53,27 +57,27 @@ class Condition(Enum):
     whose `matrix` row was removed.
     """
     UNSETTLED = auto()
-    """The node keeps the cluster from being converged."""
+    """The node has not reached its desired state.  For example, it is still starting or stopping.
+    """
     OUTDATED = auto()
     BUSY = auto()
     """The node's command or setup may be running."""
     IN_STEP = auto()
-    """The node gives its gang no reason to restart: its command is running, has succeeded, or may
-    have finished on a machine that is now switched off.
+    """The gang member needs no restart, because its command is running or has succeeded.
+
+    A member on a powered-off machine counts too if its command may have finished there.
     """
     DONE = auto()
     """The gang member's command has succeeded, and none of its processes is left."""
     MAY_BE_DONE = auto()
-    """The gang member's command has succeeded, or may yet turn out to have succeeded because its
-    end is not confirmed.
-    """
+    """The gang member's command has succeeded, or its result is not known yet."""
     PREPARED = auto()
     """The node's machine is set up and idle, so its command could start now."""
     EXHAUSTED = auto()
     """The gang member has used up its tries."""
     OVERDRAWN = auto()
-    """The gang member has failed more often than its limit on tries.  Not counting one failure, as
-    after a preemption, would still leave it without a retry.
+    """The gang member has exceeded its limit on tries, as with 4 tries out of 3.  It cannot retry
+    even if its latest failure is forgiven as a preemption.
     """
     HAS_PROGRESS = auto()
     WAS_PREEMPTED = auto()
@@ -94,15 +98,17 @@ class Condition(Enum):
     in time.
     """
     KEEPS = auto()
-    """The gang member keeps its machine even if the gang stays incomplete.  Its command has run
-    there, and the machine is the user's own, so it may hold the only copy of some files.
+    """The gang member keeps its machine, however long the other members wait for theirs.
+
+    This applies to the user's own machines once the command has run there.  Releasing one could
+    delete the only copy of the command's files.
     """
     LACKS = auto()
     """The gang member has no usable machine, or is queued for one."""
     MAY_HOLD = auto()
     """It is not yet known whether the gang member has a usable machine."""
     LEAVES = auto()
-    """The gang member has no usable machine, and its old machine is not gone yet."""
+    """The gang member is waiting for its old machine to be removed."""
     PAYS = auto()
     """The gang member holds a machine that costs money."""
     HAS_FILES = auto()
@@ -110,14 +116,11 @@ class Condition(Enum):
     POOLED = auto()
     """The node is a task that uses, or waits for, one of its group's reusable machines."""
     WARM = auto()
-    """The node stands for a machine that tasks reuse, and that machine's setup has succeeded."""
+    """This machine of a `reuse` pool has completed its setup successfully."""
     GOES = auto()
-    """The node stands for a machine that tasks reuse, and that machine is being given up, so it
-    takes no further task.
-    """
+    """This machine of a `reuse` pool is being released, so it takes no more tasks."""
     UNACCOUNTED = auto()
-    """The node stands for a machine that tasks reuse, and that machine may be running a task that
-    the state file does not record.
+    """This machine of a `reuse` pool may be busy with a task that is missing from the state file.
     """
 
 
@@ -134,10 +137,10 @@ class GangStep(Enum):
     """
     START = auto()
     STOP = auto()
-    """The commands of all gang members are stopped, and none starts again for now.
+    """Stop the commands of all gang members, without preparing a restart.
 
-    Either the gang has no retry left, or stopping may reveal that all commands had already
-    succeeded.
+    This step is taken when the gang has no retry left.  It is also taken when all commands may
+    already have succeeded, since stopping them reveals their results.
     """
     FAIL = auto()
     SUCCEED = auto()
@@ -225,14 +228,16 @@ class Groups:
         self._group: dict[LogicalNodeId, NodeGroupId] = {}
         self._desired: ExpandedShape | None = None
         self._seen: dict[LogicalNodeId, ManagedNode] = {}
-        """The last evaluated value of each node, so that an unchanged node can be skipped.
+        """Each node's state when it was last counted, so that unchanged nodes can be skipped.
 
-        Only nodes whose conditions depend on nothing but that value and `_desired` are here.
+        Nodes that depend on other nodes, such as gang members, are never skipped and are not stored
+        here.
         """
         self._needy: set[NodeGroupId] = set()
         """The groups in which a node needs a machine."""
         self.pooled: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
-        """For each group with `reuse`, the tasks that use or wait for one of its reusable machines.
+        """Maps each group with `reuse` to its tasks that have a pool machine or are waiting for
+        one.
         """
         self.total: Counter[Condition] = Counter()
         self.changed: set[NodeGroupId] = set()

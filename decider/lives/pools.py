@@ -36,10 +36,10 @@ _Conditions = frozenset[Condition]
 
 
 class Pool(Struct, frozen=True, gc=False):
-    """The assignment of a group's tasks to its pool of reusable machines, computed anew for each
-    plan.
+    """Says which task gets which machine in a group whose tasks share machines (`reuse`).
 
-    The work to compute it grows with `parallel`, not with the number of tasks.
+    It is recomputed for each plan.  That is cheap even with many tasks, because the cost grows only
+    with `parallel`.
     """
 
     tasks: dict[LogicalNodeId, ManagedNode]
@@ -51,8 +51,8 @@ class Pool(Struct, frozen=True, gc=False):
     upcoming tasks.
     """
     refused: frozenset[LogicalNodeId] = frozenset()
-    """The node ids of the pool's free machines that no waiting task can use, because those tasks
-    have failed on the same hosts.
+    """The ids of the free machines that all waiting tasks avoid.  A task avoids a machine whose
+    host it has already failed on.
     """
 
     @classmethod
@@ -143,9 +143,9 @@ def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[Logica
 def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
     """Return whether the task may run on this reusable machine.
 
-    A task that is retried because a host looked faulty avoids the hosts on which it has failed.
-    But the task accepts any machine that was created while it waited.  If such a machine is on an
-    avoided host, the provider had no other host.
+    After a suspected host fault, a task avoids the hosts on which it has failed.  Machines created
+    since the task began to wait are always accepted, because the provider has already tried to put
+    them on another host.
     """
     life = task.life or Life()
     failed = (setback.host for setback in life.setbacks if life.returned)

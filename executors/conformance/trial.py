@@ -90,9 +90,13 @@ class Trial:
         self.lives: dict[AttemptIdentity, tuple[Lease, int]] = {}
         """For each machine, its lease and the sequence number of the last command started on it."""
         self.made = subject.make()
-        """The first `Provider` or `Machines` object, exactly as the fixture created it."""
+        """The plug-in under test, as the test fixture first returned it: a `Provider` or a
+        `Machines` object.
+        """
         self.provider = _as_provider(self.made)
-        """The provider object that currently gets the trial's calls."""
+        """The provider under test.  A conformance check may replace it with a new instance, to
+        simulate a restart of the reconciler.
+        """
         hint = "; list must answer each machine with all the tags that create got, in any object"
         self._hint = "" if self.made is self.provider else hint
         self.open = [self.provider]

@@ -407,9 +407,11 @@ def _run_and_words(
 ) -> tuple[Run, list[str]]:
     """Return the run that the command line selects, and the remaining positional arguments.
 
-    Between `least` and `most` arguments must remain.  If there are more, the first argument is the
-    run's name.  A first argument that matches a run's name also selects that run, unless the
-    current project has a node or group of that name.
+    For example, `restart demo worker-1` gives the run `demo` and `["worker-1"]`.  Between `least`
+    and `most` arguments must remain.
+
+    The first argument names the run if there would otherwise be too many.  It also does so if a run
+    has that name and no node or group of the current project does.
 
     `ended` and `results` are passed to `find_run`.
     """

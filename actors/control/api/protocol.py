@@ -101,7 +101,9 @@ class Again(_Message, frozen=True):
     file: str
     only_failed: bool
     variables: str
-    """A hash of the client's values for the environment variables that the shape file refers to."""
+    """A hash of the environment variables that the shape file uses, as set in the user's shell.
+    The reconciler uses it to notice that its own values differ.
+    """
 
 
 class Stop(_Message, frozen=True):
@@ -121,8 +123,8 @@ class Down(_Message, frozen=True):
 
     abandon_outputs: bool = False
     replaces: bool = False
-    """Whether the reconciler may exit without answering if it is stuck removing machines, so that
-    the client can start a new reconciler to finish the shutdown.
+    """Whether the client will start a new reconciler if this one keeps failing to remove machines.
+    The stuck reconciler may then exit without answering.
     """
     only_idle: bool = False
     """Whether to refuse the request unless the run's jobs have ended and its machines are idle."""

@@ -218,7 +218,9 @@ class NodeView(Struct, frozen=True, gc=False):
     wait_kind: str | None = None
     """The machine-readable form of `waits_for`: a value of `WaitKind`, or None without a wait."""
     origin: str | None = None
-    """The unique id of the download that produced the node's output folder."""
+    """The id with which the node's output folder was marked when it was fetched.  It is used to
+    find the folder after a move to `earlier/`.
+    """
     code: str | None = None
     """A hash of the source files that were copied to the node (the group's `copy` folder)."""
     command_digest: str | None = None
@@ -363,8 +365,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     supply machines.
     """
     silent_hosts: tuple[str, ...] | None = None
-    """The warnings about unreachable hosts that nodes are waiting for.  They are also in
-    `warnings`.  The value is None if the reconciler does not list them separately.
+    """The entries of `warnings` that say that nodes are waiting for an unreachable host.  It is
+    None if the reconciler did not report this field.
     """
     outdated: tuple[str, ...] = ()
     """The names of the jobs whose rerun, requested by `apply` or `restart`, was still pending when

@@ -21,7 +21,9 @@ class Failures:
         self._ends: Counter[tuple[str, str]] = Counter()
         self._refusals: Counter[tuple[str, str]] = Counter()
         self._machines: dict[str, int | None] = {}
-        """Maps each node to its latest attempt that got a machine."""
+        """The number of each node's latest attempt that got a machine.  A retry in any other
+        attempt counts as a failure to get a machine.
+        """
 
     def why_give_up(self, event: ClusterEvent | RunEvent) -> str | None:
         """Count the event.  Return a message if its node has now failed too often, or else None."""

@@ -28,7 +28,8 @@ LAPTOP_RUN_IDS: set[int] = set()
 a controller host, so that `gc` there leaves those runs alone.
 """
 MIRROR_LOCKS = ExitStack()
-"""The locks that keep a controller's copy of the project unchanged until the reconciler reads it.
+"""The file locks on the project files that were uploaded to the controller host.  They keep a
+second upload from changing the files before the reconciler has read them.
 """
 
 
@@ -48,14 +49,17 @@ class Controlled(Struct, frozen=True):
     starts a separate run.
     """
     run_ids: tuple[int, ...] = ()
-    """The run's numeric ids, as computed on the user's machine.  The controller host computes the
-    same ids if the shape file sets `owner`.
+    """The numeric ids of the run, kept so that this computer can recognise the run's machines.
+
+    The ids are computed locally.  They match the controller's if the shape file sets `owner`.
     """
     outputs: tuple[str, ...] = ()
     variables: tuple[str, ...] = ()
     secret_files: dict[str, str] = {}
-    """Maps the local path of each secret file to the path as the shape file spells it, such as
-    `~/key`.  The value is empty if the shape file uses a relative path.
+    """The secret files to send to the controller host.
+
+    Each full path maps to its spelling in the shape file, as in `{"/home/me/key": "~/key"}`.  A
+    relative spelling is stored as "".
     """
     extras: tuple[str, ...] = ("dashboard", "metrics")
     plug_ins: tuple[str, ...] = ()

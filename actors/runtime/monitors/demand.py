@@ -14,9 +14,10 @@ from cluster_reconciler.messages.pools import is_pool
 
 
 class RunDemand:
-    """Tells providers with a fixed set of hosts which nodes need capacity reserved on them.
+    """Tells a provider which nodes the run needs, so that it can reserve host slots for them.
 
-    This implements `executors.fleet.Demand`.
+    This is for providers with a fixed list of hosts, such as `ssh`.  It implements
+    `executors.fleet.Demand`.
     """
 
     def __init__(
@@ -64,12 +65,11 @@ class RunDemand:
         return is_due and not self._is_queued(managed, group)
 
     def _is_done(self, job: RunNodeGroupSpec) -> bool:
-        """Return whether the job has succeeded, which means that the groups after it need hosts
-        now.
+        """Return whether the job has succeeded, so that the groups that wait for it need hosts.
 
-        Only recorded results count, since only they start later groups.  Failed tasks that the user
-        has stopped are ignored.  The job may still hold its machines, so that their capacity can be
-        reserved for the later groups.
+        Each task must have a recorded success, except failed tasks that the user has stopped.  The
+        job's machines need not be gone yet.  That way, their slots can be reserved for the waiting
+        groups.
         """
         stopped = self._desired().stopped
         others = [node for node in self._members(job) if _outcome(node) is not JobResult.SUCCEEDED]

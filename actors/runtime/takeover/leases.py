@@ -68,7 +68,9 @@ class Takeover(Struct, frozen=True):
     """The first attempt number to use.  It is higher than that of any existing machine of the run.
     """
     leftovers: tuple[ListedLease, ...]
-    """All leases of this run that the providers listed at the start."""
+    """The run's machines that already existed when this reconciler started, as the providers listed
+    them.
+    """
     remaining: tuple[ListedLease, ...]
     """The machines that an earlier reconciler left, and that were neither destroyed nor taken over.
     """

@@ -199,11 +199,10 @@ def _per_hour(price: float | None) -> str:
 
 
 def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
-    """Return the run's saved state, with each rented machine that its provider no longer lists as
-    alive marked as `ending`.
+    """Ask the providers which rented machines still exist, and return the updated run state.
 
-    If a provider cannot be asked, its machines are left as saved.  A machine that has powered off
-    to keep a job's results counts as alive.
+    Machines that have ended are marked as `ending`.  A machine that has powered off to keep a job's
+    results has not ended.  If a provider cannot be asked, its machines are left unchanged.
     """
     run_id = stored.shape.run_id
     rented = {stored.spec_of(attempt).provider for attempt in stored.attempts if attempt.bill}

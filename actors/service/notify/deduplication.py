@@ -70,11 +70,10 @@ class Deduplicator(Struct):
                 yield alert, {event: suppressed} if suppressed else {}
 
     def passed_last(self, alerts: Iterable[Alert]) -> Passed:
-        """Yield the alerts that were not sent yet, ignoring rate limits because the run or its jobs
-        have ended.
+        """Yield the final alerts to send when the run or its jobs have ended.
 
-        The first alert comes with the counts of all occurrences that rate limiting suppressed
-        earlier.
+        Duplicates are skipped, but rate limits do not apply.  The first alert also says how many
+        earlier alerts the rate limits have suppressed.
         """
         for alert in alerts:
             if self._news(alert):

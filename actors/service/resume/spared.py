@@ -38,11 +38,13 @@ and parameter values, because such a task's name can change.
 def with_spared(
     runs: Sequence[RunFolder], results: RunStatus, shape: ClusterShape
 ) -> tuple[RunStatus, dict[str, RunFolder]]:
-    """Add the jobs that succeeded in older runs, and need no rerun, to the latest run's results.
+    """Add older runs' successful jobs to `results`, so that those jobs are not run again.
 
-    `runs` is latest first.  Return the merged results, and a map from each added job to its run.
-    An added job keeps its node name, because its output folder has that name.  It replaces any job
-    with the same name or `matrix` values.
+    `runs` lists the runs, latest first.  Return the merged results, and the run that each added job
+    came from.
+
+    An added job keeps its node name, which is also the name of its output folder.  Any job in
+    `results` with the same name or `matrix` values is dropped.
     """
     taken: set[_Task] = set()
     sources: dict[str, RunFolder] = {}

@@ -42,8 +42,10 @@ _DECISIVE = (
     "group_id",
     "matrix",
 )
-"""The keys that must be valid before conflicts are checked.  An invalid key looks as if it were
-left out, which would cause false conflicts.
+"""The shape file keys that must be valid before job settings are checked against each other.
+
+For example, a mistyped `restart` value is read as unset, which would cause misleading errors about
+other keys.
 """
 
 SHARED_FOLDER = "all nodes run in one folder, so outputs with the same name overwrite each other"
@@ -91,12 +93,13 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 def judge_output_folders(
     document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
 ) -> None:
-    """Check that each group's `outputs_to` folder is writable, and that downloads into it would not
-    move any group's `workdir`.
+    """Check that each group's outputs can safely be downloaded to its `outputs_to` folder.
 
-    An unwritable folder gives a notice, or an error if the flag `refuses` is set.  A file in place
-    of the folder gives an error.  If the run already exists (`is_stored()`), all errors become
-    notices, so that the run can still be taken over or ended.
+    The download must not move a `workdir`, and `outputs_to` must not be a file.  An unwritable
+    folder is an error if `refuses` is set, and otherwise a notice.
+
+    A run that already exists (`is_stored()`) gets only notices, so that it can still be taken over
+    or ended.
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
@@ -131,13 +134,14 @@ def judge_output_folders(
 def _judge_moved_workdir(
     document: Document, checked: Checked, path: Path, is_stored: Callable[[], bool]
 ) -> None:
-    """Report a group's `workdir` if it is inside an output folder that the run moves or deletes.
+    """Report a group's `workdir` if fetching a job's files could move or delete that folder.
 
-    A `workdir` among old checkpoints is an error, because those are deleted.  A `workdir` among old
-    outputs gets a notice, because those are only moved to `earlier/`.  The notice becomes an error
-    if other nodes write outputs in that `workdir`: the wrong files would be fetched after the move.
+    Old checkpoints get deleted, so a `workdir` inside them is an error.
 
-    A group may work in the outputs of a job that it waits for, because it starts after the move.
+    Old outputs get moved to `earlier/`, so a `workdir` inside them gets a notice.  If other nodes
+    write their outputs there, it is an error, because the wrong files would be fetched.
+
+    A group may work in the outputs of a job that it waits for, since the move is over by then.
     """
     group = checked.groups[path]
     key_path, workdir = folder_of("workdir", checked, path)

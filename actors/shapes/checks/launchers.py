@@ -16,7 +16,9 @@ from cluster_reconciler.executors.kinds.kind import GroupTable
 
 _TORCHRUN = re.compile(r"(?:^|[/;&|(])(?:torchrun|torch\.distributed\.(?:run|launch))$")
 _ACCELERATE = re.compile(r"(?:^|[\0/;&|(])accelerate(?:[\0-]|\.commands\.)launch$")
-"""A pattern that finds `accelerate launch` in two words joined by a NUL character."""
+"""Detects `accelerate launch` in a group's command, so that its options can be checked.  Apply it
+to two adjacent words, joined by a NUL character.
+"""
 _FLAGS = {"--standalone", "-m", "--module", "--no_python", "--run_path", "--use_env"}
 """The options of torchrun that take no value."""
 _JOINS_OTHERWISE = {"--config_file", "--cpu", "--mpirun_hostfile", "--deepspeed_hostfile"}

@@ -29,16 +29,21 @@ from cluster_reconciler.messages.spec_changes import COPY
 OPTIONS = "shape.options."
 MOUNTS = "boot.mounts"
 EMPTY: tuple[object, ...] = (None, "", (), {})
-"""The values for which a shape file key counts as not set.  Zero and False are not among them."""
+"""The empty values, such as "", that mean the same as leaving a key out of the shape file.  Zero
+and False are real settings.
+"""
 _READ_ALIKE = (
     "copy", "image", "mounts", "gpus", "memory", "cpus", "network", "shm_size", "user", "ports",
 )  # fmt: skip
-"""The options that are normalised by the Docker provider's rules even when a group uses another
-provider.  Do not add to them: running nodes would look changed after an upgrade.
+"""The options, such as `memory`, that are parsed as for Docker if the group's own provider does not
+define them.
+
+Do not extend this list.  A value that is parsed differently after an upgrade would make running
+nodes look outdated.
 """
 OWN_MACHINES = "process", "docker"
-"""The local provider kinds, on which each task gets its own machine even with `reuse`.  They accept
-that key so that a shape file for rented machines can be tried locally.
+"""The providers that ignore `reuse` and give each task a new machine.  They still accept the key,
+so that a shape file written for rented machines can be tried locally.
 """
 _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not in LIFECYCLE_KEYS}
 
@@ -46,9 +51,9 @@ _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not
 def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
     """Return a copy of the group, with unused options moved from `shape.options` to `ignored`.
 
-    If older releases ignored an option for this provider, it stays unused, so that old files keep
-    their meaning.  To enable such an option, a file must set it directly in the group or in the
-    provider's table.
+    Older releases ignored some entries of `shape.options`.  Those entries must still have no
+    effect, so that old shape files behave as before.  To use such an option, set it directly in the
+    group's table or the provider's table.
     """
     if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
         return group

@@ -89,7 +89,10 @@ def _cause(text: str, reason: str, begun: int, at: int) -> Broken:
 
 
 class _Walk(Struct):
-    """Converts syntax nodes to plain values.  An alias is converted again wherever it is used."""
+    """Converts a parsed YAML tree to dicts, lists and scalars, and records each key's position.
+
+    Each use of a YAML alias gets its own copy of the value.
+    """
 
     document: Document
     known: dict[yaml.Node, dict[str, tuple[int, yaml.Node]]] = {}

@@ -18,8 +18,8 @@ ANSWER_S = 30.0
 for each device.
 """
 IDLE_MIB, DESKTOP_SHARE = 1024, 0.25
-"""How much memory may be in use on a GPU that counts as free: a fixed amount for the driver, or a
-fraction of the total if a display is attached.
+"""A GPU still counts as free with up to `IDLE_MIB` MiB in use, since its driver needs some memory.
+A GPU with a display may use up to the fraction `DESKTOP_SHARE` of its memory.
 """
 DESKTOP_MIB = 512
 """The GPU memory in MiB that a desktop application is assumed to use at most.  On a GPU with a

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.containment import Processes
 
     Connect = Callable[[str, int], socket.socket]
-    """Opens a connection to a host and port of the node.  Raises OSError."""
+    """A function that opens the socket for an HTTP check, given a host and a port.  It raises
+    OSError on failure.
+    """
 
 LOOPBACKS = ("127.0.0.1", "::1")
 PORTS = {"http": 80, "https": 443}

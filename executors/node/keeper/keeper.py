@@ -83,13 +83,15 @@ SAVE_SOON_S = 2.0
 by then, so one write covers both changes.
 """
 BRIEF_S = 0.1
-"""The seconds that a job must have run before its status file and empty log files are created.  For
-a shorter job, writing them would take much of the total time.
+"""The seconds to wait before creating a running job's status file and empty log files.  Very short
+jobs end first, and so are not slowed down by these writes.
 """
 SHORT_LIFE_S = 1.0
 HOLD_AGAIN_S = 1.0
 SYNC_S = 3.0
-"""The seconds between killing a command and destroying its machine when the budget runs out."""
+"""A safety margin in seconds.  When the budget runs out, a command is killed this long before its
+machine shuts itself down.
+"""
 GRACE_S = 5.0
 """The seconds for which a job's background processes may keep running after its command has exited.
 """
@@ -394,10 +396,12 @@ class Keeper:
             self._complain(TOO_SLOW)
 
     def _end_life(self, number: int, over: Over) -> None:
-        """Begin to stop the command, and record how it ended under its start number, `number`.
+        """Begin to stop the command, and save to disk how it ended.
 
-        The exit code counts only if the command exited before it was told to stop.  So nothing slow
-        may run between the last check for an exit and the start of the stop.
+        `number` says which start of the command this was on the machine.
+
+        The exit code is saved only if the command had already exited by itself.  Add nothing slow
+        between that check and the stop, or such an exit could be missed.
         """
         self._processes.collect()
         command = self._command

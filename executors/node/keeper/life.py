@@ -43,8 +43,9 @@ SHORT_REASON = 200
 into the space reserved for `life.json`, even with JSON escapes.
 """
 RESULTS_BYTES_MAX = 800
-"""The maximum bytes of a job's output paths that are stored in `life.json`.  Dropping a path is
-harmless: at worst, more of the job's files are preserved than necessary.
+"""The space in bytes for the list of a job's `outputs` in the state file `life.json`.
+
+Paths that do not fit are left out.  That loses no data: at worst, extra files of the job are kept.
 """
 RECORD_BYTES_MAX = 1024 * 1024
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
@@ -70,12 +71,14 @@ def read_life(folder: str) -> LifeRecord | None:
 def decide(
     folder: str, number: int, digest: str, *, runs: bool
 ) -> Literal["start", "attach"] | End:
-    """Decide how to answer a request to run the node's command under the start number `number`.
+    """Decide whether a start request should really start the node's command.
 
-    Returns "start" for a new start, "attach" if the command is already running, and otherwise an
-    `End` that says why it is over or must not run.  `runs` says whether the node's supervisor
-    (keeper) was listening before this call.  Before a start, the caller must stop any processes of
-    earlier starts.  Raises OSError.
+    Return "start" if the request is new, or "attach" if its command already runs.  Otherwise return
+    an `End` that says why the command is over or must not run.
+
+    `number` is the request's sequence number.  `runs` says whether the node's supervisor (keeper)
+    was already listening.  On "start", the caller must first stop any leftover processes.  Raises
+    OSError.
     """
     record, fenced = read_life(folder), fenced_up_to(folder)
     latest = record["number"] if record else 0

@@ -37,9 +37,10 @@ _IGNORED = [
     for number in set(signal.Signals) - {signal.SIGPIPE, signal.SIGXFSZ}
     if signal.getsignal(number) == signal.SIG_IGN
 ]
-"""The signals that were set to be ignored when this process started.  They get no-op handlers
-instead, because commands would inherit the ignoring.  `subprocess` itself resets SIGPIPE and
-SIGXFSZ.
+"""The signals that this process was started with ignored, such as SIGHUP under `nohup`.
+
+The node's command must not ignore them too.  So each gets an empty handler, which commands do not
+inherit.  `subprocess` already resets SIGPIPE and SIGXFSZ.
 """
 
 

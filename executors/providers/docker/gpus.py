@@ -37,8 +37,8 @@ from cluster_reconciler.messages import (
 )
 
 KEY, TITLE = f"{LABEL}-key", f"{LABEL}-holder"
-"""The container labels that store the id and the display name of the node that holds the
-container's GPUs.
+"""The Docker labels that say which node uses a container's GPUs.  `KEY` holds the node's id, and
+`TITLE` its name for messages.
 """
 ANSWERS_S = 5.0
 """How long the output of `nvidia-smi` from a probe container is cached."""

@@ -74,7 +74,9 @@ if the requested model asks for them.
 GPU, DISK = "nvidia.com/gpu", "ephemeral-storage"
 POD_GROUP, RETRIABLE = "kueue.x-k8s.io/pod-group-name", "kueue.x-k8s.io/retriable-in-group"
 MANAGED, GATE = "kueue.x-k8s.io/managed", "kueue.x-k8s.io/admission"
-"""Kueue adds MANAGED to each new pod as a label and a finalizer, and GATE as a scheduling gate."""
+"""The names by which to recognise a pod that the Kueue job queue manages.  `MANAGED` is a label and
+a finalizer.  `GATE` is the scheduling gate that holds the pod until Kueue admits it.
+"""
 TAGS = "cluster-reconciler/tags"
 """The annotation that holds a machine's tags as JSON, since labels cannot hold every value."""
 VOLUME = "/cluster-reconciler"

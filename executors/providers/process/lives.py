@@ -29,8 +29,10 @@ class Lives:
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
         self._answered: dict[AttemptIdentity, Reporter] = {}
-        """The reporter of each node whose latest start request launched no process, because the
-        command had already ended or could not start.
+        """The nodes whose latest start request launched no process, because the command had already
+        ended or could not start.
+
+        Each value is the object that reported this outcome to the driver.
         """
         self._stopped: dict[AttemptIdentity, LifeEnd | None] = {}
         """The nodes that are known to have no process left, each with how its last command ended,

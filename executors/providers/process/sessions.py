@@ -94,8 +94,8 @@ class Sessions:
         self._kind, self._launcher, self._unattended = kind, launcher, unattended.total_seconds()
         self._lock = threading.Lock()
         self._sending = threading.Lock()
-        """The lock that ensures that a job's supervisor gets its handshake before any update from
-        `finish_jobs`.
+        """A lock that keeps the messages to a job's supervisor in order.  The handshake must arrive
+        before any change of settings that `finish_jobs` sends.
         """
         self._latest: dict[AttemptIdentity, Session] = {}
         self._stopping: dict[Session, float] = {}

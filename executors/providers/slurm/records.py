@@ -21,7 +21,9 @@ SKEW_S = 2.0
 A wrong estimate is corrected once `squeue` shows the job.
 """
 UNLISTED_S = 86_400.0
-"""The age in seconds at which the record of a job that is no longer listed is deleted."""
+"""The seconds after a job's submission at which our record of it is deleted, provided that `squeue`
+no longer shows the job.
+"""
 
 
 class Submission(msgspec.Struct):

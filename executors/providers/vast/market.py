@@ -39,7 +39,10 @@ SEARCHES_A_MINUTE, _MINUTE_S = 10, 61.0
 EXPLANATION_S = 4 * 3600.0
 """The seconds for which the reason why no offer fits is cached.  Finding it uses search quota."""
 COMPUTE_CAP_MIN = 300
-"""The compute capability, times 100, that every GPU with CUDA 9 or later has."""
+"""A minimum GPU compute capability (300 means 3.0) that every GPU with CUDA 9 or later meets.
+
+It is added to searches by CUDA version, because Vast.ai has otherwise hidden the newest GPUs.
+"""
 _HOURS_A_MONTH = 720
 
 

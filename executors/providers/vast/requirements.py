@@ -58,7 +58,9 @@ _FORMS = (
     "RTX PRO {} S",
     "RTX PRO {} WS",
 )
-"""The patterns in which Vast.ai spells the full name of a GPU model."""
+"""Templates that turn a short GPU name into the names that Vast.ai may use, such as "4090" into
+"RTX 4090".
+"""
 
 
 class VastOptions(Options, frozen=True):
@@ -80,7 +82,7 @@ class VastOptions(Options, frozen=True):
 
 
 class Requirement(Struct, frozen=True):
-    """A condition on one field of an offer."""
+    """One condition that a Vast.ai offer must meet, such as having at least 4 CPUs."""
 
     key: str
     """The requirement as it appears in messages, such as `cpus = 4`."""
@@ -88,7 +90,9 @@ class Requirement(Struct, frozen=True):
     operator: Literal["eq", "gte", "lte", "in", "notin"]
     value: float | str | tuple[int | str, ...]
     lowered_by: str = ""
-    """Advice on how to relax a default limit.  Empty for a requirement that the user has set."""
+    """A hint that tells the user how to relax this built-in requirement when no offer meets it.  It
+    is empty if the user set the requirement.
+    """
 
     def allows(self, actual: object) -> bool:
         """Return whether an offer with this value in the field meets the requirement."""
@@ -122,7 +126,9 @@ class Requirements(Struct, frozen=True):
     max_price: float
     conditions: tuple[Requirement, ...]
     others: tuple["Requirements", ...] = ()
-    """Further searches, for acceptable GPU alternatives that cannot be covered by this search."""
+    """The extra Vast.ai searches to run when the group accepts several kinds of GPU, and one search
+    cannot cover them all.
+    """
 
 
 def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> Requirements:

@@ -129,11 +129,10 @@ done
 
 STATE = f"""read cr_stage <{FOLDER}/stage; read cr_fence <{KEPT}/fence; read -r cr_x <{KEPT}/life
 cr_answer="${{cr_stage:-idle}} ${{cr_fence:-0}} $cr_x\""""
-"""Shell code that reports the state of a container's command.
+"""Shell code that reports the state of a container's command, as "STAGE FENCE RECORD".
 
-The answer has three parts: the command's stage, the highest sequence number whose start request is
-refused, and the saved details of the latest start.  The details are read last, so they are never
-older than the stage.
+STAGE is a word such as "idle" or "running".  Start requests numbered up to FENCE are refused.
+RECORD describes the command's latest start.  It is read last, so it is never older than STAGE.
 """
 
 # Files come before folders, so that one large folder does not hide them.

@@ -147,11 +147,10 @@ def check(command: str, spec: Spec) -> str:
 
 
 def start(spec: Spec, digest: str) -> str:
-    """Return shell code that asks the container's entrypoint to start the node's command, unless a
-    command has already started.
+    """Return shell code that starts the node's command in its container, at most once.
 
-    The code answers "other" if that command's configuration does not have the hash `digest`.
-    Raises ProviderError.
+    `digest` is a hash of the command's configuration.  If the container has already started a
+    command with a different hash, the code answers "other".  Raises ProviderError.
     """
     write = f"echo {digest} >{FOLDER}/boot; {write_job(spec)}"
     return f"""[ -s {FOLDER}/stage ] || (umask 77; {write}; {GIVE})

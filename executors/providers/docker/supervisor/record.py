@@ -43,15 +43,19 @@ class ContainerLife(Struct, frozen=True):
     digest: str
     stop_time: float
     end: str
-    """A word for how the command ended: the stage in which it exited, such as "running", or why it
-    was stopped, such as "time-limit".  It is "" if no end is recorded.
+    """A word that says how the command ended, or "" if no end is recorded.
+
+    A stopped command has the reason, such as "time-limit".  A command that exited by itself has the
+    stage that it had reached, such as "running".
     """
     code: int
     ran: float | None
     reason: str
     """The explanation that the provider gave when it stopped the command, or "" if it gave none."""
     age: float = 0.0
-    """The seconds since the record was written."""
+    """The seconds since the container last saved its command's state.  For a finished command, this
+    tells how long ago it ended.
+    """
 
     @property
     def is_exit(self) -> bool:

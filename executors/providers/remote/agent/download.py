@@ -189,11 +189,11 @@ class Download:
 
 
 def _small_outputs(link: Link, request: Message) -> bytes:
-    """Request a node's output files over the open connection, and return them in encoded form, or
-    empty bytes on any failure.
+    """Download a node's small output files over the existing connection to its machine.
 
-    The lock `link.small_fetch` is held until the answer arrives, even after this call has timed
-    out.
+    Return the files as one encoded stream, or b"" on any failure.  A connection carries one such
+    download at a time, so even a download that has timed out blocks the next until its answer
+    arrives.
     """
     if not (link.up.is_set() and link.small_fetch.acquire(timeout=SMALL_S)):
         return b""

@@ -37,8 +37,8 @@ class Links:
     def __init__(self, settings: Settings) -> None:
         self.notices: Notices = NoNotices()
         self.unread: UnreadSink | None = None
-        """The callback that gets the remaining log lines of a node that is removed before this
-        process has attached to it.
+        """A callback that saves log lines which would otherwise be lost.  It is used when a node of
+        an earlier reconciler is removed before its log was read.
         """
         self.broke: Callable[[], None] = lambda: None
         """A callback that runs on the event loop thread when a connection breaks or its machine is
@@ -164,8 +164,8 @@ class Links:
     def _changed(self, link: Link) -> None:
         """Notify the user and the provider that a connection has failed or recovered.
 
-        A repeated failure gets a new warning only if it occurs at another stage of connecting,
-        since the exact error varies from try to try.
+        Failed reconnects do not repeat the warning, even if the error text varies.  The user is
+        warned again only if a different step fails, such as the login.
         """
         if link.is_ending:  # Nothing is wrong with the link, and the listing has the cause.
             self.broke()

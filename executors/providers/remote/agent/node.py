@@ -85,9 +85,7 @@ does, no stop request has to be sent.
 LATER_RELEASE = "a later release has started it; use that release"
 FOR_GANG = Wait("its gang: the others must get ready", kind=WaitKind.GANG)
 STARTS_MAX = 3
-"""The most times that a command's supervisor (its keeper) is launched if it keeps failing to start
-the command.
-"""
+"""How many times to try to start a command through its supervisor (keeper) before giving up."""
 
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
@@ -137,8 +135,8 @@ class Session(KeeperReports):
         None until the node itself is ready to start.
         """
         self._backlog: int | None = None
-        """The number of log characters received since the machine reported that the command has
-        ended.  None before that report.
+        """How many characters of a finished command's remaining log have been downloaded, for the
+        progress message.  None until the command is known to have ended.
         """
         self._show_at = 0.0
 
@@ -196,11 +194,13 @@ class Session(KeeperReports):
         return verdict == "start" and self.end is None
 
     def is_new(self, answer: Message, boot: str, *, takes_over: bool) -> bool:
-        """Return whether the command must be started, given the agent's answer to an `attach`
-        request.
+        """Return whether the node's command still has to be started on its machine.
 
-        Call this for a node without a `Lifecycle`, and `is_due` for other nodes.  If the command
-        has already ended, the node is reported as failed.  `boot` is the machine's current boot id.
+        `answer` is the machine's reply to an `attach` request.  If it shows that the command has
+        already ended, the node is reported as failed.  `boot` is the machine's boot id, which
+        reveals a reboot.
+
+        This is for plain services.  Nodes with a `Lifecycle` use `is_due`.
         """
         start = answer["start"]
         if answer["runs"]:
@@ -219,13 +219,13 @@ class Session(KeeperReports):
 
 
 def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
-    """Return the result to report for a command that was stopped before it had started.
+    """Return the result for a command that was stopped before it began to run.
 
-    If starting the command had failed, that failure is returned, so that it counts against
-    `retries`.
+    The result is normally "stopped".  If the start had already failed, the result is that failure,
+    which counts against `retries`.
 
-    A non-empty `fault` says why the machine could not save the stop request.  The command could
-    then still start, so the result tells the reconciler to destroy the machine.
+    `fault` is the error, if any, from saving the stop request on the machine.  After such an error
+    the command could still start, so the result asks for the machine to be destroyed.
     """
     end = session.life_end if session else None
     if end is None or end.life != life:
@@ -258,12 +258,12 @@ class Node:
         self.code = ""
         """The fingerprint of the code in the node's folder."""
         self.user = identity
-        """The attempt that runs commands here: the machine's owner, or a task that borrows it."""
+        """The node that uses this machine now.  With `reuse`, it changes from task to task."""
         self.timeout = OutageTimeout(link, self.waits)
         self.gpus: NodeGpus | None = None
         """The node's GPUs, or None if its provider does not assign GPUs."""
         self.slots: Callable[[], int | None] = lambda: None
-        """A hook that returns how many nodes the host may run, or None if no limit applies."""
+        """A callback that returns the most nodes that the host may run, or None for no limit."""
         self.note_unfit: Callable[[], bool] = bool
         """A callback for when this machine proves unable to run the node.  It returns whether
         another machine is worth trying.
@@ -281,11 +281,11 @@ class Node:
         self.is_removed = False
         """Whether the machine has confirmed that the node's directory is gone."""
         self._planned: float | None = math.inf
-        """The command's stop deadline as stored on the machine, or None if that is unknown."""
+        """The value of `stops_at` that the machine has last confirmed, or None if unknown."""
         self._planning: asyncio.Task[None] | None = None
         self.excuse: Callable[[], Wait | None] = lambda: None
-        """A callback that returns a known reason why the machine does not answer, such as a
-        suspension, or None.  While there is a reason, the node does not time out as lost.
+        """A callback that explains why the machine is silent, for example because its Slurm job is
+        suspended.  The node can time out as lost only while this returns None.
         """
         self._silence_warning: str | None = None
         self.result_waits = 0.0
@@ -307,7 +307,7 @@ class Node:
         self._fence, self._has_lived, self._has_stopped = 0, False, False
         self._fetched: Sequence[str] = ()
         self._takes_over = is_inherited
-        """Whether an earlier reconciler may have left this node's logs or exit code unreported."""
+        """Whether we may have to collect logs or an exit code that a past reconciler missed."""
 
     def turn_to(self, user: AttemptIdentity) -> None:
         """Switch to the directory of `user`, and forget the previous command.

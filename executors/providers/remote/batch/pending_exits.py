@@ -42,8 +42,10 @@ class HeldEnd(Struct):
 
 
 class PendingExit:
-    """Holds back the report that a command has ended until it is known whether the scheduler killed
-    it.  Thread-safe, and never blocks.
+    """Delays the report of a command's exit until the cause is known.
+
+    The command may have ended by itself, or a scheduler such as Slurm may have killed it.  This
+    class is thread-safe, and never blocks.
     """
 
     def __init__(self) -> None:
@@ -54,8 +56,8 @@ class PendingExit:
         self._is_running = False
         """Whether the machine has a command whose end has not been reported yet."""
         self._ending_since: float | None = None
-        """The time at which the machine was seen to shut down while its command was being
-        monitored, or None.
+        """The monotonic time at which the machine was seen to be shutting down, or None.  A command
+        that exits around then or later may not have finished its work.
         """
 
     def guard(
@@ -115,10 +117,10 @@ class PendingExit:
         answers: bool,
         report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
-        """Report that the machine is lost, and discard any held-back report of its command's end.
+        """Report that the machine is lost.  This replaces any delayed report of a command's exit.
 
-        If the command's end is still unreported and `report_end` is given, that callback makes the
-        report.  Return False if nothing could be reported, because no command was ever started.
+        If the driver still thinks that the command is running, the loss is reported through
+        `report_end`, if given.  If no command was ever started, report nothing and return False.
         """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True

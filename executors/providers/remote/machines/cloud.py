@@ -315,11 +315,10 @@ class Cloud:
             self._runner.links.notices.warn(f"offline machine of {record.identity}", warning)
 
     def _believes(self, record: CloudRecord, listed: Listed) -> bool:
-        """Return whether to conclude that this machine is gone because the cloud's machine list
-        lacks it.
+        """Return whether a machine that is missing from the cloud's list should count as gone.
 
-        A completely empty list may be an API fault, and is never believed while a machine of the
-        run is still connected.
+        An empty list may be a fault of the cloud's API.  It is never trusted while any machine of
+        the run is still connected.
         """
         with self._lock:
             if listed.machines or listed.ended:

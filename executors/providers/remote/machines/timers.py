@@ -291,8 +291,8 @@ class Timers:
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
         """Renew the machine's self-destruct timer now, or as soon as the machine is connected.
 
-        The next periodic renewal could be too late.  A renewal tells the machine how long a job may
-        postpone the timer, and until then a job cannot postpone it at all.
+        A running job can postpone the self-destruction only after a renewal has allowed that.
+        Waiting for the next periodic renewal would leave the job unprotected.
         """
         await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):

@@ -30,16 +30,18 @@ machine's time limit has been extended.
 """
 
 _Peers = tuple[RunId, str, int | None]
-"""The key of a set of nodes whose stop times are planned together, ahead of their machines' time
-limits.
+"""A dictionary key for one group's nodes: (run id, group name, start number).
 
-It has the run id, the group name and, for a gang, the sequence number of its start.  For services,
-the last item is None.
+Nodes with the same key share a schedule for stopping before their machines expire.  The start
+number tells a gang's restarts apart, and is None for services.
 """
 
 
 class Allocation(Struct, frozen=True):
-    """The period for which one node has its machine, by the monotonic clock."""
+    """The start and end of a node's time on a time-limited machine, such as a Slurm job.
+
+    It is used to stop the command before the machine expires.  Times are on the monotonic clock.
+    """
 
     began: float
     ends: float
@@ -83,9 +85,10 @@ class WallTimes:
         none.
         """
         self._counts: dict[_Peers, int] = defaultdict(int)
-        """The highest number of machines that each group of services has had.  Restarts are
-        staggered by this number, so that the schedule stays the same while a machine is being
-        replaced.
+        """The most machines that each service group has had, used to space out its restarts.
+
+        The current count would not do: it drops while a machine is being replaced, which would
+        shift the schedule.
         """
         self._looking: asyncio.TimerHandle | None = None
 

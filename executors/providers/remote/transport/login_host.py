@@ -296,7 +296,10 @@ class RelayConnection:
 
 
 class Login(Struct, frozen=True):
-    """The settings for reaching a login host.  Callers with equal settings share connections."""
+    """The SSH settings for a cluster's login host, such as the host on which `sbatch` is run.
+
+    Callers with equal settings share connections.
+    """
 
     address: SshAddress
     python: str
