@@ -29,7 +29,7 @@ UNASSIGNED = NodeAttemptId(0)
 
 @final
 class Insert(Struct, frozen=True, gc=False, tag=True):
-    """The action that adds a new node to the cluster state, so that it gets a machine."""
+    """A planned step that adds a new node to the cluster.  Later steps give the node a machine."""
 
     attempt: NodeAttemptId
     desired: LogicalNodeSpec
@@ -42,18 +42,19 @@ class Insert(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The action that begins to stop a node and destroy its machine.  It is never undone: a node
-    that is wanted again starts on a new machine after the cleanup.
+    """A planned step that begins to stop a node and destroy its machine.
+
+    The step cannot be undone.  If the node is wanted again, it gets a new machine after the
+    cleanup.
     """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     reason: str = ""
-    """The explanation of why the node is deleted, or "" for an ordinary deletion.
+    """Why the node is deleted, or "" for an ordinary deletion.
 
-    It is set if the node uses the address of a peer that has moved or is down.  It is also set if
-    the user has restarted a lost node.  These deletions do not count against the limit on
-    concurrent repairs.
+    Two cases have a reason: a peer whose address the node uses has moved or is down, or the user
+    has restarted a lost node.  Neither counts against the limit on concurrent repairs.
     """
     in_turn: bool = False
     """Whether this deletion takes down a running node in a rolling update or restart, and so must
@@ -63,7 +64,7 @@ class BeginDelete(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
-    """The action that marks a node as destroyed, once its machine and command are gone."""
+    """A planned step that marks a node as destroyed, once its machine and command are gone."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -71,25 +72,27 @@ class MarkDestroyed(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Restart(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The action that starts a destroyed node again, on a new machine and with the latest spec."""
+    """A planned step that starts a destroyed node again, on a new machine and with the latest
+    settings.
+    """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     new_attempt: NodeAttemptId
     desired: LogicalNodeSpec
     cause: Literal["", "change", "repair"] = ""
-    """Why the node restarts.  "change" means a changed configuration or a user's request, and
-    "repair" means any other cause.
+    """Why the node restarts: "change" for new settings or a user's request, and "repair" for
+    anything else, such as a crash.
 
-    The cause is set for nodes that are replaced a few at a time, and for changed nodes that have a
-    `Lifecycle`.  For all other nodes it is "".
+    The cause is left empty except in two cases.  Either the node's group is replaced a few nodes at
+    a time, or the node has a `Lifecycle` (as jobs do) and was changed.
     """
 
 
 @final
 class Reap(Struct, frozen=True, gc=False, tag=True):
-    """The action that removes a destroyed node from the cluster state, because it is no longer
-    desired.
+    """A planned step that forgets a node whose machine is gone and that is no longer wanted, as
+    after scaling down.
     """
 
     node: LogicalNodeId
@@ -98,8 +101,8 @@ class Reap(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Dispatch(Struct, frozen=True, gc=False, tag=True):
-    """The action that makes a provider call for a node.  The call is recorded as pending in the
-    state before it is submitted.
+    """A planned step that calls a node's provider, for example to create a machine.  The call is
+    recorded as pending before it is made.
     """
 
     effect: PlannedEffect
@@ -112,8 +115,8 @@ class Dispatch(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The action that starts the command or setup of an idle node on its current machine.  Its
-    fields initialise the node's new `Life` record.
+    """A planned step that starts a node's command or `setup` on the machine that the node already
+    has.  The fields are copied into the `Life` record that tracks this start.
     """
 
     node: LogicalNodeId
@@ -132,8 +135,8 @@ class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class EndLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The action that begins to stop a node's running command.  Unlike `BeginDelete`, it keeps the
-    machine.
+    """A planned step that begins to stop a node's command but keeps its machine, for example to
+    restart the command there.
     """
 
     node: LogicalNodeId
@@ -145,21 +148,23 @@ class EndLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class Amend(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The action that changes a node's spec without replacing its machine."""
+    """A planned step that gives a node new settings without replacing its machine."""
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
     expected_life: int
     desired: LogicalNodeSpec
     renews: bool = False
-    """Whether the spec change also resets the idle node, so that its command starts again with all
-    its retries and the latest code.
+    """Whether the idle node also starts afresh with its new settings.  Its command then runs again,
+    with the latest code and with its retry count reset.
     """
 
 
 @final
 class Conclude(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """The action that records a job's final result, after which its machine is released."""
+    """A planned step that records a job's final result, such as success.  The job's machine is
+    released afterwards.
+    """
 
     node: LogicalNodeId
     expected_attempt: NodeAttemptId
@@ -177,7 +182,9 @@ ALLOCATED = (Insert, Restart)
 
 
 class NodeDecision(Struct, frozen=True, gc=False):
-    """A node's next step, and when to decide again if nothing happens."""
+    """The plan for one node: its next step, such as creating a machine, and the time at which to
+    look at the node again.
+    """
 
     action: NodeAction | None = None
     requeue_at: datetime | None = None
@@ -189,12 +196,16 @@ class ReconcilePlan(Struct, frozen=True, gc=False):
     """
 
     actions: tuple[NodeAction, ...]
-    """The actions to apply: at most one per node, sorted by node id."""
+    """The planned steps, such as adding or restarting a node.  There is at most one for each node,
+    and they are sorted by node id.
+    """
     observed_generation: int
     requeue_at: datetime | None = None
     """The time at which to make a new plan if no event arrives before then."""
     held_back: tuple[LogicalNodeId, ...] = ()
-    """The sorted ids of the nodes whose next action must wait because of a limit."""
+    """The sorted ids of the nodes that must wait their turn, for example because too many provider
+    calls or restarts are already in progress.
+    """
     allocator_exhausted: bool = False
     """Whether a node needs a new attempt although all attempt ids are used up."""
 

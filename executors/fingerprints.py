@@ -38,8 +38,8 @@ _SHAPE_FILE_SIGNS = (
 )
 
 LISTINGS_MAX, LISTED_PATHS_MAX = 16, 20_000
-"""The limits of the cache of folder listings: the number of listings, and the paths in each.  The
-function `changed_between` reads that cache.
+"""The size limits of the cache that is used to name the changed files in a code folder.  It holds
+up to LISTINGS_MAX folder versions, each with up to LISTED_PATHS_MAX paths.
 """
 
 _listings: dict[str, dict[str, int]] = {}
@@ -62,8 +62,8 @@ class Content(Struct, frozen=True, gc=False):
     digest: bytes
     is_like_shape: bool
     version: tuple[int, ...] = ()
-    """The file's `stat` values when it was hashed, used to detect changes.  This is empty if the
-    file was modified too recently for its timestamp to be reliable.
+    """The file's `stat` values at the time of hashing.  While they stay the same, the file is not
+    hashed again.  The tuple is empty if the file was too new for its timestamp to be trusted.
     """
 
     @property

@@ -107,7 +107,9 @@ class OpensNodes(Protocol):
 
 @runtime_checkable
 class SyncsNodes(Protocol):
-    """Optional: a built-in provider that can copy just the changed files to and from a node."""
+    """An optional interface for built-in providers that can skip unchanged files when they copy to
+    or from a node.
+    """
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
         """Begin a file sync with the node and return its socket, under the rules of `open_node`."""

@@ -100,7 +100,7 @@ class ReadyCheck(Struct, frozen=True, gc=False):
     http: str = ""
     """A URL on the node's localhost that answers GET with a status of 200 to 399 when ready."""
     port_step: int = 0
-    """The offset between the checked ports of consecutive nodes, for `port` or `http`."""
+    """How much the port in `port` or `http` rises for each node: 1 checks 8000, 8001 and so on."""
 
 
 class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either

@@ -57,7 +57,7 @@ CORDONED = frozenset({WaitKind.CORDONED_SLOT, WaitKind.CORDONED_GPUS})
 
 
 class Step(StrEnum):
-    """A code that says in more detail than an event's kind what has happened."""
+    """A machine-readable code for what exactly an event reports, such as `machine_created`."""
 
     OTHER = auto()
     QUEUED = auto()
@@ -87,7 +87,8 @@ class Step(StrEnum):
     """A failure of the network, or of a provider that is slow.  It may pass by itself."""
     CONVERGED_WITH_JOBS = auto()
     OUTPUT_DROPPED = auto()
-    """Events were dropped, and all of them were lines of output."""
+    """A slow or late reader of events has missed lines of the nodes' output, but no other events.
+    """
     REDRAWN = auto()
     """This line of a node's output is a progress bar update, which the next line replaces."""
     GAP = auto()

@@ -63,8 +63,8 @@ class BootstrapStage(StrEnum):
     STREAM_ERROR = auto()
     CANCELLED = auto()
     COPYING = auto()
-    """Copying files to the node's machine has made progress.  Unlike the normal startup steps, this
-    may be reported repeatedly and at any point.
+    """Files are being copied to the node's machine.  A provider may report this repeatedly, at any
+    point of the startup, to show progress.
     """
 
 
@@ -152,8 +152,8 @@ class LeaseFacts(Struct, frozen=True, gc=False):
     provider_contract_id: str | None = None
     offer_id: str | None = None
     destroy_handle: DestroyHandle | None = None
-    """The identifiers needed to destroy the machine.  If None, the property `handle` builds them
-    from the other fields.
+    """The ids that the provider needs to destroy the machine.  None means that `provider`,
+    `lease_id` and `provider_contract_id` are used.
     """
     provider_metadata: dict[str, str] = {}
     """Extra details about the machine from its provider.  A "host" entry is shown as the machine's
@@ -226,7 +226,9 @@ Endpoint = SshEndpoint | LocalEndpoint | HostEndpoint
 
 
 class BootstrapFacts(Struct, frozen=True, gc=False):
-    """The recorded progress of the latest startup of a node's command, which may have ended."""
+    """Records how far the latest startup of a node's command got.  The record stays after the
+    startup has ended.
+    """
 
     session_id: BootstrapSessionId
     last_stage: BootstrapStage = BootstrapStage.CREATED
@@ -245,7 +247,9 @@ class SwactorFacts(Struct, frozen=True, gc=False):
     swactor_id: SwactorId
     joined_at: datetime
     handed_off_at: datetime | None = None
-    """When the provider was notified that the node has joined, which happens once."""
+    """The time at which the provider was told that the node has joined the cluster, which completes
+    the node's startup.
+    """
 
 
 class NodeRecord(Struct, frozen=True, gc=False):
@@ -267,5 +271,7 @@ class NodeRecord(Struct, frozen=True, gc=False):
     swactor: SwactorFacts | None = None
     failed_reason: str | None = None
     failed_at: datetime | None = None
-    """The time at which the node first failed on this machine, which it then gives up."""
+    """The time of the failure that made the node give up this machine.  Later failures do not
+    change it.
+    """
     destroyed_at: datetime | None = None

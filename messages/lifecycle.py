@@ -28,10 +28,10 @@ FREE_TRIES = 100
 Without a limit, a program that never loads its checkpoints could start over for ever.
 """
 ALL_MADE = ".cluster-reconciler-made*"
-"""A special output pattern that asks a provider to download all files that the command has created.
+"""A special entry in a list of outputs to download, meaning "all files that the command created".
 
-A provider that does not support it sees a glob that matches nothing.  With `/NAME` appended, it
-excludes the input of that name from the download.
+A further entry `ALL_MADE/data` excludes the input called `data`.  Providers without this feature
+treat both entries as globs that match nothing.
 """
 GANG_MAX = 2_000
 """The maximum number of nodes in a gang.  All their addresses must fit into one environment

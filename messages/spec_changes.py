@@ -46,7 +46,9 @@ _RESOURCES = (
 job that has succeeded.
 """
 _ENABLE = "enable"
-"""The key of `shape.options` whose value lists the other options that are switched on."""
+"""The key in `shape.options` that turns on opt-in options.  Such an option takes effect only if its
+name is in this key's space-separated value.
+"""
 
 
 class SpecChange(StrEnum):

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Measure(StrEnum):
-    """The measurements that `--only` can select."""
+    """The names of the benchmarks that the user can select, as in `bench --only memory`."""
 
     PASS = auto()
     PLAN = auto()

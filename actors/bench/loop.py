@@ -35,7 +35,9 @@ class Work(Struct, frozen=True):
 
     messages: int
     driver_seconds: float
-    """The driver's CPU time, excluding the time spent on simulating the provider's replies."""
+    """The CPU time that the reconciler took to start the benchmark's nodes.  Time spent on
+    simulating the provider does not count.
+    """
     wall_seconds: float
     """The elapsed time, including the time spent on simulating the provider's replies.
 
@@ -44,9 +46,10 @@ class Work(Struct, frozen=True):
 
 
 class Loop:
-    """Runs a driver on a plain message queue, without threads, for benchmarks.
+    """Runs the reconciler's message handling (`Driver`) in one thread, so that benchmarks can time
+    it.
 
-    The provider calls that the driver requests are collected in `executors` instead of being made.
+    No provider is called.  The requested calls are only collected in `executors`.
     """
 
     def __init__(self, shape: ClusterShape) -> None:

@@ -33,7 +33,7 @@ STRETCH = 10
 
 
 class Stretch(NamedTuple):
-    """The CPU time that the driver took to handle one small batch of messages."""
+    """One benchmark sample: the CPU time that the reconciler took for a small batch of messages."""
 
     spent: int
     """The nanoseconds of CPU time spent on handling this batch of messages."""

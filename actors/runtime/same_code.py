@@ -25,16 +25,19 @@ Copy = tuple[str, Sequence[str]]
 
 class _FingerprintHistory(msgspec.Struct, frozen=True):
     shape_files: frozenset[str] | None
-    """The paths of the shape files inside the code folders, which code fingerprints leave out.  It
-    is None if the run was last managed by a release that did not record them.
+    """The paths of the shape files that were left out when the code folders were hashed.  This is
+    None if an older release did not record the paths.
     """
     successors: dict[str, str] = {}
     """Maps an old fingerprint to the current fingerprint of the same code."""
 
 
 class SameCode:
-    """Recognises code fingerprints that differ only because the rules for which files count have
-    changed, not because the code was edited.  It is thread-safe.
+    """Recognises when a code folder's hash has changed although nobody edited the code, so that
+    `apply` does not restart jobs needlessly.
+
+    For example, a new release may leave different files out of the hash.  This class is
+    thread-safe.
     """
 
     def __init__(self, file: Path | None, *, is_resumed: bool) -> None:
@@ -45,11 +48,11 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy]) -> None:
-        """Check whether the set of shape files inside these code folders has changed, and if so,
-        record each folder's old and new fingerprint as equivalent.
+        """Keep a new shape file in these code folders from counting as a code edit.
 
-        Fingerprints leave shape files out, so such a change would otherwise look like an edit.
-        Call this at startup, and before computing fingerprints.
+        A folder's hash leaves out the known shape files, so the hash changes when that set does.
+        This method then records that the old and new hash stand for the same code.  Call it at
+        startup, and before hashing the folders.
         """
         if not copies:
             return

@@ -125,7 +125,9 @@ class Supervisor:
         self._events: Future[None] | None = None
         self._watcher: FileWatcher | None = None
         self._converging: Future[ClusterStatus] | None = None
-        """The pending wait for the current shape to converge, or None if the shape has jobs."""
+        """A future that completes when all wanted nodes are running.  It is None in a run with
+        jobs.
+        """
         self._running_generation: int | None = None
         """The latest version number of the shape for which the user was told that all nodes are
         running.

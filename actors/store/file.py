@@ -79,7 +79,8 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     lease: LeaseFacts | None = None
     ready: bool = False
     ending: bool = False
-    """Whether the attempt has failed or is being deleted."""
+    """Whether the node is giving up this machine, because the node has failed or is being deleted.
+    """
     addresses: Addresses = ()
     started_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
     trial_time: timedelta | None = None
@@ -220,11 +221,11 @@ class _File(_Versioned, omit_defaults=True):
     checksum: int
     run: msgspec.Raw
     series: str = ""
-    """A random id that links a state file to the updates in its `.changes` file.  It is empty if
-    there is no `.changes` file.
+    """A random id that is repeated in each update in `FILE.changes`, to show that the update
+    belongs to this state file.  It is empty if there is no `FILE.changes`.
 
-    Release 0.2.0 cannot overlook the updates, because every file with this id has a format version
-    that the release refuses.
+    Release 0.2.0 does not read such updates.  A file with this id therefore has a format version
+    that 0.2.0 refuses.
     """
 
 
@@ -304,10 +305,10 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 
 
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
-    """Return the state `stored` with the logged updates in `changes` applied in order.
+    """Apply the updates from the `.changes` file to a run's stored state, and return the new state.
 
-    None in `changes` stands for a damaged update.  Its job results are recovered from the previous
-    update.  That works because a result is stored twice: before and after the job's machine is
+    A damaged update is passed as None, and its job results are taken from the update before it.
+    This works because each result is written twice: before and after the job's machine is
     destroyed.
     """
     resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape

@@ -49,8 +49,8 @@ from cluster_reconciler.messages.ids import identity_in
 Now = Callable[[], datetime]
 
 ROUNDS_MAX = 1_000
-"""The maximum number of times that a simulation alternates between driver and executors, without
-time passing, before it reports an endless loop.
+"""The most rounds of messages and provider calls that a simulated cluster may take to become idle.
+After that, the test fails instead of looping for ever.
 """
 
 
@@ -60,8 +60,8 @@ class _Planned(Struct, frozen=True):
 
 
 class _WayOut:
-    """The executor that the driver sees in a simulation.  It sends operations to
-    `SteppingWorld.submit`, where tests can intercept them, and other calls to the real executors.
+    """Routes a simulated cluster's provider calls through `SteppingWorld.submit`, so that tests can
+    intercept them.  All other methods are those of the real executors.
     """
 
     def __init__(self, world: "SteppingWorld") -> None:
@@ -76,9 +76,10 @@ class _WayOut:
 
 
 class SteppingWorld:
-    """Runs a real driver, executors and providers step by step on a simulated clock.
+    """Simulates a whole cluster for tests.  It runs the real reconciler code step by step, in one
+    thread and on a fake clock.
 
-    Tests may use its `cluster`, `provider`, `providers` and `executors`.
+    Tests may use the attributes `cluster`, `provider`, `providers` and `executors`.
     """
 
     def __init__(
@@ -126,11 +127,12 @@ class SteppingWorld:
         their machine.
         """
         self.rounds = 0
-        """The number of times that the driver and executors alternated in the latest `settle` call.
+        """How many rounds of messages and provider calls the simulated cluster took to become idle
+        in the latest call of `settle`.
         """
         self._checked: tuple[int, ...] = ()
-        """The change counters of the driver and providers at the last invariant check.  The check
-        is skipped while they stay the same.
+        """A snapshot of counters, such as the number of handled messages, from the simulation's
+        last consistency check.  To save time, the check is skipped until a counter changes.
         """
         self._planned: list[_Planned] = []
         self._calls = PausedCalls(self._clock.now)

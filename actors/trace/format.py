@@ -71,11 +71,13 @@ class TraceHeader(Struct, frozen=True, tag="header"):
     providers: tuple[str, ...] | None = None
     """The providers that a shape may name, or None to allow any."""
     check_invariants: bool = False
-    """Whether the driver checked its invariants and raised if one was broken."""
+    """Whether the recorded run had its internal consistency checks turned on."""
     check_machines: bool = False
     """Whether the recorded run refused to give one machine to two nodes.  Version 0.1.0 did not."""
     inherited: Inherited | None = None
-    """The state that the driver took over from an earlier process, if any."""
+    """The state, such as nodes and money spent, that the recorded reconciler took over from an
+    earlier reconciler.  It is None if there was no takeover.
+    """
     orders_stops: bool = False
     """Whether the recorded run stopped each node only after the nodes that use its address.  Older
     releases stopped all nodes at once.
@@ -97,7 +99,9 @@ class OpaqueMessage(Struct, frozen=True, tag=True):
 
 
 class ExecutorCall(StrEnum):
-    """The kinds of calls from the driver to the executors whose answers a trace records."""
+    """The requests that a trace records about a provider call: start it (SUBMIT), cancel it
+    (WITHDRAW), or time it out (EXPIRE).
+    """
 
     SUBMIT = auto()
     WITHDRAW = auto()
@@ -105,18 +109,24 @@ class ExecutorCall(StrEnum):
 
 
 class SubmitAnswer(Struct, frozen=True, gc=False, omit_defaults=True):
-    """A trace's record of how the executors answered a request to run or cancel an operation."""
+    """Records the immediate answer to a request to start or cancel a provider call, so that a
+    replay of the trace can give the same answer.
+    """
 
     operation: OperationId
     result: ExecutorResult | None = None
-    """The immediate result, or None if the result arrives later as a message."""
+    """The provider call's result if it was known at once, or None if it arrives in a later message.
+    """
     raised: str | None = None
-    """The text of the exception, if the executor raised one."""
+    """The error message, if the request to start or cancel the provider call raised an exception.
+    """
     call: ExecutorCall = ExecutorCall.SUBMIT
     withdrawn: bool = False
-    """Whether a withdraw or expire call cancelled the operation before it began."""
+    """Whether the provider call was cancelled before it began to run."""
     effect: int | None = None
-    """The checksum of the submitted operation, or None if the call was a cancellation."""
+    """A checksum of the requested provider call, with which a replay checks that it requests the
+    same call.  It is None for a cancellation.
+    """
 
 
 class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True):
@@ -124,19 +134,23 @@ class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True
 
     sequence: int
     at: _Aware
-    """The driver's time while it handled the message."""
+    """The time at which the reconciler handled the message."""
     actor: str
     message: DriverMessage | UpdateRetry | OpaqueMessage
     answers: tuple[SubmitAnswer, ...] = ()
-    """The executor's answers, in the order of the driver's calls."""
+    """The answers to the requests to start or cancel provider calls that this message caused, in
+    order.
+    """
     digest: str = ""
     """The checksum of the state after the message, or empty if it could not be computed."""
     nodes: NodeChecksums = {}
     """A summary and checksum of each node that the message changed, or None for a removed node."""
     plan: PlanChecksum | None = None
-    """The summary of the plan if the message ran a pass, or else None."""
+    """A summary of the next steps that the reconciler planned for its nodes, or None if this
+    message caused no planning.
+    """
     raised: str | None = None
-    """Type and text of the exception, if the driver raised one."""
+    """The exception's type and text, if handling the message raised an exception."""
 
 
 class TraceAltered(Struct, frozen=True):

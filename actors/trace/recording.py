@@ -50,8 +50,8 @@ class Submitted(Struct, frozen=True, gc=False):
 
 
 class Pass(Struct, frozen=True, gc=False):
-    """The outcome of one reconcile pass: its plan, the time of the next wake-up, and the nodes that
-    a limit delays.
+    """The result of planning the nodes' next steps once, kept for the trace.  It also says when to
+    plan again, and which nodes had to wait.
     """
 
     plan: ReconcilePlan
@@ -60,13 +60,15 @@ class Pass(Struct, frozen=True, gc=False):
 
 
 class Handled(Struct, frozen=True, gc=False):
-    """An immutable record of what the driver did for one message."""
+    """The data for one line of a trace: which nodes the reconciler changed and which provider calls
+    it requested while it handled one message.
+    """
 
     sequence: int
     at: datetime
     actor: str
     calls: Sequence[Submitted | SubmitAnswer]
-    """The driver's calls to the executors, in order."""
+    """The requests to start or cancel provider calls that this message caused, in order."""
     next_attempt: int
     generation: int
     changed: dict[LogicalNodeId, ManagedNode | None]
@@ -83,7 +85,9 @@ class TraceSink(Protocol):
 
 
 class TraceRecording:
-    """Collects what the driver does for each message, and passes that to a trace writer."""
+    """Collects the provider calls and node changes that each of the reconciler's messages causes,
+    and passes them to the writer of the trace file.
+    """
 
     def __init__(self, writer: TraceSink) -> None:
         self._writer = writer

@@ -70,8 +70,8 @@ _encode, _encode_into = _ENCODER.encode, _ENCODER.encode_into
 _decode = msgspec.json.Decoder(DriverMessage | UpdateRetry | OpaqueMessage).decode
 
 WAITING_MAX = 10_000_000
-"""The approximate size, in bytes, of the backlog of trace records at which the driver's thread
-helps to encode them, instead of leaving that to the writer thread.
+"""The approximate limit, in bytes, for trace records that wait to be encoded in the background.
+Above it, the thread that adds a record encodes the backlog itself.
 """
 
 _VALUE_BYTES = 1_000
@@ -80,13 +80,15 @@ the size of the backlog is estimated.
 """
 
 GATHER_S = 0.005
-"""The seconds that the trace writer's thread waits to collect messages into one batch."""
+"""The seconds that the trace writer sleeps after a message arrives, so that it can encode several
+messages in one batch.
+"""
 
 BYTES_MAX = 64_000_000
 """The most bytes that may wait for a slow disk before the trace is ended."""
 
 CLOSE_S = 1.0
-"""The number of seconds that `close` waits for a slow disk."""
+"""The default timeout, in seconds, for writing the remaining lines when a trace file is closed."""
 
 _MESSAGES = frozenset(
     {DeadlineDue, Drain, ExecutorResult, NodeObserved, RunPass, SafetyTick, Trigger}
@@ -100,7 +102,7 @@ _WAKE = b""
 
 
 class TraceWriter:
-    """Writes one trace; several threads may use it.
+    """Writes a trace file, which records the reconciler's messages for a replay.  Thread-safe.
 
     An older trace is kept beside it, as `run.jsonl.1`.  Only the owner of the file may read it.
 
@@ -108,12 +110,12 @@ class TraceWriter:
         path: the file; its directory must exist.
         shape: the first desired shape.
         policy: the retry policy, with the seed that was drawn.
-        started_at: the driver's time.
+        started_at: the time at which the recording begins.
         first_attempt: the id of the first attempt.
         providers: the providers that a shape may name; None: any.
-        check_invariants: whether the driver checks its invariants.
+        check_invariants: whether the run's internal consistency checks are on.
         redact: called with each shape and message; what it returns is written instead.
-        inherited: what the driver took over from an earlier process; written as it is.
+        inherited: the state taken over from an earlier reconciler; it is not redacted.
 
     Raises:
         OSError: the file cannot be opened, or it is there already and is no trace.

@@ -59,8 +59,8 @@ class _Reader:
     def __init__(self, query: Query, folder: Path) -> None:
         self.query, self._output = query, OutputReader(folder)
         self._starts: dict[str, tuple[int, int] | None] = {}
-        """Maps each node read so far to the (attempt, restart number) at which its requested output
-        begins.
+        """For each node, the start of its command from which the dashboard shows output, normally
+        the latest start.  A start is identified by (attempt id, restart number).
         """
         self._round: deque[str] = deque()
 

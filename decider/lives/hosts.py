@@ -56,9 +56,8 @@ class _Host:
         on no other host.
         """
         self.proof: dict[LogicalNodeId, int] = {}
-        """The failure counts of jobs that failed here and then succeeded on another host.
-
-        Only failures since this host's latest success count.
+        """The evidence that this host is faulty: jobs that failed here but then succeeded
+        elsewhere, each with its number of failures.  A success on this host clears the evidence.
         """
         self.failed_jobs: set[LogicalNodeId] = set()
         """The jobs that have failed on this host, and have not yet succeeded on any host."""
@@ -82,8 +81,8 @@ class Judge:
         self._failing: set[str] = set()
         self._bad: set[str] = set()
         self.due = {*lives}
-        """The failed jobs that may have become eligible for extra tries because a host looks
-        faulty.  The caller passes each to `revised`, and then clears this set.
+        """The failed jobs to reconsider for extra retries, because their host may have been at
+        fault.  The caller calls `revised` for each job, and then clears this set.
         """
         past: list[tuple[datetime, LogicalNodeId, Life, Setback | None]] = []
         for node_id, life in lives.items():

@@ -17,8 +17,8 @@ from cluster_reconciler.executors.providers.remote.provider import MachinesProvi
 from cluster_reconciler.messages import Lifecycle, LifeSpec
 
 DEADLINE_S = 5.0
-"""The seconds to which a check shortens a machine's shutdown timer.  It is long enough for the new
-deadline to reach the machine.
+"""The seconds to which a conformance check sets a rented machine's shutdown timer, to test that the
+timer works.  This leaves enough time to send the new deadline to the machine.
 """
 END_S = 600.0
 """How many seconds a check waits for a rented machine to shut down after its timer expires."""

@@ -22,8 +22,8 @@ BUILT_IN = {
 }
 
 ONCE_FREE = BUILT_IN.keys() - {"process", "ssh", "docker"}
-"""The names of the built-in provider kinds that earlier releases did not have.  In a run stored by
-such a release, these names refer to plug-ins.
+"""The provider kinds, such as "ec2", that were not always built in.  A run that an older release
+saved may use one of these names for a plug-in.
 """
 PLUG_IN = "plug-in:"
 """The prefix that selects an installed plug-in over the built-in kind of the same name.

@@ -47,8 +47,8 @@ _WITHHELD = {
     "slots",
     "syncs",
 }
-"""The optional provider features that are never used on a plug-in, because it may have unrelated
-methods with the same names.
+"""The optional provider features, such as `credit`, that only built-in providers may offer.  A
+plug-in might have an unrelated method of the same name, which must not be called.
 """
 _PROTOCOLS = (
     Machines,

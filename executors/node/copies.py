@@ -45,7 +45,9 @@ class Packed:
 
     def __init__(self, path: str, progress: Callable[[int], object] = int) -> None:
         self.files = self.size = 0
-        """The number of files and of bytes packed so far."""
+        """The progress of the tar stream: `files` counts the files packed so far, and `size` their
+        bytes.
+        """
         self._progress, self._path, self._name = progress, path, name_of(path)
         self._entries = listed(path, self._name).entries
 

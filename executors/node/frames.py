@@ -27,8 +27,8 @@ class Kind(IntEnum):
     DATA = 0
     """Carries standard input or output, port traffic, or files, in either direction."""
     END = 1
-    """Tells the node that the client's DATA has ended.  In a file copy (`Sync`), where the two
-    sides alternate, it ends only the client's current message.
+    """Tells the node that the client has no more data to send, like the end of standard input.  In
+    a file copy (`Sync`), it ends only one message, and more may follow.
     """
     RESIZE = 2
     """Tells the node the new size of the terminal, packed as `SIZE`."""

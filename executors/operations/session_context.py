@@ -50,17 +50,17 @@ _SESSION_ID_END = 1 << 53
 
 
 class SessionIds:
-    """Generates a session id for each start of a node's command ‡.  The ids are unique in the run,
-    and increase within one attempt.
+    """Generates a unique id for each start of a node's command.  It is thread-safe.
 
-    An id is computed from the attempt's id.  Attempt ids are never used twice, not even by the next
-    process of the run, so two processes cannot make the same id.  Safe for threads.
+    The ids increase within one attempt (a node's time on one machine) ‡.  They are computed from
+    the attempt's id, which a run never reuses.  So they stay unique when a new reconciler takes
+    over.
     """
 
     def __init__(self) -> None:
         self._beyond = itertools.count(1)
-        """A counter of fallback session ids, used if the id computed from the attempt's id would be
-        too large.  Its small values do not collide with computed ids.
+        """Supplies the session ids 1, 2, 3, ... when the usual formula in `next` would overflow.
+        That formula gives much larger ids, so the two kinds do not collide.
         """
 
     def next(self, attempt: NodeAttemptId, starts_before: int) -> BootstrapSessionId:
@@ -105,7 +105,8 @@ def make_context(
     them together with the secret values to mask.
 
     Raises:
-        CallFailed: a secret cannot be read, or there is no ticket.  Nothing has been started.
+        CallFailed: a secret cannot be read, or the node got no credentials for joining the cluster.
+            Nothing has been started.
     """
     boot = session.boot_without_addresses
     try:
@@ -183,8 +184,8 @@ class _SessionReports(Struct):
     secrets: tuple[str, ...]
     _dropped: int = 0
     _exit_code: int | None = None
-    """The exit code in the last reported startup failure.  It is added to a later report that the
-    node is lost, because startup failures are ignored once a node is ready.
+    """The exit code of the node's failed command, saved for a later `NodeLost` message.  The code
+    first arrives in a `BootstrapFailed` report, which is ignored if the node was already ready.
     """
     __repr__ = object.__repr__  # The repr of a context shows it, and must not show the secrets.
 

@@ -47,7 +47,7 @@ class Fate(Enum):
 
 
 class Hang:
-    """Blocks scripted calls until the test releases them.  Thread-safe."""
+    """Makes calls to the simulated provider hang until the test calls `release`.  Thread-safe."""
 
     def __init__(self, limit: timedelta) -> None:
         self._limit = limit
@@ -207,7 +207,9 @@ class LookupScript(CallScript):
 
 
 class StartScript(CallScript):
-    """Injects faults into calls of `start_bootstrap`, and into the sessions that they start."""
+    """Lets a test make the start of a simulated node's command go wrong, either in the provider's
+    `start_bootstrap` call or afterwards.
+    """
 
     def never_join(self, *, times: int | None = 1) -> None:
         """Make matching sessions run without ever joining the swarm."""

@@ -75,7 +75,7 @@ class MemoryLease(Struct, frozen=True):
 
 
 class MemorySession(Struct, eq=False):
-    """A bootstrap session, alive or ended."""
+    """The record of one simulated node's startup, including whether and how that has ended."""
 
     identity: AttemptIdentity
     session_id: BootstrapSessionId
@@ -101,7 +101,9 @@ class MemoryWorld:
         """
         self._leases: dict[ProviderLeaseId, MemoryLease] = {}
         self._leases_of: dict[AttemptIdentity, dict[ProviderLeaseId, MemoryLease]] = {}
-        """The leases of each attempt that has any."""
+        """The existing simulated machines, indexed by the node attempt that owns them and then by
+        id.
+        """
         self._task_leases: dict[ProviderLeaseId, ProviderLeaseId] = {}
         """Maps the lease id of each pool machine in use to the lease id of the task that uses it.
         """
@@ -111,7 +113,9 @@ class MemoryWorld:
         self._numbers: Counter[tuple[CallKind, AttemptIdentity | None]] = Counter()
         self._doubles: set[AttemptIdentity] = set()
         self.changes = 0
-        """A counter that rises when a machine is created or ended, or a duplicate session starts.
+        """A change counter that lets a simulation skip its checks if nothing has happened.  It
+        rises when a machine is created, lent to a task or destroyed, and when a node is started
+        twice at once.
         """
 
     # -- the oracle -------------------------------------------------------------------------------
@@ -294,14 +298,14 @@ class MemoryWorld:
 
 
 class MemoryLife(Struct, eq=False):
-    """One start of a command."""
+    """The record of one execution of a node's command on a simulated machine."""
 
     identity: AttemptIdentity
     number: int
     session: BootstrapSessionSpec
     context: BootstrapContext
-    """The callbacks for reporting this command's end, from the session that last started it or
-    attached to it.
+    """The callbacks that tell the reconciler when this simulated command ends.  They are replaced
+    if a reconciler attaches to the running command.
     """
     began_at: datetime
     end: LifeEnd | None = None
@@ -309,7 +313,10 @@ class MemoryLife(Struct, eq=False):
 
 
 class MemoryLives:
-    """Simulates the commands on the machines, by the rules of `RunsLives`.  Thread-safe."""
+    """Simulates starting and stopping commands on a `MemoryProvider`'s machines, for tests.
+
+    It follows the `RunsLives` protocol, and is thread-safe.
+    """
 
     def __init__(self, now: Callable[[], datetime], world: MemoryWorld) -> None:
         self._now, self._world = now, world

@@ -5,8 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 
 UNFETCHED = "unfetched"
-"""The name of the folder in the state directory that preserves files which nodes wrote but which
-were not fetched as `outputs`.
+"""The subfolder of the state directory that keeps files which a node wrote outside its fetched
+`outputs`, so that the user can still recover them.
 """
 
 

@@ -39,7 +39,7 @@ class ReferenceUnresolved(Exception):
 
 
 class HiddenValues(dict[str, str]):
-    """A dict whose repr shows only its keys."""
+    """A dict that masks its values when it is printed, so that secrets stay out of logs."""
 
     def __repr__(self) -> str:
         return f"{{{', '.join(f'{key!r}: {MASK}' for key in self)}}}"
@@ -189,7 +189,9 @@ _SECRET_NAME = re.compile(
 _PASSWORD_NAME = re.compile(
     r"(pass(word|wd|phrase)?|pwd?|secret|token|api[-_]?key)$", re.IGNORECASE
 )
-"""Matches the names whose values are secret even if they are numbers, unlike `MAX_TOKENS`."""
+"""Matches variable names, such as `DB_PASSWORD`, whose value counts as a secret even if it is a
+number.  A name such as `MAX_TOKENS` does not match.
+"""
 _SECRET_VALUE = re.compile(
     r"""-----BEGIN[ ][A-Z ]*PRIVATE[ ]KEY
     |\b[a-z][a-z0-9+.-]{0,30}+://[^/\s:@]*+:[^/\s@]++@      # a password in an address

@@ -106,11 +106,11 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the local shape file that the controller has named as the run's current file.
+    """Load the local shape file `file`, which the controller host says that the run now uses.
 
-    The file is loaded only if the user has applied it from this machine, so that a controller
-    cannot request arbitrary files.  For any other file, raise RequestRefused if the subcommand is
-    `apply`, and otherwise return None.
+    A controller must not be able to request arbitrary files.  So a file that the user never applied
+    from this machine is not loaded: `apply` then raises RequestRefused, and other subcommands get
+    None.
     """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
@@ -372,11 +372,11 @@ def _download_outputs(
     *,
     lacks: str = "",
 ) -> int:
-    """Download the outputs of the runs from the controller, and return the exit code.
+    """Download the runs' outputs from the controller host, and return the subcommand's exit code.
 
-    The local record of an ended run is closed once all its outputs are here.  `code` is the
-    subcommand's own exit code, which takes precedence over a failed download.  `lacks` is an
-    earlier error to report with those of the download.
+    `code` is the exit code so far.  If it is nonzero, a failed download does not change it.
+    `lacks` is an earlier error message, which is printed with any download errors.  An ended run is
+    marked as closed on this machine once all its outputs have arrived.
     """
     from cluster_reconciler.actors.cli.controller.outputs import download_outputs, is_over
     from cluster_reconciler.actors.cli.log import logging_to

@@ -40,7 +40,9 @@ _ACCOUNT_KEYS = ("ssh_key", "kubeconfig")
 _ACCOUNTS = (".ssh", ".aws", ".kube", ".docker", ".config/vastai", ".vast_api_key", ".netrc")
 _AWS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 _TAKEN_IN = re.compile(rb"(?m)\$\{(\w+)|^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*(?:#.*|\r)?$")
-"""Matches the names of the variables that a `.env` file takes from the environment."""
+"""Finds the environment variables that a `.env` file reads, written as `${NAME}` or as a line with
+only `NAME`.
+"""
 
 
 class Project(Struct, frozen=True):

@@ -21,7 +21,9 @@ from cluster_reconciler.messages import OperationKind, is_adopt_only, kind_of, u
 ROWS_MAX = 20
 _COLOURS = {"failed": 31, "expired": 31, "warning": 31, "retry": 33, "ready": 32, "converged": 32}
 _CODES = {str(code): text for codes in (STAGES, OPERATIONS) for code, text in codes.items()}
-"""The text to display for each code of a phase or a kind of operation."""
+"""Maps internal names of node phases and provider calls to the words that the `trace` subcommand
+prints, such as "deleting" to "stopping".
+"""
 _CODES |= {"ready": "running", "deleting": "stopping", "gone": "stopped"}
 
 Row = dict[str, object]
@@ -73,10 +75,10 @@ class Change(Struct, frozen=True, gc=False):
 
 
 class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_field="type"):
-    """A message of the trace, with the changes that it caused.
+    """One item in the output of `trace`: a message that the reconciler handled, and what changed.
 
-    If the message ends an operation, the fields `what` and `ok` describe the outcome.  If the
-    driver ignored the message, the field `refused` gives the reason.
+    If the message is the result of a provider call, `what` and `ok` describe that result.  If the
+    reconciler ignored the message, `refused` says why.
     """
 
     sequence: int

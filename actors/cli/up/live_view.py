@@ -36,7 +36,9 @@ class LiveView:
         self._status: tuple[ClusterStatus, float] | None = None
         self.console = Console(force_terminal=True, no_color=not output.colours_data)
         self._shown: list[int] = []
-        """The widths of the table's lines on the screen."""
+        """The width of each line of the node table as last drawn.  A redraw uses the widths to work
+        out how many terminal rows to erase.
+        """
         self._is_suspended = False
         self._is_hidden = Event()
         signal.signal(signal.SIGTSTP, self._suspend)

@@ -27,7 +27,9 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
 class ProviderFaults:
-    """Warns about providers that put a wrong name on leases or send malformed reports."""
+    """Warns the user about two bugs in providers: labelling a machine with the wrong provider name,
+    and sending a malformed report about a node.
+    """
 
     def __init__(self, clock: Clock, happened: Callable[[ClusterEvent], None]) -> None:
         self._clock = clock

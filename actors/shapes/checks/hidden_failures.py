@@ -32,7 +32,9 @@ _NO_CODE = (
     r"""(?s)(?P<nothing>\\\n|(?<![^\s;])#[^\n]*)|\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|`[^`]*+`"""
     r"""|(?<!<)<<-?[ \t]*['"\\]?(?P<end>\w+)['"]?(?P<rest>[^\n]*).*?(?:\n\t*(?P=end)(?![^\n])|\Z)"""
 )
-"""A pattern that matches comments, quoted text and here-documents."""
+"""Matches the comments, quoted text and here-documents in a shell command.  They are blanked out
+before the command is checked, so that a quoted `|` is not taken for a pipe.
+"""
 _EXPANSION = r"[$<>=]\((?:[^()]|\([^()]*\))*\)|\$\{[^{}]*\}|\[\[.*?\]\]|[<>][&|]|&>"
 _UNCLEAR = r"\bcase\s|\(\)|\bfunction\s|\bset\s+\+e"
 _KEYWORDS = r"^(?:[\s({]|(?:then|do|else|time)\s)*"

@@ -16,7 +16,9 @@ _SIGNS = (
 regular expressions run only on commands that contain one.
 """
 _NO_CODE = r"""(?s)\\.|'[^']*+'|"(?>(?:\\.|[^"\\])*)"|(?<!\S)#[^\n]*|(?<!<)<<(?!<).*"""
-"""A pattern that matches quoted text, comments, and everything from a here-document on."""
+"""Matches the parts of a shell command that the search for bash syntax skips: quoted text,
+comments, and everything after `<<`.
+"""
 _BEGIN = r"(?:^|[\n;&|({]|\b(?:then|do|else|if|while|until)[ \t])[ \t]*+"
 _OF_BASH = (
     rf"{_BEGIN}(source|shopt|pushd|declare|function|\[\[)(?=\s)"

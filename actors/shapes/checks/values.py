@@ -60,7 +60,9 @@ _REPAIRS: dict[str, Callable[[Any], object]] = {
     "write true": {"yes": True, "on": True}.get,
     "write false": {"no": False, "off": False}.get,
 }
-"""Hints for correcting a wrong value, each with a function that applies the correction."""
+"""Hints for an invalid value in a shape file, such as "put it in quotes".  Each maps to a function
+that tries the fix, so that a hint is shown only if it would work.
+"""
 
 
 class Checked:

@@ -43,9 +43,10 @@ ALONE = "no reconciler was there"
 
 
 class FirstProcess:
-    """Keeps a job or pod alive, and starts commands in it for the peers that connect.
+    """The main process of a Slurm job or Kubernetes pod.  It keeps the job or pod alive, and runs
+    the commands that clients send to its Unix socket.
 
-    Peers are identified by their file descriptors.
+    Each client (peer) is identified by the file descriptor of its connection.
     """
 
     def __init__(self, name: str, timeout: float, note: str = "") -> None:

@@ -26,7 +26,8 @@ STREAMS = ("stdout", "stderr")
 KEEPER_LOG = "keeper.log"
 """The file that receives the standard error of a node's supervisor (keeper), not of its command."""
 COUNTS_FILE = "lines"
-"""The file that stores how many lines a node has printed to stdout and to stderr, across restarts.
+"""The file that stores how many lines a node has printed to stdout and to stderr, so that the line
+numbers continue after a restart.
 """
 LOG_BYTES_MAX = 8 * 1024 * 1024
 """At this size a log is renamed to `.log.1`, and a new one begins."""

@@ -43,11 +43,11 @@ REASON_BYTES_MAX = 500
 _BLOCK, _WANT, _RECORD = struct.Struct("!BI"), struct.Struct("!IQ"), struct.Struct("!BIQI")
 _PLAIN, _COMPRESSED, _END = range(3)
 _DATA, _UNREADABLE, _CHANGED = range(3)
-"""The record types in a file transfer: a chunk of data, or notice that the file is unreadable or
-has changed.
+"""The types of record in a file transfer.  `_DATA` carries a chunk of a file.  `_UNREADABLE` and
+`_CHANGED` say why a file cannot be sent.
 
-A file's last record is the one that reaches its size.  That record is empty if the file ends in a
-sparse hole.
+A file is complete when a chunk ends at the file's size.  A sparse file that ends in a hole
+therefore gets an empty last chunk.
 """
 BEAT = _BLOCK.pack(_PLAIN, 0)
 """An empty block that may be sent between any two blocks as a heartbeat."""

@@ -28,7 +28,9 @@ from cluster_reconciler.executors.node.trees.stream import Digest, Room
 
 
 class Base(Struct, frozen=True):
-    """A local folder that may already have some files of a transfer, under the same paths."""
+    """A local folder from which a download takes files that are already there, instead of
+    transferring them again.  Files are matched by their relative paths.
+    """
 
     folder: str
     links: bool = False

@@ -41,7 +41,7 @@ from cluster_reconciler.messages import (
 from cluster_reconciler.messages.addresses import group_of
 
 LOOK_S = 3.0
-"""How long `status` waits for the engine when it looks up an image."""
+"""The seconds that the `status` subcommand waits for Docker to answer a query about an image."""
 
 
 class Leases:

@@ -55,7 +55,9 @@ _WRONG = {
 }
 _NO_VOLUME = re.compile(r'(secret|configmap) "[^"]*" not found|references non-existent \w+ key')
 _PROGRESS = {"Pulling", "Pulled", "Created", "Started"}
-"""The events that show that all of a pod's volumes are mounted."""
+"""The Kubernetes events, such as "Pulling", that occur only after a pod's volumes are mounted.
+Warnings from before such an event are outdated, and are ignored.
+"""
 _NO_PYTHON = re.compile(r"not found|[Pp]ermission denied|needs Python|No such file|SyntaxError")
 START_S, WRONG_S = 3600.0, 600.0
 """The seconds that a pod may take to start: START_S by default, and at most WRONG_S if it is known

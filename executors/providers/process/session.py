@@ -60,11 +60,11 @@ class Session(KeeperReports):
         *,
         is_kept: bool,
     ) -> None:
-        """Prepare to read the messages of the node's supervisor, `keeper`.
+        """Prepare to read messages from `keeper`, the process that supervises a local node's
+        command.
 
-        `is_kept` is true if the node's directory is kept between restarts, or the node can outlive
-        this process.  Such a node sends its heartbeats over this connection, not to the membership
-        server.
+        `is_kept` means that the node keeps its directory between restarts, or can outlive the
+        reconciler.  Its heartbeats then come through `keeper` instead of the membership server.
         """
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
@@ -79,7 +79,7 @@ class Session(KeeperReports):
         """
         self.is_left = False
         self.clean = False
-        """Whether it is known that no process of the node is left."""
+        """Whether all of the node's processes are confirmed to have exited."""
         self.verifies = True
         """Whether the node has `verify` commands.  Without them, the stage "verifying" is over at
         once.
@@ -260,10 +260,10 @@ def kept_hello(its_terms: bytes) -> bytes:
 
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
-    """Return the messages that tell a node how long it may run without a reconciler.
+    """Return the messages that let a node run for `unattended` seconds without a reconciler, or
+    without a limit if `finishes` is true.
 
-    The limit is `unattended` seconds.  If `finishes` is true, there is no limit, and both the
-    `hold` and the `orphan_after` message say so.  Both are needed, because earlier releases ignore
+    Lifting the limit takes two messages, `hold` and `orphan_after`, because older releases ignore
     `hold` for a command without a time limit.
     """
     hold = FOREVER if finishes else 0

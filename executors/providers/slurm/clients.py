@@ -30,8 +30,8 @@ does not answer.
 _ENV = "env", "SLURM_TIME_FORMAT=%s"
 _CLUSTER = "SLURM_(CONF|CONF_SERVER|CLUSTERS)"
 _KEPT = f"{_CLUSTER}|SLURM_JWT|SBATCH_(ACCOUNT|PARTITION|QOS|RESERVATION)"
-"""A regex for the Slurm environment variables that our Slurm commands inherit.  They select the
-cluster, authenticate, or hold a site's defaults.
+"""Matches the user's Slurm environment variables that are passed on to commands like `sbatch`.
+They select the cluster (SLURM_CONF), authenticate (SLURM_JWT), or set defaults (SBATCH_ACCOUNT).
 """
 _UNSET = (
     rf"(?!(?:{_KEPT})$)(SLURMD?|SBATCH|SRUN|SQUEUE|SCANCEL|SINFO|SCONTROL)_.*"

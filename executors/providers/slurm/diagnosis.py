@@ -35,8 +35,8 @@ except OSError as error:
 It leaves nothing behind.
 """
 _KEYS = {"account": ("Accounts", "account"), "qos": ("Qos", "QoS")}
-"""Maps the settings `account` and `qos` to their suffix in Slurm's partition options (as in
-AllowAccounts and DenyQos), and to their name in messages.
+"""The settings that a Slurm partition can restrict, each with its spelling in Slurm and in our
+messages.  For example, `qos` is "Qos" in Slurm's AllowQos, and "QoS" in messages.
 """
 
 

@@ -15,8 +15,8 @@ from cluster_reconciler.executors.providers.vast.label import parse_label
 from cluster_reconciler.executors.providers.vast.requirements import is_port
 
 LOAD_TIMEOUTS_MAX = 6
-"""The total time allowed for pulling a container image, as a multiple of `load_timeout`.  It
-applies even if the pull keeps making progress.
+"""A Vast.ai machine may take at most this many times `load_timeout` to pull its container image,
+even if the pull keeps making progress.
 """
 _DAY_S = 86400
 _LOADING = {"", "loading", "created", "scheduling"}

@@ -19,10 +19,11 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 
 NO_PROGRAM = 127
 LEAVES = "leaves"
-"""The word that an exec session's cleanup shell prints when it begins to exit.
+"""The word that a helper shell in the container prints when it exits and cleans up an `exec`
+session.
 
-The engine would report the exit only after the session's command has ended, which a slow client can
-delay.
+Docker's own report of that exit can come late: it waits for the user's command to end, which a slow
+client can delay.
 """
 HAS_TAR = "command -v tar >/dev/null && cr_answer=yes"
 HOME = "cr_answer=$HOME"
@@ -129,10 +130,12 @@ def guard(key: str) -> str:
 
 
 def give(key: str, code: str) -> str:
-    """Return shell code that writes `code` to the script file of the exec session `key`.
+    """Return shell code that saves `code` as the script that the `exec` session `key` will run in
+    the container.
 
-    The script writes its pid, and then exits if its file has been emptied.  The cleanup empties the
-    file, and then reads the pid.  So a script that is just starting cannot escape the cleanup.
+    A script that starts during the session's cleanup must not survive.  So the script writes its
+    pid first, and then exits if its own file is empty.  The cleanup works in the opposite order: it
+    empties the file, and then reads the pid.
     """
     file = job_file(key)
     begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {EXEC_VARIABLE}={key}"

@@ -99,8 +99,9 @@ class ExecSessions:
 
 
 class _ExecSession:
-    """Serves one request in a container.  Methods raise Ended, ProviderError, OSError or
-    HTTPException.
+    """Serves one `exec`, `cp` or `port-forward` request in a Docker container.
+
+    Methods raise Ended, ProviderError, OSError or HTTPException.
     """
 
     def __init__(

@@ -33,7 +33,7 @@ class TaskMachines:
         self._kind, self._ownership = kind, ownership
         self._assignments: dict[AttemptIdentity, Place] = {}
         self.tasks: dict[AttemptIdentity, AttemptIdentity] = {}
-        """The current task of each machine."""
+        """Maps each busy machine of a pool (`reuse`) to the task that is using it."""
 
     def __contains__(self, identity: AttemptIdentity) -> bool:
         return identity in self._assignments

@@ -220,11 +220,10 @@ class Scheduler:
         return replace(answer, wait=timedelta(seconds=self._poller.seconds_to_next_lookup(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
-        """Return whether a machine that is not connected is queued, starting or gone, as a lookup
-        result.  Raises ProviderError if an untracked machine has stopped.
+        """Return the state of a machine to which there is no connection: queued, starting or gone.
 
-        For a machine that this process does not track, the scheduler is asked directly, because
-        background polling does not cover that machine.
+        Background polling covers only the machines in `self.records`.  For any other machine, ask
+        the scheduler now, and raise ProviderError if the machine has stopped.
         """
         if record.identity in self.records:
             return self._in_queue(record)
@@ -265,11 +264,11 @@ class Scheduler:
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node's command.  If its machine is still queued, save the start request on the
-        shared disk instead.
+        """Start the node's command.  If the machine is still queued, save the command on the shared
+        disk, so that the machine can start it later.
 
-        The report of the command's end may be delayed until the scheduler shows whether it killed
-        the command.
+        When the command ends, `context` may be notified late, because only the scheduler can say
+        whether the command was killed.
         """
         # Store the record if this is the first call, so that the guard set below is not lost.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))

@@ -37,7 +37,9 @@ CREATE_TIMEOUT_S = 1.0
 because this wait cannot be cancelled.  Longer waits happen earlier, in `prepare_lease`.
 """
 TIMEOUT_S = 60.0
-"""The seconds that most calls may wait for the rate limit: half the default `operation_timeout`."""
+"""The default for how many seconds a call to a cloud or scheduler may wait for the rate limit.  It
+is half the default `operation_timeout`, which leaves time for the call itself.
+"""
 OFFERS_TIMEOUT_S = 8.0
 """The most seconds that a search for rental offers blocks on the rate limit.  After that it raises
 Throttled, so that the delay can be shown to the user.

@@ -42,8 +42,9 @@ class _Search(Struct):
     """The number of offers to request, if the service supports a limit."""
     answer: Future[Sequence[Offer]] | None = None
     ended: float = field(default_factory=lambda: monotonic() + AGE_S)
-    """The monotonic time at which the search for offers finished.  Until then, the value is `AGE_S`
-    seconds after the search began, so that a hung search is eventually repeated.
+    """The monotonic time at which the search for rental offers finished, used to tell their age.
+
+    A running search has a placeholder, its start plus `AGE_S`, so that even a hung search expires.
     """
     has_served: bool = False
     """Whether one of this search's offers was chosen for rental.  If so, searching again may give
@@ -52,10 +53,15 @@ class _Search(Struct):
 
 
 class _Demand(Struct):
-    """The state of the search for offers for one node shape."""
+    """Caches the latest search for rental offers that meet one set of machine requirements, and
+    decides when another search is worthwhile.
+    """
 
     since: float
-    """When a machine of this shape was last rented, or else when the shape was first requested."""
+    """The monotonic time since which nodes have waited to rent this kind of machine.  Each
+    successful rental resets it.  The longer the wait, the less often the search for offers is
+    repeated.
+    """
     asked_at: float
     search: _Search | None = None
     is_refused: bool = False

@@ -41,8 +41,8 @@ from cluster_reconciler.messages.money import MAX_PRICE, dollars
 
 SEARCH = timedelta(seconds=0.25)
 STANDING_BY = 3
-"""The number of waiting nodes that are told to retry when the rate limit next allows creating a
-machine.  One would not be enough, because that node may be deleted meanwhile.
+"""How many waiting nodes compete each time that the rate limit allows one new machine.  With only
+one, the chance would be wasted if that node had been deleted.
 """
 TURNS_MAX = 4
 """The most rate-limit intervals that a node waits before it asks again to create its machine.  Its
@@ -62,22 +62,21 @@ PAUSE_S, PAUSE_MAX_S = 1.0, 30.0
 to create a machine.
 """
 ASK_S, ASK_MIN_S, ASK_MAX_S = 0.025, 0.2, 5.0
-"""The interval at which nodes check whether they may request a machine again after a refusal: ASK_S
-seconds per waiting node of the group, kept between ASK_MIN_S and ASK_MAX_S.
+"""The polling interval of nodes that wait because the scheduler has refused to create machines.  It
+is ASK_S seconds times the group's waiting nodes, kept between ASK_MIN_S and ASK_MAX_S.
 """
 TRY_S = 120.0
-"""The most seconds that the other nodes of a group wait while one node retries a refused request
-for a machine.  The limit is needed because that node may have been deleted.
+"""The timeout, in seconds, for one node's turn to retry a request for a machine that the scheduler
+refused.  Without it, a node that is deleted during its turn would block its group.
 """
 FORGET_S = 3 * ASK_MAX_S
 
 
 class Throttle:
-    """Applies the rate limit for creating machines, by telling each node to go ahead or when to
-    retry.
+    """Limits how fast machines are created, by telling each node to go ahead or when to ask again.
 
-    It never blocks, so a waiting node can be deleted.  It does not learn of deletions, so it lets
-    several nodes retry at about the same time and admits the first.  The caller must hold a lock.
+    No call blocks, so a waiting node can be deleted and never ask again.  Several nodes are
+    therefore given about the same time, and the first to ask wins.  The caller must hold a lock.
     """
 
     def __init__(self, pacer: Pacer) -> None:
@@ -126,8 +125,8 @@ class _Line(Struct):
     tried_at: float = 0.0
     asked_at: dict[AttemptIdentity, float] = {}
     vacancies: int = 0
-    """The number of machines that the group may request without backing off, because other machines
-    have ended since the scheduler refused it.
+    """How many machines the group may request right now, though the scheduler refused its last
+    request.  The count rises when another machine ends, which may have freed quota.
     """
 
     @property

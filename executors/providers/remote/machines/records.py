@@ -131,12 +131,12 @@ class LeaseRecord(Struct):
     """Whether this provider instance has requested a start of the stopped machine."""
 
     starter_tag: str = ""
-    """A hash of the batch job's settings, if the job can start without a reconciler.  It is empty
-    if the job cannot, or if an earlier reconciler submitted the job.
+    """A hash of the Slurm job's settings, which marks the job as able to start its command without
+    a reconciler.  It is empty for other jobs, and for jobs that an earlier reconciler submitted.
     """
     has_stored_start: bool = False
-    """Whether a start request may be saved on the shared disk, so that the command may run before
-    the reconciler has connected to the machine.
+    """Whether the node's command might have been saved on the shared disk for a queued machine to
+    pick up.  If so, the command could be running before the reconciler has connected.
     """
 
     was_looked_up: bool = False
