@@ -140,15 +140,18 @@ class StopOrder:
 
     def __init__(self) -> None:
         self.until: dict[LogicalNodeId, datetime] = {}
-        """For each stopping node that other nodes wait for, the time at which their wait times out.
+        """The deadline for each node that should stop before others, such as a worker before its
+        database.  After the deadline, the others stop without waiting for that node.
         """
         self._names: dict[LogicalNodeId, set[LogicalNodeId]] = {}
         """For each stopping node, the other nodes whose addresses it uses."""
         self._named_by: dict[LogicalNodeId, set[LogicalNodeId]] = {}
         """For each node, the stopping nodes that use its address."""
         self._held: dict[Unit, list[ManagedNode]] = {}
-        """The nodes and gangs that may not stop yet, each mapped to those of its nodes whose
-        addresses are still in use.
+        """The nodes that must keep running because a stopping node still uses their address.
+
+        Members of a gang are listed under their gang, because the whole gang must wait.  Any other
+        node has its own entry.
         """
 
     @classmethod

@@ -98,11 +98,11 @@ def _read(folder: Folder, left_out: Sequence[str], stop: Event | None) -> Readin
 
 
 def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None = None) -> Tree:
-    """Return the tree of the files, apart from its code, that a node needs before it starts.
+    """List the data files to upload to a node before it starts.  Its code is not included.
 
-    These are its saved work and its gang's checkpoints, then the outputs of earlier jobs (as
-    `outputs/NODE`), then the user's `named_inputs`.  Later sources override earlier ones.  With
-    `are_linked`, the named inputs are omitted so that the caller can link them.
+    The files come from four sources, and later ones override earlier ones: the node's saved work,
+    its gang's checkpoints, earlier jobs' outputs (as `outputs/NODE`), and the user's `inputs`.
+    `are_linked` omits the user's inputs, so that the caller can link them instead.
 
     No file is read, so the tree's keys identify file versions and are not content hashes.
     """

@@ -194,10 +194,10 @@ class Stamp:
         self._placed.add(os.path.abspath(folder))
 
     def put(self, folder: str) -> None:
-        """Label an output folder that is already at its final path with the job that produced it.
+        """Record which job produced the downloaded `folder`, by attaching a label to the folder.
 
-        Skip a folder that the method `placing` has already labelled, because its path may hold
-        another run's outputs by now.
+        Do nothing if `Stamp.placing` has already labelled the download, because another run's
+        outputs may be at that path by now.
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()

@@ -328,12 +328,15 @@ class LimitsStopTime(Protocol):
     """
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Cap the default grace period between SIGTERM and SIGKILL at `limit`.  For nodes that are
-        already stopping, count from now.  Never shorten a custom `stop_time`.
+        """Give stopping commands at most `limit` between SIGTERM and SIGKILL.
 
-        `setting` names the timeout that requires this cap, for use in a warning.  Keep the latest
-        limit for each setting, and apply the shortest.  Do not block: this may run concurrently
-        with any other call.
+        This changes only the default: never shorten a custom `stop_time`.  For nodes that are
+        already stopping, count from now.
+
+        `setting` names the timeout that the limit comes from, for use in warnings.  Remember the
+        latest limit for each setting, and apply the shortest.
+
+        Do not block: this may run concurrently with any other call.
         """
 
 
@@ -358,9 +361,11 @@ class FinishesJobs(Protocol):
 class KeepsNodes(Protocol):
     """Optional: a provider whose running nodes a new reconciler process can take over.
 
-    Its `list_leases` gives the digest of each machine's spec.  Its `start_bootstrap` attaches to a
-    command that is already running, and reports the node's progress and readiness again.  If that
-    command was started with other `boot` settings, it reports the node as lost.
+    `list_leases` must return the digest of the spec that each machine was created for.
+
+    `start_bootstrap` must attach to a command that is already running, and report the node's
+    progress and readiness again.  If that command was started with other `boot` settings, report
+    the node as lost instead.
     """
 
     @property
@@ -383,46 +388,53 @@ class RunsLives(Protocol):
     """Optional: a provider that can run several commands in sequence on the same machine.  Each
     numbered start is called a life.  Groups with a `Lifecycle`, such as jobs, need this.
 
-    The machine keeps a record of its latest life: number, `life_digest` and end.  The record must
-    outlast the reconciler, and is written before the command starts and before its end is reported.
-    `start_bootstrap` compares the session with it:
+    Keep a record of the latest life on the machine: its number, its `life_digest` (a hash of its
+    settings) and how it ended.  The record must outlast the reconciler.  Write it before you start
+    the command, and again before you report the command's end.
 
-    - A higher number: end what is left of earlier lives, and start the command in the same folder.
-    - Otherwise, with the same digest: attach, or report the recorded end.  If the life has begun,
-      does not run and left no result, its cause is LOST.  No life ever runs twice.
-    - Otherwise: report an end with the cause OUTDATED.
+    No life may run twice, so `start_bootstrap` must compare the requested life with the record:
 
-    Report every end of a life as `CommandEnded`, and never as a failed bootstrap or a lost node:
-    those give up the machine.  A ready life joins by a report, not with the ticket.  A lease with a
-    record is listed as live, and nothing but `destroy_lease` removes it.
+    - If the requested number is higher, end what is left of earlier lives, and start the command
+      in the same folder.
+    - Otherwise, if the digests match, attach to the command or report its recorded end.  If the
+      command began but has vanished without a result, report an end with the cause LOST.
+    - Otherwise, report an end with the cause OUTDATED.
+
+    Report every end as `CommandEnded`.  Reporting a failed bootstrap or a lost node would make the
+    reconciler give up the machine.  When the command is ready, report `SwactorJoined` instead of
+    using the ticket.  List a machine that has a record as live, and remove it only in
+    `destroy_lease`.
     """
 
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """End every process of the node, wait until they are gone, and keep the node's files.
+        """End every process of the node, wait until they are gone, and keep the node's files.  This
+        must also work for a command that another reconciler has started.
 
-        Return how the latest command has ended, or None if there was none or that is unknown.
-        Afterwards, no start with a sequence number up to `life` may run.  This must also work for a
-        command that another reconciler process has started.
+        Return how the latest command ended, or None if there was none or that is unknown.
+
+        Starts on a machine are numbered, and `life` is the number of the one to stop.  If a request
+        to start that number or a lower one arrives later, it must not run.
         """
 
 
 @runtime_checkable
 class LendsMachines(Protocol):
-    """Optional: a provider that can run one task after another on the same machine, as `reuse`
-    requires.  It must also implement `RunsLives`.
+    """Optional: a provider that can run one task after another on the same machine.  The `reuse`
+    setting needs this.  The provider must also implement `RunsLives`.
 
-    Each such machine belongs to a pool node, which has run the `setup` there.  While a task uses
-    the machine, the provider gets no calls for the pool node, unless the machine must be destroyed.
+    A placeholder node, the pool node, owns the machine and runs `setup` on it.  Tasks then borrow
+    the machine in turn.  During a task, the provider gets no calls for the pool node, unless the
+    machine must be destroyed.
 
-    All other methods treat the task as if it owned the machine.  The task's lease is listed for as
-    long as the machine's lease is.  The task's commands run in the folder that the setup ran in,
-    but their starts and results are recorded separately.
+    Treat the task as if it owned the machine.  List the task's lease for as long as the machine's
+    lease is listed.  Run its commands in the folder where `setup` ran, but record their starts and
+    results separately.
 
-    For a task, `destroy_lease` restores that folder to its state after the setup, or raises
-    `MachineSpoiled`.  It also returns True if the machine is gone.  Until it succeeds, the machine
-    is listed with the task in `ListedLease.turn`, even by a later process.
+    For a task, `destroy_lease` only gives the machine back.  Restore the folder to its state after
+    `setup`, or raise `MachineSpoiled`.  Also return True if the machine is gone.  Until that call
+    succeeds, name the task in the machine's `ListedLease.turn`, even after a takeover.
     """
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
@@ -448,7 +460,7 @@ class HearsAmendments(Protocol):
 
 @runtime_checkable
 class FetchesOutputs(Protocol):
-    """Optional: a provider that copies a node's files to the reconciler.  `outputs` needs it."""
+    """Optional: a provider that can download a node's files.  The `outputs` setting needs this."""
 
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
@@ -521,8 +533,10 @@ class Wait(Struct, frozen=True, gc=False):
     starts_alone: bool = False
     """Whether the command starts when this wait ends, even if no reconciler is running."""
     obstacle: str = ""
-    """The reason why the machine cannot start, if `kind` is NEVER_STARTS.  Set this if no
-    `ProviderError` reports the reason.
+    """The reason why the machine cannot start, which the user sees in a BLOCKED event.
+
+    It is used only if `kind` is NEVER_STARTS.  Leave it empty if you raise a `ProviderError` with
+    the same reason.
     """
 
 
@@ -552,7 +566,9 @@ class Notices(Protocol):
 
 @runtime_checkable
 class HearsLosses(Protocol):
-    """Optional: a `Notices` that accepts reports of machines lost before their node started."""
+    """Optional: lets a provider report that a machine was lost before its node started.  The
+    `Notices` object that the provider is given may have this extra method.
+    """
 
     def lost(self, identity: AttemptIdentity, reason: str) -> None:
         """Report the loss of a machine on which nothing has been started yet."""

@@ -12,7 +12,9 @@ PREFIX = "address:"
 _REFERENCE = rf"{PREFIX}([^\s/]+-[0-9]{{1,18}})(?::([1-9][0-9]{{0,4}}))?"
 
 References = tuple[tuple[str, LogicalNodeId], ...]
-"""Sorted pairs of an environment variable and the node whose address it asks for."""
+"""The environment variables that ask for a node's address, as sorted (variable, node) pairs.  For
+example, `DB = "address:db-0"` gives `("DB", "db-0")`.
+"""
 Addresses = tuple[tuple[str, str], ...]
 """Pairs of an environment variable and its resolved address, as `host` or `host:port`."""
 

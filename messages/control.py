@@ -25,28 +25,33 @@ class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
 class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """A request to restart, stop or start the named nodes or groups, according to `verb`.
 
-    "rerun" restarts only failed jobs.  "update" restarts the nodes with outdated code, except jobs
-    that have succeeded.  "move" restarts services on another machine.  "evict" makes nodes leave
-    their machines at once, without counting a failure.  "resume" takes host names, and clears the
-    failures recorded for them.  "anew" forgets the results of finished jobs, so that they run
-    again.
+    Besides "restart", "stop" and "start", the verb can be:
+
+    - "rerun": restart only the failed jobs.
+    - "update": restart the nodes with outdated code, except jobs that have succeeded.
+    - "move": restart services on another machine.
+    - "evict": make nodes leave their machines at once, without counting a failure.
+    - "resume": clear the failures recorded for some hosts.  `names` then holds host names.
+    - "anew": forget the results of finished jobs, so that they run again.
     """
 
     verb: Literal["restart", "stop", "start", "rerun", "update", "move", "evict", "resume", "anew"]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}
-    """New code snapshots by group, to be added to `ClusterShape.code`."""
+    """A new snapshot of each group's `copy` folder, so that the restarted nodes get the latest
+    code.  The entries are added to `ClusterShape.code`.
+    """
     unfit: tuple[LogicalNodeId, ...] = ()
     """The nodes that must get a new machine if this request restarts them, because their current
     machine has an old image or cannot start.
     """
     shape: ClusterShape | None = None
-    """A new desired cluster to apply just before this request, so that no node acts between the two
-    changes.
+    """A new shape to apply in the same step as the restart, or None to keep the current shape.
+    With two separate messages, a node could start between the two changes.
     """
     stale: tuple[LogicalNodeId, ...] = ()
-    """The node ids of the reusable machines that must run their setup again.  This is used only if
-    `shape` is set.
+    """The reused machines that must repeat their `setup` command before the jobs run again.  Each
+    is given by the id of the node that holds it.  This is ignored unless `shape` is set.
     """
 
 

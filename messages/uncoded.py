@@ -72,7 +72,9 @@ _STEPS = {
     "blocked": {Step.NEVER_STARTS: "its machine cannot start: "},
     "converged": {Step.CONVERGED_WITH_JOBS: ".*, queued or done"},
 }
-"""For each kind of event, the regular expressions that derive a `Step` code from its message."""
+"""Patterns for classifying events from older reconcilers, which have text but no `Step` code.  For
+example, a "stage" event with the text "its turn has come" gets `Step.LEFT_QUEUE`.
+"""
 
 _SHOWN = {
     # Who has noticed the end; the cause follows.

@@ -34,7 +34,10 @@ class _NoScheduler:
 
 
 class DaskCluster:
-    """A `SpecCluster` with its own event loop, which runs only during a method call."""
+    """Times Dask's `SpecCluster`, so that the benchmark can compare Dask with this reconciler.
+
+    The cluster has its own event loop, which runs only during a method call.
+    """
 
     def __init__(self, nodes: int) -> None:
         # Imported by name, because the type checker runs without the peers installed.

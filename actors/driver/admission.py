@@ -40,8 +40,10 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 _Machine = tuple[ProviderKind, ProviderLeaseId]
 
 _FORGOTTEN_MIN = 1_000
-"""The allowance for outdated entries in the map from machines to nodes.  The map is rebuilt when
-its size exceeds twice the number of nodes plus this allowance.
+"""A margin that keeps a small cluster from rebuilding its machine-to-node map too often.
+
+A rebuild drops outdated entries.  It happens when the map has more than `2 * nodes +
+_FORGOTTEN_MIN` entries.
 """
 
 

@@ -62,10 +62,10 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
 def _ask_executors(
     output: Submit | Withdraw | Expire | Retire, host: DriverHost
 ) -> Answered | None:
-    """Pass one of the driver's instructions to the executors, which make the provider calls.
+    """Ask the executors to start or cancel a provider call, or to forget a finished attempt.
 
-    For a cancellation, return whether it came in time, as an `Answered`.  An exception from the
-    executors is returned as an `Answered` too.  Otherwise return None.
+    Return an `Answered` if the executors raise an exception.  Also return one for a cancellation,
+    to say whether the call was prevented from running.  Otherwise return None.
     """
     result = None
     try:

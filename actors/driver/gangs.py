@@ -19,7 +19,9 @@ class Gangs:
 
     def __init__(self, desired: ExpandedShape) -> None:
         self.version = 0
-        """A counter that increases whenever any gang's progress in getting its machines changes."""
+        """A counter that increases whenever a gang's wait for machines changes state.  It shows
+        when the run's state file must be saved again.
+        """
         self._desired, self._gangs = desired, _gangs_of(desired)
         self._is_new = True
         self._moments: list[tuple[datetime, NodeGroupId]] = []

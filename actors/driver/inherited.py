@@ -50,7 +50,9 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether the attempt must be deleted, even if the shape still wants the node."""
     addresses: Addresses = ()
     attach_time: timedelta | None = None
-    """The time allowed for reattaching to the node, or None if it was not ready."""
+    """How long the new reconciler may take to reconnect to the running node after a takeover.  None
+    means that the node was not ready before the takeover.
+    """
     started_at: datetime | None = None
     trial_time: timedelta | None = None
     life: Life | None = None
@@ -65,14 +67,15 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
     caps the charge for a machine that ended while no reconciler was running.
     """
     keeps_rate: bool = False
-    """Whether to charge the stored hourly rate for the time in which no reconciler ran.
+    """Chooses how to estimate the machine's cost for the time without a reconciler.  True uses the
+    hourly rate that was last stored, and False uses the machine's full price.
 
-    This is set only for a machine that its provider no longer lists as running.  The machine must
-    have been ready or shutting down when its state was last stored.
+    It is True only for a machine that was last stored as ready or shutting down, and that its
+    provider no longer lists as running.
     """
     costs_nothing: bool = False
-    """Whether to stop charging for the machine now because it appears to be gone, rather than wait
-    minutes for the provider to confirm that.
+    """Whether the run's cost estimate should stop counting this machine, because it seems to be
+    gone.  The provider may take minutes to confirm that.
     """
     stopped_price: float = 0.0
     """The hourly price of the machine while it is stopped but not destroyed, in US dollars."""
@@ -86,8 +89,8 @@ class Inherited(Struct, frozen=True, omit_defaults=True):
     nodes: tuple[InheritedNode, ...] = ()
     restarts: dict[LogicalNodeId, int] = {}
     account: Account | None = None
-    """The money that the run spent under earlier reconcilers.  Only the `closed` and `used_up`
-    fields are set.
+    """The run's spending under earlier reconcilers.  It holds only the cost of destroyed machines
+    (`closed`), and the budget limit that stopped the run, if any (`used_up`).
     """
     gatherings: dict[NodeGroupId, Gathering] = {}
 

@@ -50,15 +50,21 @@ class Planning(IncrementalReconciler):
         self.compared = 0
         """The number of incremental plans that were checked against a plan made from all nodes."""
         self.differences = 0
-        """The number of times that incremental planning failed or disagreed with a full scan."""
+        """The number of bugs detected in incremental planning: exceptions, and plans that differ
+        from a plan made from all nodes.  If this is not 0, the status shows a warning.
+        """
         self.latest: ReconcilePlan | None = None
-        """The plan of the latest reconcile pass.  Its list of delayed nodes, `held_back`, may not
-        be filled in.  Call `named()` for a plan with that list.
+        """The steps that the latest reconcile pass decided on, or None before the first pass.
+
+        The plan's list of delayed nodes (`held_back`) may be left empty.  Call `named()` if you
+        need that list.
         """
         self._differs = differs
         self._always = always
         self._compare = always
-        """Whether the current or next incremental plan is to be checked against a full scan."""
+        """Whether to double-check the plan made from the changed nodes, by planning again from all
+        nodes.  This applies to the pass in progress, or else to the next pass.
+        """
         self._trusted = True
         """Whether incremental planning is still in use.  It is turned off at its first mistake."""
 

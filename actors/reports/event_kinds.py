@@ -48,7 +48,9 @@ class EventKind(StrEnum):
 
 
 class News(NamedTuple):
-    """The content of a `ClusterEvent`, without its time and node."""
+    """A draft of an event, such as "all jobs have ended".  The time and the node are added later to
+    make a `ClusterEvent`.
+    """
 
     kind: EventKind
     text: str

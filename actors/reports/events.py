@@ -97,7 +97,7 @@ class ClusterEvent(Struct, frozen=True, gc=False):
     line: str | None = None
     """The line that the node printed, without any prefix.  It is set only in OUTPUT events."""
     generation: int | None = None
-    """The generation of the shape, in CONVERGED and DIVERGED events."""
+    """The version number of the shape that a CONVERGED or DIVERGED event is about."""
     step: Step = Step.OTHER
     cause: str = ""
     """The reason for the failure in a FAILED or RETRY event.  Unlike `text`, it does not include
@@ -354,7 +354,10 @@ def _has_jobs(desired: ExpandedShape) -> bool:
 
 
 class ClusterChanges:
-    """Finds what a pass has changed for the whole cluster, and reports each change once."""
+    """Creates the events about the cluster as a whole, such as "all jobs have ended".
+
+    It compares each reconcile pass with the previous one, so that a change is reported only once.
+    """
 
     def __init__(self) -> None:
         self._converged = False

@@ -144,8 +144,8 @@ class NodeStatus(Struct, frozen=True, gc=False):
     """The reason why the job has failed or was skipped."""
     phase: Literal["queued", "setup", "finishing"] | None = None
     duration: timedelta | None = None
-    """How long the node's last command ran.  It is None while a command is running, and for nodes
-    without a lifecycle.
+    """How long the node's last command ran, or None while a command is running.  It is recorded
+    only for nodes that have `boot.lifecycle` settings, such as jobs.
     """
     outputs: str | None = None
     """The folder to which the node's outputs were fetched."""

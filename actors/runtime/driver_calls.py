@@ -23,7 +23,9 @@ ASK_TIMEOUT = timedelta(seconds=30)
 
 
 class DriverCalls:
-    """Sends blocking requests to the driver, and fails them at once if the driver has ended."""
+    """Lets other threads send a request to the cluster's driver and wait for the answer.  If the
+    driver has ended, the call raises an error instead of hanging.
+    """
 
     def __init__(
         self, assembly: Assembly, possibly_left: Callable[[], tuple[LeftLease, ...]]

@@ -39,7 +39,9 @@ class LeftLease(Struct, frozen=True, gc=False):
     lease_id: str | None
     """The provider's id for the lease, or None if the create request is still unanswered."""
     identity: str
-    """The run, node and attempt as text, from which the provider derives the lease's name."""
+    """The machine's owner, such as "run 7, node worker-0, attempt 3".  Providers name machines
+    after these values, so they help to find a machine whose id is unknown.
+    """
     certain: bool
     """Whether the lease is known to exist."""
     detail: str

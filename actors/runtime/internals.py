@@ -35,16 +35,23 @@ class ClusterInternals:
         self.usage, self.notices = assembly.usage, assembly.notices
         self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
         self.edits = edits
-        """A function that returns each group's code changes.  It needs a running cluster."""
+        """A function that finds the groups with outdated code, because their `copy` folder was
+        edited or their image was rebuilt.  It works only while the cluster runs.
+        """
         self.run_again = run_again
-        """A function that runs the finished jobs again with a given shape and the latest code.  Its
-        `stale` argument is a callback that selects the nodes that must repeat their setup.
+        """A function that reruns the finished jobs, using a new shape and the latest code.
+
+        Reused machines normally skip their `setup` command.  The function's `stale` callback
+        returns those that must repeat it.
         """
         self.updated_retry: RetryPolicy | None = None
         """The policy that was last passed to `Cluster.update_retry`, if any."""
         self.keeps_run_id = False
-        """Whether new shapes without a run id inherit the current run id.  This is True if the
-        current id was derived from a shape file or a run name.
+        """Whether a program may update the cluster with a shape that has no run id.  The current id
+        is then filled in.
+
+        This is True if the program did not choose the id, because it came from a shape file or a
+        run name.
         """
 
     @property

@@ -54,10 +54,11 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 
 class Provenance:
-    """Labels each downloaded output folder with the run that produced it, and uses these labels to
-    give starting nodes the inputs and checkpoints of their own run.
+    """Keeps runs that share an outputs folder from using each other's files.
 
-    The threads that run provider operations call it.
+    Each downloaded folder gets a label that names its run.  When a node starts, these labels are
+    used to find its inputs and checkpoints.  The methods run in the threads that make provider
+    calls.
     """
 
     def __init__(
@@ -69,7 +70,9 @@ class Provenance:
         self._secrets: dict[LogicalNodeId, Callable[[], frozenset[str]]] = {}
         self._stamps: dict[NodeAttemptId, Stamp] = {}
         self._supplied: dict[LogicalNodeId, NodeAttemptId] = {}
-        """The latest attempt of each node that has received its input and checkpoint folders."""
+        """For each node, the attempt that was last given input and checkpoint files.  This shows
+        whether the node's current machine already has those files.
+        """
         self._links: tempfile.TemporaryDirectory[str] | None = None
         self._lock = threading.Lock()
 
@@ -262,14 +265,14 @@ class Provenance:
                         yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """Return the id of the download that wrote `folder`, or "" if another node or run produced
-        it.
+        """If `folder` holds this node's outputs from this run, return the id of their download.
+        Otherwise return "".
 
-        The download need not be the node's last known one.  The user may have restored an earlier
-        download, or a crash may have lost the id of a later one.
+        Any of the node's downloads counts.  The user may have restored an old one, or a crash may
+        have lost the id of the latest.
 
-        `is_named` requires that this run has a name or a shape file, because runs without either
-        cannot be told apart.
+        Runs with neither a name nor a shape file cannot be told apart.  For such a run the result
+        is always "", unless `is_named` is False.
         """
         origin = origins.read(folder)
         if origin is None or (is_named and not (self._run or self._file)):
@@ -357,10 +360,12 @@ class Provenance:
         )
 
     def _value(self, written: str, life: Life) -> str:
-        """Return the text to record for an environment variable in an output folder's metadata.
+        """Return an environment variable's value in a form that is safe to save with a job's
+        outputs.
 
-        `written` is the value in the shape.  References, such as those to secrets, stay unresolved.
-        Only a `plain-env:` reference is resolved, and only if this process started the command.
+        `written` is the value in the shape.  A reference to a secret, such as "env:TOKEN", is
+        returned as written.  "plain-env:NAME" is not secret, so it is looked up if this process
+        started the command.
         """
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
             return environment().get(written.removeprefix(references.PLAIN_ENV), written)

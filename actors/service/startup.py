@@ -32,11 +32,12 @@ def once_timeout(shape: ClusterShape) -> timedelta:
 
 
 class TimeLimit:
-    """Tracks the deadline by which all nodes of a run must be running, or all its jobs must have
-    ended.
+    """Tracks a run's deadline for starting all its nodes, or for finishing all its jobs.
 
-    The default limit of `up --once` applies only to starting services, and is reset while a service
-    is queued at a scheduler.  `hear` may be called from a different thread than the other methods.
+    `up --once` has a default deadline, which covers only the start of services.  That countdown
+    starts over while a service waits in a scheduler's queue.
+
+    The method `hear` may be called from another thread.
     """
 
     def __init__(self, limit: timedelta | None, *, is_default: bool = False) -> None:

@@ -45,7 +45,9 @@ class UnreadableLine(TraceError):
 
 
 class _AnyHeader(Struct, tag="header"):
-    """The header fields that all versions of the trace format share."""
+    """Decodes only the format version from a trace's first line, so that a trace from any release
+    can be checked for compatibility.
+    """
 
     version: int
 

@@ -354,10 +354,11 @@ def _need_takeover(trial: Trial) -> None:
 
 
 def _left_running(trial: Trial) -> Lease:
-    """Start a node, and then switch to a new provider object while the node keeps running.
+    """Simulate a restart of the reconciler: start a node, then replace the provider object.  Return
+    the machine on which the node still runs.
 
-    The command prints the variable `LAW_TEXT`.  A caller can pass another value, without changing
-    the node's spec, to detect whether the command is started again.
+    The node's command prints `$LAW_TEXT`.  A check can attach with another value of that variable.
+    If the new value is printed, the provider has started the command again.
     """
     _need_takeover(trial)
     trial.need_lasting_nodes()

@@ -25,10 +25,10 @@ WAIT = f"/bin/sh -c 'echo started; exec {STAY}' & wait"
 The child prints "started" itself, because a process that is just being forked may miss a signal.
 """
 LAST_LINE = "sleep 0.2; echo law TERM; sleep 0.2; exit"
-"""The shell code of a SIGTERM handler that sleeps, prints one line, sleeps again and exits.
+"""A shell handler for SIGTERM, used to check that a provider lets a command stop gracefully.
 
-The first sleep exposes a provider that sends SIGKILL at once.  The second gives the provider time
-to read the line before the exit.
+The handler sleeps before it prints a line, so the line is missing if SIGKILL comes at once.  It
+sleeps again before it exits, so that the provider has time to read the line.
 """
 SERVER = f"trap '{LAST_LINE}' TERM; {WAIT}"
 

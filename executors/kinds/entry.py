@@ -130,11 +130,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 
 
 def _stored_kind(table: Values) -> str:
-    """Return the provider's kind from its stored settings, `table`.
+    """Return a provider's kind, such as "ssh", from the settings that a run has stored.
 
-    A name that is now built in may have meant a plug-in when the run was stored.  Such a name gets
-    the `PLUG_IN` prefix.  The table's keys tell the two cases apart, because a built-in kind stores
-    all its settings, even unset ones.
+    An old run may have used a plug-in whose name now belongs to a built-in kind.  The result then
+    gets the `PLUG_IN` prefix, so that the run keeps using the plug-in.  The keys of `table` reveal
+    this case, because a built-in kind stores all its settings, even unset ones.
     """
     kind = msgspec.convert(table.get("kind"), str)
     if kind not in ONCE_FREE:

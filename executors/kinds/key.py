@@ -77,7 +77,9 @@ class Key(Struct, frozen=True):
     bounds: tuple[float, float] | None = None
     choices: tuple[str, ...] = ()
     word: str = ""
-    """A special word that the key accepts in place of a value of its type."""
+    """A word that the setting accepts besides its normal values.  For example, `unattended` takes a
+    duration or the word "finish".
+    """
     expected: Callable[[Any], str | None] | None = None
     """A validator that returns what was expected if a value is not allowed, or else None."""
     check: Callable[[Findings, Path, Any], None] | None = None
@@ -105,8 +107,8 @@ class Key(Struct, frozen=True):
     The spec holds that content, so that an edit of the file is a change of the group.
     """
     completes: Callable[[str, str], str] | None = None
-    """A function that converts the setting's value to the form that is stored in the group's spec,
-    given the shape file's path and the value as written.
+    """A function that normalizes the setting's value when it is loaded, for example by making a
+    relative `workdir` absolute.  Its arguments are the shape file's path and the value.
     """
 
     # Only for settings of a provider:
@@ -192,10 +194,10 @@ def texts_in(findings: Findings, key_path: Path, value: object) -> Iterable[tupl
 def check_text(
     expected: Callable[[str], str | None], findings: Findings, key_path: Path, value: object
 ) -> None:
-    """Convert a setting's value to text, and record an error if the validator `expected` rejects
-    it.
+    """Validate a setting's value as text, and add any error to `findings`.
 
-    With `expected` bound, this is a `Key.check`.  Unlike `Key.expected`, it also applies to values
+    `expected` returns None for valid text, and otherwise describes what is allowed.  Use this as
+    `Key(check=partial(check_text, validator))`.  Unlike `Key.expected`, that also checks values
     written under `shape.options`.
     """
     if wanted := expected(text := as_text(value)):

@@ -175,10 +175,10 @@ class Kind(ABC):
         return settings
 
     def compared(self, settings: Values) -> Values:
-        """Return the provider's settings in the form that is used to show what an edit changes.
+        """Prepare a provider's settings for a diff that shows the user what an edit has changed.
 
-        A list of hosts becomes a dict by name.  Defaults taken from the environment (`pinned`) are
-        left out, because they are not edits.
+        Defaults taken from the environment (`pinned`) are dropped, because the user did not write
+        them.  A subclass may do more, such as index a list of hosts by name.
         """
         return {name: value for name, value in settings.items() if name != "pinned"}
 

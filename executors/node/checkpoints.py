@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 QUIET_S, POLL_S = 5.0, 0.02
 SAVES_MIN, SHARE_OF_PAUSE = 3, 0.6
-"""The parameters for detecting a complete checkpoint when a command saves very often.
+"""These values shorten the wait for a checkpoint to stop changing, if a command saves very often.
 
-After `SAVES_MIN` versions of a file, the longest pause so far is taken as the time between saves.
-A checkpoint is then complete once it is unchanged for `SHARE_OF_PAUSE` of that time.
+After `SAVES_MIN` saves, the wait is `SHARE_OF_PAUSE` times the longest pause seen.  For example,
+with 2 s between saves, a checkpoint counts as complete after 1.2 s without a change.
 """
 HANDLER_S = 0.25
 """The seconds after a stop signal during which a write does not count as a new checkpoint, because
@@ -172,8 +172,10 @@ def at_rest(
     check: Callable[[], None],
     folder: str = "",
 ) -> CheckpointScan:
-    """Wait until the checkpoint files are closed and have stopped changing, and return their
-    listing.
+    """Wait until the checkpoint files are safe to copy, and return their listing.
+
+    The files must be closed and unchanged for `quiet` seconds, or less if the command saves very
+    often.  Raises OSError after `patience + quiet` seconds.
 
     `check` is called after each scan.  It must raise if the command has ended, because the partial
     files of a killed command would look complete.

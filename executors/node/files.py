@@ -50,8 +50,9 @@ are checked before a folder is added, so a single folder may have any size.
 """
 BEGUN, OUTPUTS_FILE, FOUND_FILE = "begun", "outputs.json", "found.json"
 ALL_MADE, CARRIED_MAX = ".cluster-reconciler-made*", 2 * 10**9
-"""`ALL_MADE` is a special output pattern that stands for all files that a command created.  At most
-`CARRIED_MAX` bytes of them are fetched.  See `messages.lifecycle.ALL_MADE`.
+"""In a list of paths to fetch, `ALL_MADE` means "every file that the command has created".
+
+`CARRIED_MAX` limits the total bytes of those files.  See `messages.lifecycle.ALL_MADE`.
 """
 LARGE_BYTES = 100 * 10**6
 """The threshold for warning that a symbolic link in a job's outputs pulls in a lot of outside data,
@@ -542,11 +543,11 @@ def _size_of(folder: str, _changed: int) -> int:
 
 
 def _declares_nothing(folder: str) -> bool:
-    """Return whether the node is a succeeded job that declares no `outputs`.  Any file of such a
-    job may be a result.
+    """Return whether the node is a job that has succeeded and has no `outputs` setting.  Any of its
+    files may then be a result.
 
-    If only one path is to be fetched, it may be just the job's summary file.  That path counts as
-    an output only if the job declared it as an output when it started.
+    Such a job may still have one path to fetch: its summary file.  That file counts as an output
+    only if `outputs` listed it when the job started.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):

@@ -24,7 +24,9 @@ keeps the message within the protocol's size limit.
 QUOTED_MAX = 120
 """The maximum length of the output line that is quoted in the one-line summary of a failure."""
 BAR_END = r"\[[\d:]+(<[\d:?]+)?, [^]/]*/[^]]*]\s*$"
-"""How a progress bar of tqdm ends, as in `[00:34<00:08, 1.17it/s]`."""
+"""Matches the end of a tqdm progress bar, such as `[00:34<00:08, 1.17it/s]`, so that the bar is not
+quoted as the reason why a command failed.
+"""
 NAMED_MAX = 3
 SOON_S = 10.0
 """The run time below which a service that exits with 0 has probably forked into the background."""
@@ -38,7 +40,7 @@ TIME_LIMIT = "did not end within its time_limit"
 SETUP_TIME = "did not end within its setup_time"
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
 RAISE = "if it needs longer, raise"
-"""The start of the advice to raise a time limit.  The name of the setting follows it."""
+"""The advice in timeout messages, as in "if it needs longer, raise stop_time"."""
 
 
 def shortened(text: str, length_max: int = SHOWN_MAX) -> str:

@@ -58,16 +58,20 @@ if TYPE_CHECKING:
     """
 
 CONTENTS = "."
-"""The special name which means that only a folder's contents are copied, not the folder itself."""
+"""The source name that makes `cp` copy only a folder's contents, as the "." does in `data/.`."""
 PARTIAL = ".copying-"
-"""The name prefix of unfinished copies.  It is followed by 12 hex digits."""
+"""The name prefix of the temporary files and folders that `cp` writes, as in
+`.copying-0123456789ab`.
+"""
 TOP = "PATH"
-"""The placeholder for the name of the file or folder being copied.  Every path in the copy's
-listing starts with it.
+"""Replaces the source's own name in the file list that `cp` sends.  For example, when the folder
+`data` is copied, `data/a.txt` is listed as `PATH/a.txt`.
 """
 PAGE_BYTES_MAX, UNSIZED_BYTES_MAX = 64 * 1024, 64 * 1024 * 1024
-"""The limits for files in /proc and /sys, which misreport their size as 0 or one memory page: the
-largest page size, and the most bytes that are read from such a file.
+"""Limits for copying files from /proc and /sys, which do not report their true size.
+
+Such a file claims to have 0 bytes or one memory page, which is at most `PAGE_BYTES_MAX`.  It is
+read to its end, up to `UNSIZED_BYTES_MAX` bytes.
 """
 BUSY_S = 10.0
 READ_PER_SENT = 512
@@ -347,9 +351,10 @@ def destination_of(target: str, name: str, *, of_folder: bool) -> str:
 
 
 class _Target:
-    """The destination of a copy, with the staging folder in which incoming files are collected.
+    """Writes the files that a `cp` receives: first to a staging folder, then to their destination.
 
-    Folders are never replaced, so none can become a link after it was checked.
+    An existing folder is never replaced, so a sender cannot swap it for a link that leads
+    elsewhere.
     """
 
     def __init__(self, path: str, name: str, entries: list[Entry]) -> None:
@@ -373,16 +378,17 @@ class _Target:
         self.stage = mark if self._is_new else beside
         self._entries, self._is_contents = entries, name == CONTENTS
         self._due: dict[int, str] = {}
-        """The temporary name of each file that must be transferred, keyed by its index in the
-        listing.
+        """The files that the destination still needs.  Maps each file's index in the sender's list
+        to its temporary name in the staging folder.
         """
 
     @contextmanager
     def staging(self, equal: Equal) -> Iterator[list[Entry]]:
-        """Create the destination folders, and lock the staging folder for the `with` block.  Yield
-        the listing, with the files to transfer renamed to their paths in the staging folder.
+        """Prepare to receive files: create their folders, and lock the staging folder for the
+        `with` block.
 
-        `equal` finds the files that the destination already has.
+        Yield the sender's file list, in which each needed file has its temporary name.  A file is
+        not needed if the callback `equal` finds that the destination already has it.
         """
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):

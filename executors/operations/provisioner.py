@@ -85,11 +85,13 @@ class Holding(Struct, Generic[T], frozen=True):
     known: T | None = None
     """The machine or startup session, once the provider has confirmed that it exists."""
     unresolved: bool = False
-    """Whether it is unknown if the lease or session exists.  `known` is None then."""
+    """Whether the machine or startup session may or may not exist, for example because the call to
+    create it timed out.  The field `known` is then None.
+    """
     call_ended_at: datetime | None = None
     """The end time of the last provider call that may have created the machine or session."""
     gone: bool = False
-    """Whether the lease or session existed, and has certainly ended."""
+    """Whether the tracked machine or startup session once existed, and is now known to be gone."""
 
     def making(self) -> "Holding[T]":
         """Return the state during a create call, in which the resource may or may not exist."""
@@ -154,14 +156,15 @@ class Provisioner(Struct, eq=False):
     lease: Holding[LeaseCreated] = Holding()
     session: Holding[BootstrapSessionId] = Holding()
     over: CommandEnded | None = None
-    """The latest report that the node's command has ended and left no process.  A stop request can
-    be answered from it without calling the provider.  Any thread may set it.
+    """The latest report that the node's command and all its processes have ended, or None.
+
+    A request to stop that command then needs no provider call.  Any thread may set this field.
     """
     _starts: int = 0
     _latest_start: BootstrapSessionId | None = None
     _done: dict[type, tuple[NodeManagerCommand, OperationOutcome]] = {}
-    """The last successful command of each type that need not be repeated, such as destroying the
-    machine, with its cached outcome.
+    """A cache of completed requests, such as "destroy the machine", with their outcomes.  A
+    repeated request is answered from here.  Only the latest request of each type is kept.
     """
     _destroy_requested_at: datetime | None = None
     """The time at which the provider was first asked to destroy the machine."""

@@ -30,7 +30,9 @@ from cluster_reconciler.messages import (
 
 
 class Route(Struct, frozen=True):
-    """A provider, with the values of its `kind` and `settle_time` read once at the run's start."""
+    """A provider to which the run can send calls.  Its `kind` and `settle_time` are cached here
+    when the run starts.
+    """
 
     provider: Provider
     kind: ProviderKind
@@ -52,11 +54,10 @@ class Routes:
             self._routes[route.kind] = route
 
     def of(self, effect: PlannedEffect) -> Route:
-        """Return the provider that this planned call is meant for.  This is asked only for the
-        first call about a machine; later calls use the same provider.
+        """Return the provider that must carry out `effect`, such as a request to create a machine.
 
-        Raises:
-            SubmissionRefused: the effect names no provider, or an unknown one.
+        Only an attempt's first request is looked up here; later ones use the same provider.  Raises
+        SubmissionRefused if the provider is unknown, or if none is named and there are several.
         """
         kind = _named_in(effect.command)
         if kind is None and len(self._routes) == 1:

@@ -15,16 +15,17 @@ VARIABLE = "SSH_AUTH_SOCK"
 _LINK = "ssh-agent"
 
 _runs: dict[Path, Callable[[], str]] = {}
-"""The run folders in which this process looks for a symlink to the user's ssh-agent.
+"""The run folders that may contain a symlink to the user's current ssh-agent.
 
-Each folder maps to a function that returns a hint for the user: a CLI command that creates the
-symlink.
+Each folder's function returns the CLI command that creates this symlink.  Error messages suggest
+that command when an agent is needed.
 """
 
 
 class Agent(NamedTuple):
-    """An ssh-agent's socket path and creation time, so that a restarted agent counts as a
-    new one."""
+    """Identifies an ssh-agent by its socket.  The socket's creation time is included to detect an
+    agent that was restarted at the same path.
+    """
 
     path: str
     made_at: int

@@ -16,7 +16,10 @@ from cluster_reconciler.actors.control.errors import NoAnswer
 
 
 class HostedRun(Connection):
-    """A connection to a run on a controller, with just the methods that `ExecSessions` needs."""
+    """Lets subcommands such as `exec` reach a run whose reconciler is on a controller host.
+
+    Only the methods that `ExecSessions` calls are implemented.
+    """
 
     def __init__(self, link: Link, host: str, name: str | None) -> None:
         """Look up the run on the controller.  Raises ControlError."""

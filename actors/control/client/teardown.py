@@ -73,10 +73,12 @@ def _await_end(
     grows: bool,
     is_next: bool,
 ) -> DownReport:
-    """Wait until the run has ended, starting a reconciler for the teardown if none runs.
+    """Wait until the run has ended.  If no reconciler is running, start one for the teardown.
 
     With `grows`, the time limit is extended while outputs arrive or machines are removed.
-    `is_next` means that the old reconciler has exited so that this process can start the next one.
+
+    Set `is_next` if this process has asked the old reconciler to exit.  This process then starts
+    the replacement, while any other `down` command only waits.
     """
     folder = run.folder
     record = run.folder.record()

@@ -89,8 +89,9 @@ class RunRecord(Struct, frozen=True):
     unattended: float
     started_at: datetime
     places: tuple[str, ...]
-    """The locations at which providers create the run's machines.  Two runs with the same run id
-    are treated as separate runs if they have no location in common.
+    """The location of each provider's machines, such as the local provider's state directory.
+
+    Two runs with the same run id count as separate runs if they share no location.
     """
     files: dict[str, Any]
     """The parsed contents of the run's first and latest shape files as they were applied, by path.
@@ -126,7 +127,9 @@ class RunRecord(Struct, frozen=True):
     is_command: bool = False
     """Whether the `run` subcommand generated the shape file, so that no project owns the run."""
     keeps_trying: bool = False
-    """Whether the reconciler keeps trying to remove the machines listed in `left`."""
+    """Whether the reconciler has failed to remove some machines at the end of the run, and is still
+    retrying.  The field `left` lists those machines.
+    """
     is_detached: bool = False
     """Whether the reconciler was launched in the background by a command such as `up -d`.  If so,
     `down` may restart it when it keeps failing to remove machines.
@@ -139,9 +142,9 @@ class RunRecord(Struct, frozen=True):
     kept_outputs: tuple[str, ...] = ()
     """The working folders whose outputs were never fetched, each as HOST:PATH."""
     outputs_last: float | None = None
-    """The seconds for which the run's Kubernetes pods keep unfetched outputs while no reconciler
-    runs, counted from when their commands are stopped.  If groups differ, this is the shortest
-    time.
+    """The seconds for which Kubernetes pods keep unfetched outputs if the reconciler is gone.
+
+    The time starts when the pods stop their commands.  If groups differ, this is the shortest time.
     """
     finishes_jobs: bool = False
     """Whether jobs run to completion even without a reconciler (`unattended = "finish"`)."""

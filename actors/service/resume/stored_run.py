@@ -123,10 +123,10 @@ class StoredRun:
         *,
         background: bool,
     ) -> tuple[LoadedShape, LoadedShape]:
-        """Merge the given shape file with the run's saved state, and write `run.json`.
+        """Decide which shape the run starts or resumes with, and write `run.json`.
 
-        Return the shape file in effect, and a copy to start the cluster with, which includes
-        earlier changes such as `scale`.  Raises RequestRefused.
+        Return two shapes.  The first is the shape file as written.  The second adds earlier changes
+        such as `scale`, and is the one to start.  Raises RequestRefused.
         """
         typed = projects.typed_name(given.file)
         given = run_identity.settled(given)
@@ -351,11 +351,12 @@ def _version_for(*states: Stored | None) -> int:
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """Return the default time for which a background run's nodes keep running without a reconciler.
+    """Return the default `unattended` time for `up -d`: how long nodes outlive their reconciler.
 
-    This is the longest `time_limit` of any job, but at least one hour.  Jobs on rented machines are
-    ignored.  They may use their full time limit anyway, so a longer period would only add paid idle
-    time.
+    This is one hour, or the longest `time_limit` of a job if that is longer.
+
+    Jobs on rented machines do not count.  They get their full time limit even without a reconciler,
+    so a higher default would only keep idle machines rented.
     """
     unrented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
     lifecycles = (
@@ -375,11 +376,13 @@ def _resumed(
     was: Stored | RunStatus,
     inform: Callable[[str], None],
 ) -> tuple[LoadedShape, LoadedShape]:
-    """Return the shape file in effect for a resumed run, and a copy of it to start the cluster
-    with.
+    """Decide which shape a resumed run continues with.
 
-    Earlier changes by `apply`, `scale` and `stop` are kept, unless an edit of the file overrides
-    them.  `was` is the run's saved state, or its last saved status if that state is lost.
+    Return two shapes.  The first is the shape file as written, which may be one from an earlier
+    `apply`.  The second adds the changes by `scale` and `stop`, and is the one to start.  An edit
+    of the file overrides such earlier changes.
+
+    `was` is the run's saved state, or its last saved status if that state is lost.
     """
     last = (record and run_identity.stored_file(record)) or given
     file = given

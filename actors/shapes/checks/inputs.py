@@ -26,7 +26,9 @@ from cluster_reconciler.messages.lifecycle import tidy_name, why_no_input
 # ruff: noqa: PLC0415  # most files have neither key, and `validate` must be quick
 
 _Problem = tuple[Path, str, str, str]
-"""A problem to report: its key path, the expected value, the found value and a hint."""
+"""An error in a group's `inputs` or `env_file` setting, as (position in the shape file, what was
+expected, what was found, advice).
+"""
 
 
 def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[], bool]) -> None:

@@ -35,8 +35,8 @@ _TABLES = _by_word({
     "env": "environment variables envs env_vars",
     "ready": "healthcheck health_check readinessProbe readiness_probe",
 })  # fmt: skip
-"""Maps key names from other tools, such as `environment`, to the equivalent shape file keys.  It
-has only the keys whose values are tables.
+"""The keys to suggest when a shape file names a table as another tool would.  For example,
+`environment` maps to `env`, and `healthcheck` to `ready`.
 """
 
 _NAMES = _TABLES | _by_word({
@@ -151,8 +151,8 @@ _LISTED_MAX = 11
 """The maximum number of valid keys that the error about an unknown key lists as alternatives."""
 
 _GENERAL = (ShapeFile, RunNodeGroupSpec, BootSpec, DesiredNodeShape, ProviderEntry)
-"""The types of shape file tables whose unknown keys are looked up in `_HINTS`.  That dict has
-advice about keys from other tools, such as Docker Compose.
+"""The parts of a shape file in which users may write a key from another tool, such as Docker
+Compose.  Only in these parts does an "unknown key" error add advice from `_HINTS`.
 """
 
 

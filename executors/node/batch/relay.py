@@ -30,8 +30,8 @@ type, and the length of the data.
 """
 PIECE_BYTES = 64 * 1024
 TURN_BYTES = 16 * 1024
-"""The bytes of one program's output that are forwarded before the next program is served, while
-their shared connection is congested.
+"""The most bytes of output that each relayed program may send per turn on a congested connection.
+Taking turns keeps one noisy program from blocking the others.
 """
 GATHER_S = 0.002
 """The pause in seconds after a small read of a program's output, to let more accumulate.  `srun`
@@ -53,8 +53,8 @@ class Frame(IntEnum):
     """
     INPUT = 2
     SAME_INPUT = 3
-    """Carries standard input that several programs need.  An empty frame of this type stands for
-    the data of the previous one, so the data is sent only once.
+    """Carries standard input that the relay remembers, such as the source code that every node's
+    agent needs.  A later empty frame of this type reuses the data, so it is sent only once.
     """
     ROOM = 4
     """Allows the relay to send the given number of further bytes of standard output."""

@@ -65,7 +65,9 @@ class Order(TypedDict, total=False):
 
 
 class Ended(BaseException):
-    """Raised when the node ends or the client disconnects."""
+    """Aborts an `exec`, `cp` or `port-forward` session when its node ends or its client
+    disconnects.
+    """
 
 
 class Client:

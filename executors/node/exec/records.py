@@ -24,10 +24,10 @@ EXEC_VARIABLE = "CLUSTER_RECONCILER_VISIT"
 END_S = 3.0
 """The seconds to wait for a node's `exec` sessions to exit when the node is stopped."""
 _RECORDS, _STATE_FILE = "visits", "state.json"
-"""The name of a node's subfolder for the lock files of `exec` commands.
+"""Two names in a node's folder.  `_RECORDS` is the subfolder with a lock file for each running
+`exec` command.  `_STATE_FILE` is the file with the node's state.
 
-`_STATE_FILE` is the name of the node's state file.  It is repeated here because an `exec` process
-cannot import `keeper.py`.
+`keeper.py` defines the second name too, but an `exec` process cannot import that module.
 """
 
 

@@ -23,10 +23,10 @@ class _ClaimOptions(TypedDict, total=False):
     however it ends, or "success" for a successful exit only.
     """
     is_made: bool
-    """Whether the node's container existed when the claim was written."""
+    """Whether the node's container already existed when the node claimed its GPUs."""
     is_blocked: bool
-    """Whether the node's GPUs are idle because other nodes of its gang still wait for GPUs.  The
-    node can neither start without those nodes nor release its own GPUs.
+    """Whether the node holds GPUs but cannot start, because the rest of its gang still waits for
+    GPUs.  The node cannot release its GPUs meanwhile.
     """
 
 
@@ -64,7 +64,9 @@ class Holder(TypedDict):
 
 
 class Reservation(TypedDict):
-    """A waiting group's priority on several GPUs, which keeps newer jobs from taking them first."""
+    """Marks a GPU as reserved for a group that is waiting for several GPUs.  Without this, newer
+    jobs could take each GPU as it becomes free, and the group would never start.
+    """
 
     key: str
     title: str
@@ -103,4 +105,6 @@ class Survey(TypedDict):
     limit: str | None
     """The value of CUDA_VISIBLE_DEVICES in the reconciler or its login session, if it is set."""
     is_plain: bool
-    """Whether the listed GPU indexes match those that CUDA assigns in PCI bus order."""
+    """Whether CUDA_VISIBLE_DEVICES can name these GPUs by index, such as "0,1", instead of by UUID.
+    That requires the listed indexes to match CUDA's numbering in PCI bus order.
+    """

@@ -35,15 +35,15 @@ node's folder, because a socket's path has at most 108 bytes.
 HELLO_S = 6.0
 BEAT_MIN_S = 0.01
 LOOK_S = 1.0
-"""The seconds between checks that the listening socket's file still exists, while no reconciler is
-connected.
+"""The seconds between checks that a reconciler could still reconnect to this node.  It cannot if
+the node's socket file was deleted.  The checks run only while no reconciler is connected.
 """
 MESSAGE_BYTES_MAX = 64 * 1024
 BACKLOG = {"t": "backlog"}
 BURST_COST = 12 * 1024 * 1024
 BURST_SPEED = 16
-"""The maximum rate of a burst of output, as a multiple of the steady rate.  Without this limit, a
-flood would fill every buffer on the way and delay other nodes' reports.
+"""How many times faster than the normal rate limit a node may send its output for a short while.
+An unlimited burst would fill the buffers on the way and delay other nodes' reports.
 """
 FLUSH_S, BUSY_READER_S = 1.0, 10.0
 """The seconds that a node's supervisor waits, before it exits, for its last output to be read:
@@ -190,10 +190,10 @@ class Attachment:
     ) -> None:
         self.orphan_after = orphan_after
         self.hold = 0.0
-        """The seconds to which the machine's self-destruct timer is repeatedly reset while the
-        command runs.
+        """If positive, the command keeps running even without a reconciler.
 
-        If this is positive, the node also keeps running without a reconciler.  See `Spec.hold`.
+        To keep the machine alive meanwhile, its self-destruct timer is repeatedly reset to this
+        many seconds.  See `Spec.hold`.
         """
         self.asked_to_stop = False
         self.alone_since = NEVER

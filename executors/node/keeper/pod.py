@@ -10,7 +10,9 @@ from contextlib import suppress
 from cluster_reconciler.executors.node.loop import Loop
 
 VARIABLE = "CLUSTER_RECONCILER_POD_HOME"
-"""The environment variable, set only in pods, that names a folder to replace a read-only home."""
+"""The environment variable that names a writable folder to use as `$HOME` if a pod's home directory
+is read-only.  It is set only in Kubernetes pods.
+"""
 TERMINATION_LOG, LOG = "/dev/termination-log", "/proc/1/fd/1"
 UNSENT_MAX, LAST_S = 4 * 1024 * 1024, 1.0
 """How many bytes are buffered for the pod's log, and how long they may take to be written after the

@@ -25,7 +25,9 @@ minutes' notice is for fetching outputs.
 TOO_SLOW = f"killed {NOTICE_STOP_S:g} s after the notice of its cloud; make it stop sooner"
 LOOK_S, BEAT_S = 1.0, 10.0
 FETCH_SHARE, FETCH_MIN_S, FETCH_MAX_S = 0.05, 10.0, 15 * 60.0
-"""The fraction of a machine's wall time that is reserved for fetching outputs, and its bounds."""
+"""The time reserved for fetching outputs before a machine reaches its time limit, as on Slurm.  It
+is `FETCH_SHARE` of that limit, but between `FETCH_MIN_S` and `FETCH_MAX_S` seconds.
+"""
 THAW_S = 15.0
 """The seconds to wait before checking the wall time again after a suspended job resumes.  The wait
 lets the reconciler update the deadline.

@@ -37,10 +37,11 @@ class Abandoned(set[str]):
         self.reload({})
 
     def reload(self, machine: Mapping[str, Any]) -> None:
-        """Read this host's abandoned directories from the local disk again.
+        """Reload the list of node directories that must still be removed from this host.
 
-        Another process may have removed a directory since, and a new node may now use its name.
-        `machine` has the aliases and root folder that the host has reported, or is empty.
+        The old list may be unsafe: another process may have removed a directory, and a new node may
+        have reused its name.  `machine` identifies the host by its aliases and root folder, and is
+        empty until the host has reported them.
         """
         self.difference_update(directory.name for directory in self._stored)
         self._stored = [directory for directory in given_up() if self._is_here(directory, machine)]

@@ -75,8 +75,8 @@ GIVE_UP_S = 20.0
 the files that have fully arrived.
 """
 STAGED, FLUSH_BYTES = staging.STAGED, CHECK_BYTES
-"""Two constants that plug-ins import from here.  `STAGED` is the name prefix of a download's
-temporary folder.  `FLUSH_BYTES` is the number of bytes written between flushes.
+"""`STAGED` is the name prefix of a download's temporary folder.  `FLUSH_BYTES` is how many bytes a
+download writes between flushes.  Both are aliases, kept because plug-ins import them from here.
 """
 
 
@@ -105,11 +105,12 @@ class Transfer:
         waits.
         """
         self.kept_on = ""
-        """The host that keeps the node's working folder if the fetch fails, or "" if the folder
-        would be lost with the machine.
+        """The host on which the node's files remain after the node is removed, such as an SSH host.
+        It is "" if the files are destroyed with the machine.
 
-        If a host is set, an unreadable file ends the fetch with `NotFetched`.  Otherwise the fetch
-        raises an error, so that the machine stays for another try.
+        This decides what happens if an output file is unreadable.  With a host, the fetch ends with
+        `NotFetched`.  Without one, the fetch raises an error, so that the machine stays for a
+        retry.
         """
         self.staged = ""
         """The staging folder in which files are collected, or "" before the first file arrives."""
@@ -212,13 +213,17 @@ class Transfer:
         at_hand: Mapping[str, str] | None = None,
         sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
-        """Prepare to receive the files in `entries`, and yield a `Receiver` for the missing
-        content.
+        """Begin downloading the files in `entries`, which replaces any earlier list.
 
-        The `with` block must feed the receiver.  None is yielded if there are no entries.
-        `entries` replaces any earlier listing; `unreadable` and `large` are as in `files.Outputs`.
-        `at_hand` maps content ids to local files, which are hard-linked if they are on the same
-        disk.  Files in `self.base` are reused only if `sender` is given.
+        Yield a `Receiver`, to which the `with` block must pass the downloaded data.  Yield None if
+        there are no entries.
+
+        `unreadable` has the error for each path that the node could not list.  `large` has the
+        sizes of symbolic links' targets to warn about.
+
+        Two arguments avoid downloads.  `at_hand` maps content ids to local files, which are
+        hard-linked if possible.  `sender` allows reusing identical files from the folder
+        `self.base`.
         """
         self._listed, self._receiver = entries, None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -411,11 +416,10 @@ class Transfer:
         return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
 
     def _incomplete(self, folder: str) -> NotFetched:
-        """Return `NotFetched` for a fetch that lacks some files.  `folder` has the files that did
-        arrive.
+        """Handle a download that lacks some files.  `folder` has the files that did arrive.
 
-        Raises ProviderError instead if the fetch must be retried: it was not given up, and no host
-        keeps the missing files.
+        Return `NotFetched` if the download was given up, or if the missing files are safe on their
+        host.  Otherwise raise ProviderError, so that the download is retried.
         """
         if self._is_given_up:
             cause = f"the fetch was given up without {_some([*self.failed])}"
@@ -492,11 +496,14 @@ class Fetches:
     def poll(
         self, key: Hashable, folder: str, bring: Callable[[Transfer], Sequence[str]]
     ) -> FetchAnswer:
-        """Start a fetch for `key` unless one is running, and return its progress or result.
+        """Return the progress or result of a download into `folder`, starting it if necessary.
 
-        `bring` does the download in a thread: it passes tar streams to `Transfer.receive`, and
-        returns the globs that matched nothing.  Its exceptions are raised here, with OSError
-        converted to ProviderError.  After an error or a result, the next call starts a new fetch.
+        `key` identifies the download, for example by the node's attempt.  After a result or an
+        error, the next call starts a new download.
+
+        The callback `bring` does the work in a thread.  It passes tar streams to
+        `Transfer.receive`, and returns the output patterns that matched nothing.  Its exceptions
+        are raised here, with OSError converted to ProviderError.
         """
         if (fetch := self._running.get(key)) is None:
             fetch = _Fetch(folder, bring)

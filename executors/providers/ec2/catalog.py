@@ -200,10 +200,10 @@ class Choice(Struct, frozen=True):
     """EC2's description of the instance type."""
     image: Json
     disks: dict[str, int]
-    """The size of each device in GB."""
+    """The size in GB of each disk that the instance would get, by device name."""
     user: str
     subnets: dict[str, Json]
-    """The subnet to use in each zone that offers the type."""
+    """The subnet to launch in, for each availability zone that offers this instance type."""
 
     @property
     def cpus(self) -> int:

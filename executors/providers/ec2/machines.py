@@ -40,7 +40,9 @@ from cluster_reconciler.messages import DesiredNodeShape, Disposition, RunNodeGr
 from cluster_reconciler.messages.money import as_price
 
 LATE_CONSOLE = timedelta(minutes=20)
-"""The longest time until an instance type without Nitro shows its console output."""
+"""How long to wait for a new instance's SSH host key to appear in its console output.  Older
+(non-Nitro) instance types publish that output only after a delay.
+"""
 UNCONFIRMED_S = 300.0
 """The seconds for which a launch request that got no answer is retried with the same idempotency
 token.  By then, any instance that it created appears in EC2's instance list.
@@ -55,7 +57,7 @@ RELEASE_S = 600.0
 """The seconds for which a terminated instance may still count against the quota."""
 
 _FILTER_MAX = 200
-"""The most values in the filters of one request."""
+"""The most instance ids to look up in one EC2 request, because EC2 limits a filter's size."""
 _ENDED = {"shutting-down", "terminated"}
 """The instance states that are final and not billed.  With GPUs, "shutting-down" lasts for minutes.
 """

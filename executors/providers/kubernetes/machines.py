@@ -59,10 +59,10 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import BootSpec, DesiredNodeShape, Disposition, RunNodeGroupSpec
 
 GRACE_S, KILL_S, FETCH_S = 30, 10, 120
-"""The seconds from which a pod's termination grace period is computed.
+"""These values set how many seconds Kubernetes gives a deleted pod before killing it.
 
-`GRACE_S` is the minimum.  A pod with outputs gets `stop_time + FETCH_S`, and any other pod
-`stop_time + KILL_S`.  The pod ends sooner if its work is done.
+The pod gets its command's `stop_time` plus a margin: `FETCH_S` if it has outputs to fetch, or else
+`KILL_S`.  The total is at least `GRACE_S`.  The pod ends sooner if its work is done.
 """
 NOTICE_S = 30.0
 """The most seconds that a command's supervisor (its keeper) needs to notice that the reconciler is

@@ -16,7 +16,9 @@ from cluster_reconciler.executors.node.machine import opened, read_file
 MOUNTS = Path("/proc/self/mountinfo")
 REMOVE_SECONDS = 60.0
 FILE_BYTES_MAX = 1024 * 1024
-"""The size limit for reading a state file.  Genuine state files are much smaller."""
+"""The largest state file of a local node that is read, so that a damaged file cannot exhaust the
+memory.  Real state files are much smaller.
+"""
 
 
 def read_regular_file(path: Path | str, *, last_bytes: int | None = None) -> bytes:

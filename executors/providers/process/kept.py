@@ -37,7 +37,9 @@ T = TypeVar("T")
 
 
 class Order(Struct, frozen=True):
-    """The facts about a node's start that a later reconciler needs to take it over or stop it."""
+    """The settings that a local node was started with, such as its address and `stop_time`.  They
+    are saved so that a later reconciler can take the node over or stop it.
+    """
 
     boot_digest: str
     address: str
@@ -151,11 +153,11 @@ def why_ended(folder: Path, start: Start) -> str:
 
 
 def reach(folder: Path, start: Start) -> KeeperProcess | None:
-    """Connect to the node supervisor that `start` records.  Return None if it exited before
-    starting any command.
+    """Reconnect to the supervisor process (keeper) of a local node, and return a handle for it.
 
-    If it exited later or does not listen, the result has a closed connection, so that its end is
-    handled in the usual way.  Raises OSError.
+    Return None if the keeper exited without starting a command.  If the keeper is unreachable for
+    another reason, the handle has a closed connection, so the caller sees an ordinary exit.  Raises
+    OSError.
     """
     process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
     process.wake()

@@ -25,10 +25,10 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.shape import node_name
 
 GANG = "cluster-reconciler-gang"
-"""The name of the tag that lists the nodes which share one Slurm job.
+"""The tag that records which attempts share one Slurm job, so that each can be listed as a machine.
 
-Its value has one number per node, such as "-2,-1,0": the node's attempt number minus the attempt
-number of the node that submitted the job.
+The numbers are relative to the attempt that submitted the job.  If attempt 7 submitted it,
+"-2,-1,0" means attempts 5, 6 and 7.
 """
 COMMENT_MAX = 700
 """The most characters in the comment of a submitted job.  Slurm allows 1024, and the rest is left
@@ -304,11 +304,13 @@ class Allocations:
 
 
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
-    """Return the tags of node number `index` in a shared Slurm job, given the job's `tags`.
+    """Derive one node's tags from the `tags` of the Slurm job that its gang shares.
 
-    `offset` is added to the attempt number, and is 0 for the node that submitted the job.  Only
-    that node gets the tag with the spec's hash.  One node is enough, because replacing any node
-    ends the whole job.
+    `index` is the node's number in the gang.  `offset` is its attempt number minus that of the node
+    that submitted the job.
+
+    Only the submitting node keeps the `DIGEST` tag, which reveals a changed spec.  That is enough,
+    because replacing any node ends the whole job.
     """
     member_tags = {
         NODE: node_name(group_of(tags[NODE]), index),

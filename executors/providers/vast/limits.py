@@ -17,8 +17,8 @@ HOLD_MAX_S = 3600.0
 money while requests to destroy them wait.
 """
 LOOK_S = 60.0
-"""The longest `retry_after`, in seconds, that a rate-limited caller gets.  Timers pause while this
-computer sleeps, so a long wait could end well after the rate limit has expired.
+"""The most seconds that a caller sleeps before checking again whether Vast.ai's rate limit has
+ended.  One long sleep could overshoot, because timers pause while this computer is suspended.
 """
 
 

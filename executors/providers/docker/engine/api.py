@@ -47,7 +47,7 @@ class Refused(ProviderError):
 
 
 class Version(Struct, frozen=True):
-    """The product, version and platform that an engine reports."""
+    """The version of a Docker or Podman engine, with its operating system and CPU architecture."""
 
     is_podman: bool
     text: str

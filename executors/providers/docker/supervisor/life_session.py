@@ -106,9 +106,9 @@ class LifeSession:
     def conclude(self, container: Json | None, *, is_idle: bool = False) -> None:
         """If the command has ended, report its result to the reconciler.
 
-        `container` has the container's details, and `is_idle` says that no command was running.
-        The container's state file is read after the caller has obtained both, so it is at least as
-        recent.
+        `container` is the engine's description of the container, or None if it was removed.
+        `is_idle` means that the caller saw no command running.  The command's result is read only
+        now, so it cannot be older than these arguments.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")

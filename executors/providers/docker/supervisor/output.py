@@ -46,14 +46,14 @@ from cluster_reconciler.executors.providers.docker.scripts.first_process import 
 from cluster_reconciler.executors.providers.docker.supervisor.record import CAUSES
 
 FOLLOWED_COST, BURST_COST = 256 * 1024, 16 * 1024 * 1024
-"""The bytes of a container's log that may be read in a burst before the rate limit takes effect.
+"""How many bytes of a container's log may be read at full speed before reading is throttled.
 
-`FOLLOWED_COST` is for streaming, and `BURST_COST` for reading in batches.  Streaming gets less,
-because it takes more CPU time per line.
+`FOLLOWED_COST` applies while following the log live.  `BURST_COST` applies while catching up on
+older lines, and is larger because that takes less CPU time per line.
 """
 COUNTED_COST = 16
-"""The bytes charged against the log's rate limit for scanning one line, when a container's log is
-read in batches.  Forwarding the line costs extra.
+"""While catching up on a container's log, each line counts as this many bytes against the rate
+limit, even if the line is dropped.  A line that is forwarded costs more.
 """
 TAIL, TAIL_AT_TAKEOVER = 2000, 100
 """The number of lines that are read when the reader skips to the end of a container's log.
@@ -128,7 +128,9 @@ class Output:
         self._recent, self._position = RecentOutput(), 0
         self._allowance, self._catch_ups = Allowance(FOLLOWED_COST), Allowance(BURST_COST)
         self._whole = SPOOL_COST if "life" in spec and spec["life"]["may_end"] else 0
-        """The remaining bytes of a job's output that are forwarded without a rate limit."""
+        """How many more bytes of the container's output may be forwarded before the rate limit
+        applies.  Only jobs get this initial allowance, so that their logs are normally complete.
+        """
         self._is_behind = False
         self._connection: Connection | None = None
         self._stop, self._finishing = threading.Event(), threading.Lock()

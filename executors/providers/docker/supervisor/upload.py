@@ -55,7 +55,9 @@ class Uploader:
         self._disk, self._waits = disk, waits
         self._folder = life.copy if life else disk.container["Config"]["Labels"].get(COPY_OF, "")
         self._snapshot = life.code if life else ""
-        """The saved snapshot of the code, if any, which is uploaded instead of the live folder."""
+        """The saved snapshot of the group's `copy` folder to upload to the container.  If this is
+        "", the folder's current contents are uploaded.
+        """
         self._life = life or LifeSpec(0)
         results = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
         self._left_out = (*results, *excluded_from_copy(start.boot))

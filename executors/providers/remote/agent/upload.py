@@ -43,7 +43,9 @@ a file keeps changing.
 """
 SHOW_S, RETRY_S, SHARE_S = 1.0, 0.5, 20.0
 STALLED_S = 10.0
-"""The seconds without progress after which an upload's status shows the time until it times out."""
+"""An upload counts as stalled after this many seconds without progress.  The node's status then
+shows when the upload will time out.
+"""
 
 
 class Cargo(Struct, frozen=True):
@@ -56,13 +58,15 @@ class Cargo(Struct, frozen=True):
     version: str
     tree: Tree
     may_defer: bool = False
-    """Whether copying the files from the shared disk's cache into the node's folder may wait until
-    the queued job starts.
+    """Whether a queued job may get these files only when it starts.  Until then they stay in the
+    cache on the shared disk, and are not copied to the node's folder.
     """
 
 
 class _Unreadable(Exception):
-    """Wraps an OSError so that `stream.content` does not catch it and skip the file."""
+    """Aborts an upload because a local file cannot be read.  A plain OSError would not do that:
+    `stream.content` would catch it and skip the file.
+    """
 
 
 class Uploader:
@@ -207,8 +211,8 @@ class _Upload:
         self._news = 0
         self.has_begun = False
         self._lacking = float("inf")
-        """The fewest bytes that the machine has still lacked when a try of this upload began.  If
-        this number falls, the retries are making progress.
+        """The bytes left to upload, as measured at the start of each try.  The lowest value is
+        kept.  A try that lowers it has made progress, which resets the count of retries.
         """
 
     @property

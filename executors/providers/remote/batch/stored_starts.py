@@ -71,8 +71,10 @@ which Linux limits to 128 kB.
 """
 AWAY_S = 10.0
 FEW, BRIEF_S = 8, 3.0
-"""With more than `FEW` machines, the reconciler waits `BRIEF_S` seconds before it connects to a job
-that has started by itself.  A shorter job then needs no connection at all.
+"""These values avoid connecting to very short jobs in a large run.
+
+If there are more than `FEW` machines, a job that started by itself must run for `BRIEF_S` seconds
+before the reconciler connects to it.
 """
 
 _STARTER = """folder=$1
@@ -171,10 +173,11 @@ class StoredStarts:
     def start(
         self, record: QueueRecord, asked: BootstrapSessionSpec, context: BootstrapContext
     ) -> bool:
-        """Begin saving the request to start the command on the shared disk, and return True.
+        """Begin saving the node's command on the shared disk, so that its queued job can start
+        without a reconciler.  Return whether saving has begun.
 
-        Return False if the caller must send the request to the machine instead, because the machine
-        has already been reached or does not read saved requests.
+        On False, the caller must send the command directly to the machine.  That happens if the
+        machine has already been reached, or does not read saved commands.
         """
         self._latest[record.identity] = asked
         if record.has_had_login or record.answers or not _is_alone(record):

@@ -37,8 +37,8 @@ NEAR_S = 2.0
 of using the cached one.
 """
 SLOW_S = 10.0
-"""A scheduler counts as slow if its rate limit requires more than this many seconds between
-requests for its machine list.
+"""If a scheduler's machines may be listed less often than once in this many seconds, callers avoid
+waiting for a new list.  See `Listing.is_slow`.
 """
 
 

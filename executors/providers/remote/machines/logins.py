@@ -45,12 +45,12 @@ are ignored.
 IMAGE_PAUSE_S = 3600.0
 RESUME_AGAIN_S = 15.0
 TRY_S = 5 * 60.0
-"""The minimum seconds that a machine with unfetched results may run without delivering any, before
-it is powered off to save money.
+"""The minimum seconds to keep trying to fetch results from a rented machine that sends nothing.
+The machine is then powered off to save money, and tried again later.
 """
 GAP_MAX_S = 120.0
-"""The most seconds that one check adds to the time for which a machine has delivered no results.  A
-longer gap between checks means that the reconciler was suspended, which is not the machine's fault.
+"""A pause between two checks of a stalled fetch counts as at most this many seconds.  Otherwise a
+machine could be powered off as unresponsive just because the user's laptop was asleep.
 """
 
 
@@ -68,8 +68,8 @@ class Boots:
         self._logs: dict[AttemptIdentity, _Log] = {}
         self.refused_since: dict[AttemptIdentity, float] = {}
         self.raised: dict[AttemptIdentity, str] = {}
-        """The kind of boot error already raised for each attempt, so that it is not raised twice.
-        It is the login phase that failed, or NEVER_STARTS.
+        """The boot problem that was last reported for each attempt, so that the user sees it only
+        once.  The value names the step of the SSH login that failed, or is NEVER_STARTS.
         """
         self._lock = threading.Lock()
 
@@ -88,11 +88,11 @@ class Boots:
         record.waits(wait and replace(wait, what=wait.what + log))
 
     def _log(self, record: LeaseRecord, entry: Machine | None) -> str:
-        """Return the last lines of the machine's boot log, formatted for appending to a message.
+        """Return the end of the machine's boot log, as " (its log ends: ...)", to explain a failed
+        login.  Return "" if no log is available.
 
-        When the log first arrives, the lines are raised in a ProviderError instead, so that the
-        user sees them as the node's last error.  A log which shows that sshd cannot start raises
-        ProviderError too.
+        Raises ProviderError the first time that the log is read, so that the user sees it as the
+        node's last error.  Also raises ProviderError if the log shows that sshd cannot start.
         """
         if not (self._machines.can.boot_log and record.is_unused and entry) or entry.is_queued:
             return ""
@@ -143,11 +143,10 @@ class Boots:
         return Wait(what, unreachable=not record.is_new)
 
     def never_starts(self, record: LeaseRecord, entry: Machine) -> EndpointLookup:
-        """Show in the node's status that its machine cannot start.  Raise ProviderError for the
-        first such node of a group, and afterwards report the machine as queued.
+        """Report that the node's machine cannot start until somebody fixes the cause.
 
-        The machine is kept, because a replacement would fail too.  It starts as soon as someone has
-        removed the cause.
+        The node's status shows the cause.  ProviderError is raised only once per group; other calls
+        return a "still queued" result.  The machine is kept, because a replacement would fail too.
         """
         why = ("" if entry.alive else entry.cause) or entry.waiting or "no reason is given"
         kind = WaitKind.NEVER_STARTS
