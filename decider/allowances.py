@@ -25,7 +25,9 @@ from cluster_reconciler.messages.boot import (
 )
 
 IN_QUEUE = timedelta(days=3650)
-"""The practically unlimited start time granted to a command that waits in a provider's queue."""
+"""The startup timeout of a node whose machine may wait in a queue, such as Slurm's.  Ten years
+stand for "no timeout".
+"""
 _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_FOR_SWACTOR_JOIN})
 
 

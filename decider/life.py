@@ -85,7 +85,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     tries: int = 0
     """The number of failed tries since the job was last changed or restarted on request."""
     size: int = 0
-    """The number of nodes that the group had when the command was started."""
+    """The number of nodes in the group when this node's command started.  The command gets it as
+    CLUSTER_RECONCILER_COUNT, and a gang restarts if its count no longer matches.
+    """
     peers: tuple[str, ...] = ()
     """The hosts of all members of the node's gang, in order of rank."""
     code: str = ""
@@ -114,21 +116,23 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     In the latter case the node's folder may still hold the results of an earlier run.
     """
     fetched_most: int = 0
-    """The highest byte count that the download of the node's outputs has reached.  A download that
-    starts over makes progress only once it exceeds this count.
+    """The most bytes that any try to download the node's outputs has received.  Only exceeding this
+    number counts as progress, so a download that keeps starting over times out.
     """
     stuck_since: datetime | None = None
     """The time since which requests to stop the command have kept failing, or the download of its
     outputs has made no progress.
     """
     unwatched_s: int = 0
-    """The seconds for which the reconciler was suspended during the node's cleanup."""
+    """The seconds for which the reconciler was suspended, as on a sleeping laptop, while the node
+    was being removed.  They do not count toward the timeout for downloading its outputs.
+    """
     origin: str = ""
-    """The id of the fetch that downloaded the node's outputs.  The id locates the files if another
-    run has moved them.
+    """The id under which the node's outputs were downloaded.  If another run moves the files aside,
+    this id finds them again.
 
-    The files were saved in `self.fetched_to`, or else in `self.resumes`.  Older releases left the
-    id empty.
+    Their original folder is `self.fetched_to`, or else `self.resumes`.  Older releases left the id
+    empty.
     """
     version: Version | None = None
     """The code and command with which the job succeeded in an earlier run.  This is set when `up

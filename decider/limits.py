@@ -52,16 +52,19 @@ Gate = tuple[ProviderKind, bool] | tuple[NodeGroupId, Literal["change", "paralle
 """
 
 Turn = tuple[int, int, LogicalNodeId]
-"""The sort key of a node that waits under a limit.  The smallest key gets the next slot."""
+"""The sort key that orders nodes which are held back by a limit, such as that on concurrent
+provider calls.  The node with the smallest key goes first.
+"""
 
 
 def gate_of(
     action: NodeAction, node: ManagedNode | None, desired: LogicalNodeSpec | None
 ) -> Gate | None:
-    """Return the concurrency limit that applies to the action, or None if none does.
+    """Return the concurrency limit that a node's planned step counts against, or None if there is
+    none.  For example, creating a machine counts against the provider's limit on calls.
 
-    A provider call counts against the provider of the node's current machine, even if `desired`
-    names another.  The limit on repairs does not apply to a lost node that is being removed or
+    The provider is that of the node's current machine, even if `desired` names another.  Replacing
+    a lost node counts against its group's limit on repairs, unless the node is being removed or
     changed anyway.
     """
     if node is None or type(action) is Restart:

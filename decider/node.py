@@ -56,9 +56,11 @@ class Row(Struct, frozen=True, gc=False):
     phases: Phase
     """The node states (active, deleting, destroyed) in which this decision rule can apply."""
     facts: str
-    """The rule's condition in words, as printed in docs/design.md."""
+    """A description of the nodes to which this row of the decision table applies, for
+    docs/design.md.
+    """
     action: str
-    """The rule's action in words, as printed in docs/design.md."""
+    """A description of the step that this row of the decision table takes, for docs/design.md."""
     why: str
     holds: Callable[[ManagedNode, Desired, datetime], bool]
     decide: Callable[[ManagedNode, Desired, datetime], NodeDecision]

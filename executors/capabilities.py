@@ -104,8 +104,11 @@ class Capabilities(Struct, frozen=True):
     has found the given number.
     """
     send_unread_to: Callable[[Callable[[AttemptIdentity, str, int, str], None]], None] | None = None
-    """The provider's optional method to register a callback, which receives the last log lines of
-    nodes whose output this reconciler has never streamed.
+    """The provider's optional method for recovering log lines that this reconciler has not
+    received, as from a job that ran while no reconciler was connected.
+
+    The method takes a callback, which later gets (attempt, stream, line number, text) for each
+    line.
     """
     reads_ended_machines: bool = False
     """Whether the provider can deliver a node's unread log lines (through `send_unread_to`) even

@@ -52,7 +52,9 @@ class GivenUp(Struct, frozen=True):
 
     login: Login
     root: str
-    """The folder of the host's node directories, or empty if the host had never answered."""
+    """The folder on the unreachable host that contains the abandoned node's directory, or "" if the
+    host has never answered.
+    """
     name: str
     tags: dict[str, str]
 
@@ -94,7 +96,9 @@ class RescuesFiles(Protocol):
 
 @runtime_checkable
 class HasOutages(Protocol):
-    """Optional: a provider that tracks unreachable hosts.  Its methods may run beside any call."""
+    """Optional: a provider that reports which nodes are on unreachable hosts, and can abandon them.
+    These methods may be called concurrently with any other provider call.
+    """
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
         """Return the nodes that wait for an unreachable host, because they may still run there."""

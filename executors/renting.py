@@ -24,7 +24,9 @@ from cluster_reconciler.messages import (
 Prices = Literal["free", "known", "unknown"]
 
 FEW_OFFERS = 10
-"""How many more offers than needed to request from a cloud that rations its search results."""
+"""The number of spare results to ask for when searching a cloud for machines to rent.  It is small
+because some clouds have a quota on search results.
+"""
 
 BY_ITS_TIMER = (
     "its timer has probably destroyed it, with its files, because the reconciler was away for "
@@ -134,8 +136,9 @@ class Alone(Struct, frozen=True):
 
 @runtime_checkable
 class HasTimers(Protocol):
-    """Optional: a renting provider that describes how its machines shut down without a
-    reconciler."""
+    """Optional: a provider whose rented machines have a timer that shuts them down when no
+    reconciler is running.
+    """
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
         """Describe how this job's machine shuts itself down when no reconciler is running.  Return

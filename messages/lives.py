@@ -86,7 +86,8 @@ class EndCause(StrEnum):
     ORPHANED = auto()
     """The command was stopped because no reconciler was attached for too long."""
     OUTDATED = auto()
-    """The reconciler tried to attach to a command, but the machine last ran another one, or none.
+    """The reconciler expected to find the command on the machine, but the machine last ran a
+    different command, or none.
     """
 
 

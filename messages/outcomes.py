@@ -157,20 +157,25 @@ class EffectError(Struct, frozen=True, gc=False):
     needs_user: bool = False
     """Whether retries cannot succeed until the user acts."""
     is_away: bool = False
-    """Whether stopping a command or downloading outputs has failed because the provider is
-    unreachable, so that the machine could not be destroyed now either.
+    """Whether a call to stop a command or download outputs has failed because the whole provider is
+    unreachable.
+
+    The reconciler may then keep trying for longer, since it could not destroy the machine now
+    anyway.
     """
     never_starts: bool = False
     """Whether the node's current machine cannot start until the user acts.  The machine is kept."""
     is_held: bool = False
-    """Whether the request to destroy a machine was withheld, because its job's success has not been
-    written to the state file yet.
+    """Whether the reconciler itself has postponed destroying the machine, because the job's success
+    must first be saved in the state file.
     """
 
 
 @final
 class ExecutorResult(Struct, frozen=True, gc=False, tag=True):
-    """The result of one operation, with either `outcome` or `error`."""
+    """The result of one provider call, such as creating a machine.  `outcome` is set on success,
+    and `error` on failure.
+    """
 
     node: LogicalNodeId
     operation: OperationId

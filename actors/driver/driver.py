@@ -106,7 +106,8 @@ from cluster_reconciler.messages import (
 
 
 class Driver:
-    """Applies messages to the cluster's state, and plans the next operations.
+    """Owns the cluster's state.  It updates the state from messages, such as "this machine was
+    created", and plans the next provider calls.
 
     It is not thread-safe.  Other threads send messages to its mailbox.
     """
@@ -125,12 +126,11 @@ class Driver:
         obeys_zero_retries: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
-        """Create a driver with no nodes for this shape.  Raises ShapeError.
+        """Create a driver for this shape, with no nodes yet.  Raises ShapeError.
 
-        `check_plans` compares each incremental plan with the full plan, as does `check_invariants`.
-        `check_machines`, `orders_stops`, `limits_gangs` and `obeys_zero_retries` are false only to
-        replay an older trace.  `providers` lists the kinds that a shape may use, or is None to
-        allow any.
+        `providers` lists the allowed provider kinds; None allows any.  `check_plans` and
+        `check_invariants` both verify each plan against one made from scratch.  The other flags are
+        false only to replay a trace from an older release.
         """
         self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
@@ -155,16 +155,16 @@ class Driver:
         self.costs = self._history.costs
         self.totals = self._history.totals
         self.touched: set[LogicalNodeId] = set()
-        """The nodes that the latest message changed."""
+        """The nodes that changed while the driver handled its latest mailbox message."""
         self.amended: list[LogicalNodeId] = []
-        """The nodes whose spec was updated in place, without a restart, by the latest message."""
+        """The nodes that have just got new settings, such as `outputs`, without a restart."""
         self.defect: str | None = None
-        """The exception that ended the latest pass, as text, or None if the pass completed."""
+        """The internal error that aborted the latest reconcile pass, if any, for the status."""
         self._retry = retry
         self._now = datetime.fromtimestamp(0, UTC)
         """The time of the message that is being handled."""
         self._outputs: list[Output] = []
-        """The instructions and events that the driver will return for the current message."""
+        """The events and instructions, such as provider calls, that `handle` will return."""
         self._handled_at = self._now
         """The time at which the last mailbox message was handled.  An unexpectedly long gap until
         the next one shows that the process was suspended, so only mailbox messages may update this.
@@ -180,7 +180,7 @@ class Driver:
         cluster shut down.  It is kept because a job's result may arrive during the shutdown.
         """
         self.before_drain: BeforeDrain | None = None
-        """The shape and nodes from just before the drain, or None if no drain has begun."""
+        """The shape and nodes from just before shutdown, if it has begun, to report results."""
 
     # -- the mailbox ------------------------------------------------------------------------------
 

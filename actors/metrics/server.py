@@ -29,7 +29,7 @@ CLIENTS_MAX = 16
 Prometheus.
 """
 CLIENT_S = 10.0
-"""The time limit, in seconds, for a request and its response."""
+"""The seconds that a client, such as Prometheus, has to request and read the metrics."""
 POLL_S = 0.25
 
 _ADVICE = {
@@ -131,7 +131,9 @@ class _Listener(ThreadingTCPServer):
         self.address_family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
         self._changed = threading.Condition()
         self._clients: dict[socket.socket, float] = {}
-        """The deadline of each connected client, oldest first.  Each client has a thread."""
+        """Maps the socket of each metrics client to the time at which it is disconnected for taking
+        too long.  The oldest client comes first.  Each has its own thread.
+        """
         super().__init__((address.host, address.port), handler)
 
     def get_request(self) -> tuple[socket.socket, Any]:

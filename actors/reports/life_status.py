@@ -267,10 +267,10 @@ _GANG_WAITS = {
     GangStep.GATHER: (Condition.PREPARED, True, "get ready"),
     GangStep.STOP: (Condition.BUSY, False, "stop"),
 }
-"""The rules for messages such as "worker-1 must finish", which say whom a gang waits for.
+"""The table for status messages that name the members for which a gang waits.
 
-Each step of a gang maps to (condition, negated, verb).  The message names the members that meet the
-condition or, if `negated` is True, the members that do not.
+Each value is (condition, negated, verb).  For example, `(DONE, True, "finish")` selects the members
+that are not done, and gives "worker-1 must finish".
 """
 
 

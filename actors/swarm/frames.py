@@ -60,7 +60,7 @@ class Heartbeat(Struct, frozen=True, tag="heartbeat"):
 
 
 class Leave(Struct, frozen=True, tag="leave"):
-    """The message by which a client leaves the swarm."""
+    """The message by which a node tells the heartbeat server that it is going away."""
 
     reason: str = ""
 
@@ -73,7 +73,9 @@ class Welcome(Struct, frozen=True, tag="welcome"):
 
 
 class Refused(Struct, frozen=True, tag="refused"):
-    """The reply that rejects a client.  The connection is closed afterwards."""
+    """The heartbeat server's reply that rejects a connecting node.  The server then closes the
+    connection.
+    """
 
     reason: str
 
@@ -132,7 +134,7 @@ def encode(message: ServerMessage | ClientMessage) -> bytes:
 
 
 class FrameBuffer:
-    """Cuts a stream of bytes into frames."""
+    """Splits the bytes from a node's TCP connection into length-prefixed messages (frames)."""
 
     def __init__(self) -> None:
         self.held = bytearray()

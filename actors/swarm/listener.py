@@ -56,7 +56,9 @@ ROUND_MIN = timedelta(milliseconds=10)
 
 
 class SwarmSource(Protocol):
-    """Reports which nodes are members of the swarm.  Implementations must be thread-safe."""
+    """The interface through which a cluster learns which of its nodes are alive, for example from
+    heartbeats.  Implementations must be thread-safe.
+    """
 
     def start(self, joined: JoinedCallback, lost: LostCallback) -> None:
         """Start reporting which nodes join and leave.  The cluster calls this once.
@@ -145,7 +147,9 @@ class SwarmListener:
         self._judge_every = min(ROUND_MAX, max(ROUND_MIN, min(grace, reconnect_grace) / 10))
         self._judge_at = self._clock.now()
         self._lock = threading.Lock()
-        """The lock that guards `_members`, `_events` and `_to_drop`."""
+        """The lock that guards the table of nodes (`_members`) and the work queued for the
+        listener's thread (`_events` and `_to_drop`).
+        """
         self._events: list[Joined | Lost | Suspected] = []
         """The membership changes that the loop's thread has yet to report."""
         self._to_drop: list[ConnectionId] = []

@@ -21,7 +21,9 @@ process.  With 4 MiB it raises RecursionError, which can be handled.
 
 
 class BehaviourActor(ContainedActor):
-    """An actor that passes each message to the `handle` method of a `Behaviour` object."""
+    """An adapter that runs a plain object as an actor, by calling the object's `handle` method for
+    each message.
+    """
 
     def __init__(self, system: ActorSystem, name: str, behaviour: Behaviour) -> None:
         self._behaviour = behaviour

@@ -126,8 +126,8 @@ class _End(Struct, frozen=True):
     notes: tuple[str, ...] = ()
     has_failed: bool = False
     has_ended: bool = False
-    """Whether the run had ended when `down` returned.  If it had not, the warnings from that `down`
-    are shown only until the run does end.
+    """Whether the run had ended when the dashboard's `down` request returned.  If not, that
+    request's warnings are hidden as outdated once the run ends.
     """
 
 

@@ -287,10 +287,10 @@ def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
-    """Return the stages at which a starting or running node may be, judging by whether it has a
-    machine, an address and a started command, and has joined.
+    """Return the stages that are consistent with a starting or running node's other fields.  For
+    example, a node with a machine but no address must be at LEASE_CREATED.
 
-    HANDED_OFF is never among them, because a node goes straight on to DORMANT.
+    HANDED_OFF is never returned, because a node passes straight through it to DORMANT.
     """
     record = node.record
     if record.lease is None:

@@ -86,7 +86,9 @@ WAITS = NodeDecision()
 
 
 class _Gang(Struct, frozen=True, gc=False):
-    """Values gathered from all members of a gang, for the steps that they take together."""
+    """The data needed to start or fail all members of a gang together, such as their addresses and
+    which member failed first.
+    """
 
     number: int
     tries: int
@@ -96,9 +98,11 @@ class _Gang(Struct, frozen=True, gc=False):
 
 
 class LifeRules:
-    """Decides the next steps of nodes that have a `Lifecycle`, such as jobs and gangs.
+    """Decides the next step, such as running `setup` or fetching outputs, for jobs, gangs and other
+    nodes with a `Lifecycle`.
 
-    Create an instance for each plan, with an up-to-date `Groups` summary.
+    An instance caches what it computes.  Create a new one for each reconcile pass, with up-to-date
+    `groups`.
     """
 
     def __init__(
@@ -317,11 +321,11 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether a gang member is giving up a healthy machine, although it is configured to
-        restart on the same machine.
+        """Return whether a gang member with `restart_on = "same-machine"` is giving up a healthy
+        machine.
 
-        All files that its command has created must then be fetched for the next machine.  The
-        function `is_released` is no substitute, because its result may change before the fetch
+        Its command expects to find its files again, so all of them must be copied to the next
+        machine.  Do not use `is_released` for this: its result may change before the download
         begins.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)

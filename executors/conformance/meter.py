@@ -130,11 +130,11 @@ class Meter:
             self._timers_end_at = math.inf
 
     def seconds_paid(self) -> float:
-        """Return how many seconds the remaining money lasts if the maximum number of machines runs
-        at the highest price.
+        """Return how many seconds the remaining budget for conformance checks lasts in the worst
+        case: `AT_ONCE` machines, all at the highest price.
 
-        The worst case is assumed because a machine's shutdown timer often cannot be shortened
-        later: many checks never log in to it.
+        A machine's shutdown timer must allow for the worst case from the start.  Shortening the
+        timer later needs a login, and many checks never log in.
         """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
         return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600

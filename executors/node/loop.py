@@ -29,7 +29,9 @@ _POLLIN: int = getattr(select, "POLLIN", 1)
 
 
 class Beat:
-    """A heartbeat: bytes that are written again and again."""
+    """A heartbeat message that is written to a connection at a fixed interval, to show the other
+    end that this process is alive.
+    """
 
     __slots__ = ("at", "data", "descriptor", "send", "step")
 
@@ -44,14 +46,17 @@ class Beat:
 
 
 class Loop:
-    """A small event loop that runs callbacks for descriptors and timers, and sends heartbeats."""
+    """The event loop of the helper processes on a node's machine.  It runs callbacks for file
+    descriptors and timers, and sends heartbeats while it waits.
+    """
 
     def __init__(self) -> None:
         self.ticks: list[Callable[[float], float]] = []
-        """Callbacks that run before each wait of the event loop.  Each gets the current time, and
-        returns the maximum seconds until it must run again.
+        """The timer callbacks, which run each time before the event loop waits.  Each gets the
+        current time, and returns the most seconds that the loop may wait.
 
-        The last one added runs first, so that long-lived components see what the others have done.
+        They run newest first, so that older, long-lived callbacks see the changes made by newer
+        ones.
         """
         self.beats: list[Callable[[], Beat | None]] = []
         """Callbacks that return a heartbeat to send during the next wait, or None if their

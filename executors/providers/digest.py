@@ -14,7 +14,8 @@ from cluster_reconciler.messages.lifecycle import SETUP_TIME
 from cluster_reconciler.messages.spec_changes import of_the_machine
 
 VERSION = "1-"
-"""The version prefix of a spec's hash.  It changes whenever such hashes are computed differently.
+"""The prefix that says which algorithm produced the hash of a node's settings.  Change it whenever
+the algorithm changes.
 """
 OF_THE_MACHINE = "2-"
 """The version prefix of a hash that covers a node's machine settings but not its command.
@@ -35,10 +36,11 @@ def digest_of(description: Struct) -> str:
 
 
 def life_digest(session: BootstrapSessionSpec) -> str:
-    """Return a hash of the command and the command settings that the session starts.
+    """Return a hash of a node's command and its settings, by which a reconciler recognises a
+    command that is already running.
 
-    Values known only from the state file, such as other nodes' addresses, are left out.  A
-    reconciler can thus recognise a running command even if that file is lost.
+    This must work even if the state file is lost.  So values known only from that file, such as
+    other nodes' addresses, are left out.
     """
     boot = session.boot_without_addresses
     env = {name: value for name, value in boot.env.items() if not named_node(value)}

@@ -58,7 +58,9 @@ _SLOWEST = "provider", "seconds", "operation", "kind", "node", "attempt", "resul
 
 
 class Summary:
-    """Collects the messages of a trace and summarises them."""
+    """Computes statistics from a trace, the recording of the messages that a reconciler has
+    handled.
+    """
 
     def __init__(self, header: HeaderEntry, replay: Replay) -> None:
         import sqlite3  # noqa: PLC0415  # not every Python has it

@@ -145,7 +145,9 @@ class _Block(Struct):
     is_error: bool
     first: int
     other: int
-    """The latest line number of the other stream (stderr for a block of stdout, and vice versa)."""
+    """The line number that stderr had reached if this block is from stdout, and vice versa.  The
+    log stores both streams' numbers with each block, so that readers can count missing lines.
+    """
     lines: list[str]
     size: int = 0
 

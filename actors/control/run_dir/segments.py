@@ -17,7 +17,9 @@ from cluster_reconciler.actors.control.run_dir.folder import private
 
 T = TypeVar("T")
 PIECE_BYTES = 32 * 1024
-"""The number of bytes to read at once.  Each read is extended to the end of its last line."""
+"""The number of bytes to read from a log file at once.  A read that stops inside a line continues
+to the end of that line.
+"""
 
 
 def parts(folder: Path) -> list[tuple[int, int]]:
@@ -56,10 +58,13 @@ def append_to_part(
     series_max: int = 1,
     first_parts: int = 0,
 ) -> None:
-    """Append lines to the log file `SERIES.PART`, and delete old log files.  Raises OSError.
+    """Append lines to a rotated log, and delete its old files.  Raises OSError.
 
-    The file is created even if there are no lines.  Only the latest `series_max` series are kept.
-    The current series keeps its first `first_parts` files and its last two files.
+    The file is named `SERIES.PART`: in a node's log, `3.0` is the first file of attempt 3.  It is
+    created even if there are no lines.
+
+    Only the latest `series_max` series are kept.  The current series keeps its first `first_parts`
+    files and its last two files.
     """
     try:
         os.mkdir(folder, 0o700)

@@ -43,7 +43,9 @@ CAPACITY_S = 2.0
 HostKey = tuple[str, str]
 """A pair of provider name and host name, which identifies a host."""
 Hint = Callable[[str, str], str]
-"""A function that formats the command line for a subcommand and a host, for use in messages."""
+"""A function that builds the command which a warning suggests to the user, from a subcommand such
+as "hosts resume" and a host name.
+"""
 
 
 class HostDrain:
@@ -85,7 +87,10 @@ class HostDrain:
             threading.Thread(target=self._run, args=[closed], name="hosts", daemon=True).start()
 
     def serve(self, hint: Hint, is_hurried: Callable[[], bool]) -> None:
-        """Make the warnings about hosts suggest commands to run, which `hint` formats.
+        """Set the two callbacks that are available when the run is controlled from the command
+        line.
+
+        `hint` formats the commands that warnings suggest, such as `hosts gone gpu1`.
 
         `is_hurried` returns whether a new run is waiting for this one to shut down.  If so, the
         shutdown does not wait for unreachable hosts.

@@ -57,11 +57,12 @@ many listings.  Each report costs a provider call, and a list may be wrong for h
 """
 
 SURVIVES = 14
-"""How many times a provider may list no machines before all of them are reported as missing.
+"""The number of empty machine lists from a provider after which all its machines are reported as
+missing.
 
-An empty list may be wrong, so at first only one machine is reported, as a test.  If the driver
-still keeps that machine after this many lists, a false report has proved harmless.  The other
-machines are then reported too.
+An empty list may be the provider's mistake, so at first only one machine is reported.  If that
+machine is still in use after this many lists, the report did no harm.  It is then safe to report
+the others.
 """
 
 EMPTY_LISTING_INTERVAL = timedelta(seconds=5)
@@ -94,7 +95,9 @@ class Verdict(Struct, frozen=True, gc=False):
     """The machines that the cluster uses but that are absent from their provider's list."""
 
     missing: tuple[AttemptIdentity, ...]
-    """The missing leases that should be reported to the driver now."""
+    """The attempts whose machines the provider no longer lists, and that should now be reported as
+    missing.
+    """
     disputed: tuple[AttemptIdentity, ...]
     """The attempts whose machine the provider no longer lists, although the node seems to be
     running.  Either the node is still connected, or the driver has kept it after its machine was
@@ -246,12 +249,16 @@ class LeaseCheck:
         reported: Collection[AttemptIdentity] = (),
         counts: CallCounts | None = None,
     ) -> None:
-        """Set up the periodic check of a provider's machines, without starting it.
+        """Prepare to compare the provider's list of machines with the cluster's, once per
+        `interval`.  The checks do not start yet.
 
-        `known()` returns the cluster's leases at this provider.  `missing(identity, reason)`
-        reports an unlisted lease.  `warn(topic, text)` shows a warning, or clears it if the text is
-        None.  `named(names)` receives the provider names in a listing.  `reported` has the leftover
-        leases that the user was already warned about.
+        `known()` returns the machines that the cluster expects.  `missing(identity, reason)` is
+        called for an expected machine that is not listed.
+
+        `warn(topic, text)` shows a warning, or clears it if the text is None.  `reported` has the
+        leftover machines that the user was already warned about.
+
+        `named(names)` receives the provider names that the listed machines carry.
         """
         self._provider, self._can = provider, Capabilities.of(provider)
         self._counts = counts or CallCounts()

@@ -33,13 +33,14 @@ def update_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
     """Tell the providers when an edit of the shape file turns `unattended = "finish"` on or off.
+    That setting lets jobs run to their end without a reconciler.
 
-    `old` and `new` are the file before and after the edit.  `start` has the settings in effect, and
-    an updated copy of it is returned.
+    `old` and `new` are the file before and after the edit.  `start` has the settings in effect.
+    Return an updated copy of `start`.
 
-    An edit that leaves `unattended` alone does not override the `--unattended` option.  The
-    duration in effect cannot grow until the reconciler restarts, so "finish" stays on if the edit
-    asks for a longer duration.
+    If the edit does not touch `unattended`, the `--unattended` option still applies.  If the edit
+    replaces "finish" with a duration longer than that in `start`, "finish" stays on, because a
+    longer duration needs a restart of the reconciler.
     """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start
@@ -72,11 +73,11 @@ def refuse_to_move(
 
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
-    """Return the name of a changed setting that would move the provider to another location, or
-    None if there is no such setting.
+    """Return the name of an edited setting that would keep the provider from finding its existing
+    machines, or None if there is none.
 
-    Only the `kind` setting is compared for plug-ins, and for the kinds that existed in version
-    0.2.0.  Their other settings take effect when the reconciler restarts.
+    For plug-ins and the kinds of version 0.2.0, only `kind` is compared.  Their other settings take
+    effect when the reconciler restarts.
     """
     if old.kind != new.kind:
         return "kind"

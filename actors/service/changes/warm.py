@@ -31,13 +31,15 @@ from cluster_reconciler.messages.spec_changes import COPY
 _PLAIN = re.compile(
     r"(?!(setup|pyproject|environment|package|Cargo)\b).*\.(py|sh|ya?ml|json|toml|md)"
 )
-"""Matches the names of scripts and configuration files, except those of package managers."""
+"""Matches the names of files that can usually be edited without repeating `setup`, such as
+`train.py`.  Files that package managers read, such as `pyproject.toml`, do not match.
+"""
 _ONLY_FETCHES = re.compile(
     r"(\w+=\S* |sudo |uv |\S*python[\d.]* -m |\S*/)*(pip3? install|(conda|mamba) install|apt(-get)?"
     r"|venv|curl|wget|hf|huggingface-cli|mkdir|echo|sleep|true|(\.|source) \S*/activate)( |$)"
 )
-"""Matches setup commands, such as `pip install`, that read no project files except those in their
-arguments.
+"""Matches setup commands that read only the project files named in their arguments, such as `pip
+install`.  They need not be repeated when another file is edited.
 """
 
 

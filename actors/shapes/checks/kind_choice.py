@@ -20,11 +20,14 @@ def with_chosen_kinds(
     judge: Callable[[Document, Checked], None],
     stored_kinds: Callable[[ShapeFile], Container[tuple[str, str]]],
 ) -> tuple[Document, Checked]:
-    """Validate a shape file, and return a copy with its errors and warnings, and its valid parts.
+    """Validate a shape file with `judge`, choosing between built-in provider kinds and plug-ins of
+    the same name.
 
-    If a built-in provider kind and a plug-in have the same name, the built-in one is used unless
-    the plug-in gives fewer errors.  An existing run keeps its choice: `stored_kinds` returns the
-    name and kind of each of its providers.
+    The built-in kind wins unless the plug-in gives fewer errors.  An existing run keeps its earlier
+    choices, which `stored_kinds` returns as (provider name, kind).
+
+    Return a pair: a copy of the document with its errors and warnings, and the parts that are
+    valid.
     """
 
     def judged(plug_ins: set[str]) -> tuple[Document, Checked]:

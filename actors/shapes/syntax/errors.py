@@ -53,7 +53,9 @@ _TABLE = re.compile(r"^[ \t]*\[+[\w.\"' -]+\]+[ \t]*(?:#.*)?$|\Z", re.MULTILINE)
 _STATEMENT = re.compile(rf"{_TABLE.pattern}|^{_KEY}[ \t]*[=:]", re.MULTILINE)
 _OPEN_LIST = re.compile(rf"^{_KEY}[ \t]*[=:][ \t]*(\[)[^\[\]{{]*\Z", re.MULTILINE)
 _EXTRA = re.compile(r",(?=\s*[\]}]\s*(?:[,\]}]|\Z))|(?://|#).*|/\*[\s\S]*?\*/")
-"""A pattern for a trailing comma or a comment where the format allows none."""
+"""Matches a trailing comma or a comment that caused a syntax error, as either does in JSON.  The
+match is blanked out, so that parsing can go on to find further errors.
+"""
 _NO_COMMA = re.compile(r"(?:Expecting ','|Unclosed array).*\n\s[\"{]")
 _ODD = re.compile(rf"{ODD_SPACE}|(?<=[-=:,\[{{ ])[\u201c-\u201e\u2018\u2019]")
 

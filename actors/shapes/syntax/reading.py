@@ -153,7 +153,9 @@ class Positions:
     def __init__(self, text: str, read_string: Callable[[str], str]) -> None:
         """Scan the text.  `read_string` decodes a quoted string of its format."""
         self.found: dict[Path, int] = {}
-        """The offset of each key path.  A repeated key has its last offset."""
+        """Maps each key, such as `("groups", "worker", "count")`, to its offset in the file's text,
+        so that errors can point at the key.  For a duplicate key, the last occurrence counts.
+        """
         self.again: list[tuple[Path, int, int]] = []
         """The duplicate keys in the file, as (path, offset of first occurrence, offset of repeat).
         """

@@ -127,11 +127,11 @@ class Agent:
         self._gpus, self._presence = Ledger(), Presence()
         self._keepers: dict[str, Connection] = {}
         self._finishing: set[str] = set()
-        """The names of the nodes whose commands may run to completion with no reconciler connected.
+        """The names of the nodes whose jobs may run to their end without a reconciler.
 
-        These nodes get an infinite disconnect timeout (`orphan_after`), and keep it when the
-        reconciler hangs up.  Otherwise a supervisor (keeper) of an earlier release would stop any
-        command that has no time limit.
+        Their timeout for losing the reconciler (`orphan_after`) stays infinite, even after a
+        hang-up.  With a finite timeout, a supervisor (keeper) from an earlier release would stop
+        any job that has no time limit.
         """
         self._awaited: dict[Connection, Message] = {}
         """The requests that wait for a message from another process (a keeper or a child of the
@@ -141,7 +141,9 @@ class Agent:
         self._caches = Caches()
         self._after_hang_up: float | None = None
         self._directories_stay = 0.0
-        """The seconds for which this agent's node directories stay reserved after it exits."""
+        """The seconds for which the nodes' directories on this host stay reserved after this agent
+        exits, so that a reconciler has time to reconnect.
+        """
         self._has_left = False
         """Whether the reconciler has announced that it is exiting."""
         self._pinged_at = 0.0
@@ -413,8 +415,8 @@ class Agent:
         self._in_child(request, lambda: withdraw(folder, request["life"]))
 
     def on_bypass(self, request: Message) -> None:
-        """Discard the start request that was stored for a queued node, because the reconciler has
-        now connected to the node's machine.  Answer whether that request was still unused.
+        """Delete the file that lets a queued node start by itself, because the reconciler has
+        reached the node's machine directly.  Reply whether the file still existed.
 
         This runs on the cluster's login host.
         """
@@ -516,9 +518,9 @@ class Agent:
     def on_stop(self, request: Message) -> None:
         """Stop all processes of the node.
 
-        The starts of a node's command are numbered.  If the request has a number as `fence`, starts
-        up to that number are refused from now on, and the answer says how the command last ended.
-        If the number cannot be saved, the answer's `fault` says why.
+        The request's optional `fence` keeps a delayed start request from reviving the node.  With a
+        `fence` of 3, the starts numbered up to 3 are refused from now on.  The reply then also says
+        how the command last ended.  If the fence cannot be saved, the reply's `fault` says why.
         """
         folder = self._directories.folder(request["name"])
         if "fence" in request:
@@ -568,11 +570,12 @@ class Agent:
         return {}
 
     def on_amend(self, request: Message) -> Message:
-        """Update the settings `outputs` and `fetch_timeout` of a node whose command has already
+        """Apply edited `outputs` and `fetch_timeout` settings to a node whose command has already
         started.
 
-        While the node's supervisor (keeper) runs, the machine is told to wait for a fetch of the
-        outputs.  When the keeper exits, it cancels the wait if the machine holds no outputs.
+        If the command may leave outputs, the machine postpones shutting itself down so that they
+        can be downloaded.  If there turn out to be none, the node's supervisor (keeper) cancels
+        that delay when it exits.
         """
         name = request["name"]
         outputs = request["outputs"]

@@ -123,11 +123,12 @@ def _unlink(folder: str) -> bool:
 
 
 def withdraw(folder: str, life: int) -> dict[str, Any]:
-    """Delete the start request stored in the node's folder, and forbid all starts of its command up
-    to start number `life`.
+    """Keep a queued node from starting by itself: delete its stored start request, and forbid all
+    starts numbered up to `life`.
 
-    In the result, `fault` describes a disk error that prevented this, and `is_unused` is true if no
-    machine has used the folder.  `life` and `digest` identify the latest start, if any.
+    Return a report.  Its `fault` describes a disk error, if one occurred.  `is_unused` is true if
+    no machine has used the folder.  If the command has ever started, `life` and `digest` are the
+    number and hash of the latest start.
     """
     fault = ""
     try:
@@ -142,22 +143,23 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """Delete the start request that was stored for a queued node, and record that a reconciler has
-    connected to the node's machine.  This runs on the login host.
+    """Delete the file that lets a queued node start by itself, and return whether the file existed.
 
-    Return True if the request still existed.  The machine then cannot see this folder, or it would
-    have removed the request itself.
+    This runs on the login host once a reconciler has reached the node's machine, and leaves a
+    marker that says so.  A machine takes the file when it starts, so True means that the machine
+    cannot see `folder`.
     """
     replace_file(os.path.join(folder, BYPASSED), b"")
     return _unlink(folder)
 
 
 def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
-    """Return `outcome`, the report on how a node ended, adjusted for a stored start request.
+    """Correct a report from `shared_directories.outcome` for a node that was queued to start by
+    itself.
 
-    Storing a start request creates the node's folder before the machine exists.  So the folder
-    alone does not prove that the machine has used it.  `outcome` comes from
-    `shared_directories.outcome`.
+    Such a node's folder is created in advance.  If its machine turned out to use another disk, the
+    returned report says that the folder does not exist.  If the machine has only just picked up its
+    start request, the report says that the node is active.
     """
 
     def has(name: str) -> bool:

@@ -40,11 +40,12 @@ PROGRESS_S = 0.5
 
 
 class Upload:
-    """Receives one upload of code or inputs, and delivers it to a node's working folder.
+    """Receives a node's code or input files from the reconciler, and puts them in the node's
+    working folder.  Methods raise OSError.
 
-    The request has the node's `name`, the tree's `kind` and `version`, and the `cache` to use.
-    `shared_code` may name the run whose shared code it uses, and `may_defer` means that the node is
-    still queued.  Methods raise OSError.
+    In the request, `name` is the node.  `kind` and `version` identify the set of files, and `cache`
+    is the file cache to use.  The optional `shared_code` names a run whose nodes share their code
+    on this disk.  `may_defer` means that the node is still queued.
     """
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:

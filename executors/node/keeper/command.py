@@ -45,8 +45,8 @@ _KILL_COUNTS = {
     "memory": "/sys/fs/cgroup/memory{}/memory.oom_control",
     "": "/sys/fs/cgroup{}/memory.events",
 }
-"""The files that count out-of-memory kills in cgroup versions 1 and 2, by the controller name in
-/proc/PID/cgroup.
+"""The paths of the files in which Linux counts a cgroup's out-of-memory kills.  The keys are as in
+/proc/PID/cgroup: "memory" for cgroup v1, and "" for v2.
 """
 
 

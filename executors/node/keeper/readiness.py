@@ -93,7 +93,9 @@ class Readiness:
         self._ready, self._shell, self._wait = ready, shell, wait
         self._printed = False
         self._code: int | None = None
-        """The exit code of the latest check."""
+        """The latest exit code of the node's `ready.command`, used to warn at once if the shell
+        cannot find or run that command.
+        """
 
     def obstacle(self) -> str | None:
         """Return an error if another program already listens on the check's port, and otherwise

@@ -16,11 +16,10 @@ KEPT_BYTES = 256 * 1024
 `KEPT_COST` may allow more.
 """
 KEPT_COST = 1024 * 1024
-"""A size limit for the buffer of a node's stdout or stderr, counted as bytes plus a fixed overhead
-per line.
+"""The size at which the in-memory buffer of a node's stdout or stderr drops its oldest lines.
 
-Old lines are dropped when the buffer exceeds both this limit and `KEPT_BYTES`.  Long lines have
-less overhead, so more of their text is kept.
+Each line counts as its length plus `COST_A_LINE`.  Even above this size, the latest `KEPT_BYTES` of
+text are kept.
 """
 PIECE_BYTES = 4096
 PIECES_MAX = 16 * 1024
@@ -31,8 +30,8 @@ for the reconciler's fixed work per line.
 COST_A_SECOND = 256 * 1024
 
 RENUMBERED = "[the start of the log is gone, so lines may be missing or repeated here]"
-"""The warning that a provider inserts into a node's log, as line 0, if it cannot work out where the
-previous reconciler stopped reading.
+"""The warning that is added to a node's log when a new reconciler cannot tell which lines the
+previous one has read.  Providers send it with line number 0.
 """
 REDRAWN = "\r\x1b[K"
 """The suffix that marks a line as a progress bar update, which the stream's next line replaces."""
@@ -128,7 +127,9 @@ class RecentOutput:
 
 
 class Allowance:
-    """A token bucket that may be overdrawn."""
+    """Limits the rate at which a node's output is sent, with a token bucket.  A large send may
+    overdraw the bucket, which delays the next send.
+    """
 
     def __init__(self, burst: float, rate: float = COST_A_SECOND) -> None:
         self.free_at = -float("inf")

@@ -48,8 +48,8 @@ def remove_spool(folder: str) -> None:
 
 
 class Spool:
-    """Writes a job's output to its spool files.  On a full disk lines are dropped, and readers see
-    a gap.
+    """Saves a job's stdout and stderr on its machine's disk, so that a slow or absent reconciler
+    can read them later.  Lines are dropped while the disk is full.
     """
 
     def __init__(self, folder: str) -> None:
@@ -84,7 +84,9 @@ class Spool:
 
 
 class SpoolReader:
-    """Reads a job's spool files in order, even while they grow.  It cannot go back."""
+    """Reads a job's stdout and stderr back from the files that `Spool` writes, even while they
+    grow.  It only reads forward.
+    """
 
     def __init__(self, folder: str) -> None:
         self._folder = folder

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from typing import Iterable, Iterator, MutableMapping, Sequence
 
 ENTRIES_MAX, NAMES_BYTES_MAX = 2_000_000, 200 * 10**6
-"""The limits of a listing, which is held in memory: its number of entries, and the total size of
-its paths, link targets and keys.
+"""The most files in one transfer, and the most bytes for all their paths, link targets and content
+ids.  They are limited because the list of files is held in memory.
 """
 NAME_BYTES_MAX, PATH_BYTES_MAX, DEPTH_MAX = 255, 3072, 128
 """The limits on a file name, a path and its depth.  The path limit leaves room for the destination
@@ -46,11 +46,11 @@ class BadStream(Exception):
 
 
 class TooLarge(BadStream):
-    """Raised when a listing as a whole exceeds a size limit."""
+    """Raised when a transfer would exceed a limit, such as that on the number of files."""
 
 
 class Entry(NamedTuple):
-    """A folder, a file or a symbolic link."""
+    """One folder, file or symbolic link in a list of files to transfer."""
 
     path: str
     mode: int
@@ -73,7 +73,7 @@ class Entry(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The local file from which an entry's content is read."""
+    """The path and expected version of a local file whose content is to be transferred."""
 
     path: str
     version: tuple[int, ...] = ()
@@ -90,7 +90,9 @@ class Source(NamedTuple):
 
 
 class Tree(NamedTuple):
-    """A listing of files and folders, with the local source file for each content key."""
+    """A list of files and folders to transfer, such as a node's code.  `sources` says where to read
+    each file's content, by `Entry.key`.
+    """
 
     entries: list[Entry]
     sources: MutableMapping[str, Source]
@@ -234,10 +236,12 @@ def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
 
 
 class Checker:
-    """Validates a listing, so that creating its entries in an empty folder cannot write outside it.
+    """Validates an untrusted list of files, so that unpacking them into an empty folder cannot
+    write outside that folder.
 
-    Each entry must have a unique path inside a listed folder, so none is reached through a link.  A
-    file system may treat two names as equal, so each file must still be created exclusively.
+    Each path must be unique, and its parent must be a listed folder, never a link.  Callers must
+    still refuse to overwrite files, because a file system may treat two names, such as `a` and `A`,
+    as equal.
     """
 
     def __init__(self) -> None:

@@ -84,8 +84,11 @@ _EXEC_NEEDS = {
 }
 
 ARGUMENTS = ("-I", "-S", "-c", "exec(eval(open(0,'rb',0,closefd=False).readline()))", "keeper")
-"""The Python arguments that read one line from standard input, unbuffered, and execute it.  The
-last word labels the process in `ps`.
+"""The arguments that make `python` run a program sent on standard input, so that nothing has to be
+installed on a node's machine.
+
+Python executes the first line, and leaves the rest unread.  The last argument only labels the
+process in `ps`.
 """
 
 _LOADER = """
@@ -173,10 +176,11 @@ def stored_start_program() -> bytes:
 
 @cache
 def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
-    """Return the packed program that serves an `exec`, `cp` or `port-forward` request on a node.
-    `order` is the request's type, such as "run".
+    """Return the code that serves `exec`, `cp` or `port-forward` on a node's machine, in a form
+    that Python can run from standard input.
 
-    For a remote node, modules that the machine's agent has already loaded are left out.
+    `order` is the request's type, such as "run".  For a remote node, modules that the machine's
+    agent has already loaded are left out.
     """
     shared, extra = _EXEC_NEEDS.get(order, ((), ()))
     return _packed(

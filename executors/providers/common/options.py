@@ -13,15 +13,19 @@ from typing import ClassVar, Self
 from msgspec import Struct
 
 ENABLE = "enable"
-"""The key in `shape.options` that switches on options which older releases ignored.  Its value is
-their names, separated by spaces.
+"""The key in `shape.options` that lists the newer options to switch on, as in `enable = "copy
+workdir"`.
+
+Older releases ignored these options.  They stay off unless listed, so that old shapes keep their
+meaning.
 """
 
 SAME_FOLDER = "/."
-"""The suffix that marks a remote node's `workdir` as written with a relative path.
+"""The suffix that is added to a remote node's `workdir` if the user gave a relative path, such as
+".".
 
-Such a `workdir` must be the user's local folder, seen through a shared disk.  A copy at the same
-path is not accepted, because it may be outdated.
+The suffix means that the node must see the user's own folder through a shared disk.  A copy at the
+same path is refused, because it may be outdated.
 """
 
 OF_REMOTE = ("workdir",)
@@ -58,7 +62,9 @@ class Options(Struct, frozen=True):
     """
 
     opt_in: ClassVar[tuple[str, ...]] = ()
-    """The options that take effect only if the option `enable` names them."""
+    """The names of the options that older releases ignored.  So that old shapes keep their meaning,
+    each takes effect only if `shape.options.enable` lists it.
+    """
 
     @classmethod
     def of(cls, options: Mapping[str, str], **defaults: object) -> Self:

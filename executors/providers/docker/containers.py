@@ -25,9 +25,10 @@ JOIN_AFTER, STOP_TIME = "cluster-reconciler-join-after", "cluster-reconciler-sto
 its grace period for stopping.
 """
 LIVES, COPY_OF = "cluster-reconciler-lives", "cluster-reconciler-copy"
-"""The names of two container labels.  `LIVES` marks a container that is kept when its command
-restarts.  `COPY_OF` holds the path of the folder to upload, and is set only on containers without
-`LIVES`.
+"""The names of two Docker labels.
+
+`LIVES` marks a container that is reused when its command restarts.  On other containers, `COPY_OF`
+holds the local path of the group's `copy` folder.
 """
 OWN_FOLDER = "/work"
 """The working folder for a container whose image sets none.  It is used if the container gets

@@ -28,7 +28,9 @@ _MEMORY = re.compile(r"(?<!\b[a-z] )\b(\d{1,3}) ?(?:gi?b|g)\b")
 _VARIANTS = frozenset({"ti", "super", "d", "ada", "pro", "laptop"})
 _FORMS = frozenset({"sxm", "pcie", "nvl", "server", "workstation"})
 _PLAINLY_SXM = frozenset({"a100", "h100", "h200", "b200", "b300"})
-"""The GPU models that are SXM unless their name gives another form factor."""
+"""The GPU models that are assumed to have the SXM form factor if their name gives none.  For
+example, "H100" counts as SXM, but "H100 PCIe" does not.
+"""
 
 
 class Model(NamedTuple):

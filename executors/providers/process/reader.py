@@ -24,7 +24,8 @@ BEATS_BYTES = 32
 Every other message is longer.
 """
 LAST_BYTES_MAX = 4 * 1024 * 1024
-"""The maximum bytes of pending messages that are read from a node's connection after it has ended.
+"""The most bytes that are still read from a local node after it has ended, to collect its last
+messages.
 """
 
 SWEEP_SECONDS = 2.0

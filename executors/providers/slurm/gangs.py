@@ -56,10 +56,11 @@ repeated, since the node may have been deleted.
 """
 
 Submit = Callable[[Sequence[AttemptIdentity], Sequence[Starter]], str]
-"""A function that submits one Slurm job for several nodes, and returns the job's id.
+"""A function `submit(nodes, scripts)` that submits one Slurm job for several nodes, and returns the
+job's id.
 
-Its second argument has each node's script for starting without a reconciler, or is empty.  It
-raises TooLarge or ProviderError.
+`scripts` is empty, or has one script per node that starts its command without a reconciler.  The
+function raises TooLarge or ProviderError.
 """
 
 
@@ -84,15 +85,15 @@ class Gangs:
         self._lock = threading.Lock()
         self._requests: dict[tuple[RunId, LogicalNodeId], _Request] = {}
         self._turns: dict[AttemptIdentity, Sequence[_Request]] = {}
-        """The shared Slurm jobs that are about to be submitted.  Each key is the node that will
-        submit a job, and each value has the requests of all nodes in that job.
+        """Maps each node that is about to submit its gang's Slurm job to the machine requests of
+        all members.
 
-        The submitting node is left out of `_requests`.  Otherwise another node could see that the
-        whole group has asked, and submit a second job.
+        That node is left out of `_requests`.  Otherwise another member could see that all have
+        asked for a machine, and submit a second job.
         """
         self._unclaimed: dict[AttemptIdentity, tuple[str, str]] = {}
-        """The machines in shared Slurm jobs that `create` has not returned to their nodes yet.
-        Each node maps to its machine id and the job's `Starter.tag`.
+        """The gang members whose Slurm job is already submitted, but which have not yet picked up
+        their machine by calling `create`.  Each value is (machine id, `Starter.tag` of the job).
         """
         self._staying: set[str] = set()
         """The ids of shared Slurm jobs that will not end by themselves, because a removed node's
@@ -239,10 +240,11 @@ class Gangs:
         return LifeEnd(life.number, EndCause.STOPPED, reason, is_last=True)
 
     def paths(self, identity: AttemptIdentity, paths: Sequence[str]) -> Sequence[str]:
-        """Return the paths to download from a node, which are normally just `paths`.
+        """Return the paths to download from a node: `paths`, plus all files that it has written if
+        it needs them on a new machine.
 
-        Resizing a group moves its nodes to a new Slurm job.  If the node expects to restart with
-        its files, all files that it has written are then added.
+        That happens when a gang with `restart_on = "same-machine"` is resized, because the gang
+        must then move to a new Slurm job.
         """
         if ALL_MADE in paths or self._size_of_job(identity) in {0, self._count(identity)}:
             return paths

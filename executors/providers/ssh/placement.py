@@ -92,9 +92,11 @@ class Placement:
         """
         self._claiming: dict[LogicalNodeId, Host] = {}
         self._holders: dict[tuple[str, str], Message] = {}
-        """Maps each reserved slot, as (host, directory), to the value of `Link.machine` when the
-        slot was reserved.  A reconnect replaces that value, which shows that the reservation must
-        be renewed.
+        """Records over which SSH connection each slot was reserved, so that the reservation is
+        renewed after a reconnect.
+
+        Each key is (host, directory).  Each value is the `Link.machine` object of that time, which
+        every reconnect replaces.
         """
         self._failed: dict[LogicalNodeId, dict[str, set[int]]] = {}
         """The numbers of the attempts that failed during startup, by node and host.  A node's entry
@@ -390,10 +392,11 @@ class Placement:
     async def leave(
         self, identity: AttemptIdentity, machine: str, *, was_ready: bool | None
     ) -> bool:
-        """Reserve an attempt's slot for the node's next attempt, if the node still needs one.
+        """Keep a stopping node's slot on its host reserved if the node will restart.  Return
+        whether the node will use the same slot again.
 
-        Call this before the directory is removed.  `was_ready` is None if the attempt was stopped
-        before it became ready or ended.  Return whether the next attempt will use the same slot.
+        Call this before removing the node's directory from the host.  `was_ready` is True if the
+        node became ready, False if it ended before that, and None if it was stopped before either.
         """
         node = identity.node
         name, _, directory = machine.rpartition("/")

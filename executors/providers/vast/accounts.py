@@ -43,7 +43,9 @@ class Accounts:
         self._folder = default_state_dir() / "vast"
         self._key = hashlib.sha256(api.key.encode()).hexdigest()[:16]
         self._own_keys = {self._key}
-        """The digests of the current API key, and of earlier keys whose machines it can see."""
+        """The hashes of the API keys known to belong to the current Vast.ai account.  An earlier
+        key is added once the current key finds a machine of that key.
+        """
         self._account, self._ask_at = "", 0.0
         self._lock = threading.Lock()
         self._gone = set[str]()

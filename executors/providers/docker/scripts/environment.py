@@ -18,16 +18,18 @@ _FIRST_PROGRAM = re.compile(
     rf"(?>(?:(?a:[A-Za-z_]\w*)=(?:{_WORD})? +)*(?:exec +)?)"
     r"(?P<name>[\w./][\w./+-]*+|'[\w./][^'=]*')(?![^ \t\n;&|])(?![\s\\]*\()"
 )
-"""Matches a command line up to its first program, if `env` can safely be inserted there.
+"""Finds the first program in a simple command line, such as `python` in `cd src && python x.py`.
+`run` inserts `env` there to restore variables that the shell drops.
 
-Nothing before the program can have defined a function of that name, and `env` does not mistake the
-name for an assignment.
+It does not match if the name could be a function defined earlier in the line, or if `env` would
+take the name for an assignment.
 """
 _PROBE = """exec 2>/dev/null; cd {folder} >&2
 case $(type {name}) in *" shell "*) exit;; esac
 cr_x='#!'; read -r cr_x <"$(command -v {name})"
 case $cr_x in '#!'*|?ELF*) "$cr_env";; esac"""
-"""Shell code that prints the environment which the shell passes to a program.
+"""Shell code that prints the environment that a program would get, to test whether the shell drops
+variables with names such as `a.b`.
 
 It prints nothing for commands that only a shell can run: builtins, keywords and scripts without
 `#!`.
@@ -74,12 +76,12 @@ def prepare(spec: Spec) -> str:
 
 
 def run(spec: Spec, line: str) -> str:
-    """Return shell code that runs the command `line` in the node's shell.  The code that `prepare`
-    returns must precede it.
+    """Return shell code that runs the command `line` in the node's shell.  Put it after the code
+    from `prepare`.
 
-    Dash and ash drop variables with names such as `a.b`.  So if the line begins with a program,
-    `env` is inserted before it to restore them.  Later programs in the line go without them, as
-    with `docker run sh -c`.
+    The shells dash and ash drop variables with names such as `a.b`.  To restore them, `python x.py`
+    becomes `env a.b=... python x.py`.  Only the line's first program gets them.  Later programs do
+    not, just as with `docker run sh -c`.
     """
     odd = _odd(spec["env"])
     shell = spec.get("shell") or ["/bin/sh"]

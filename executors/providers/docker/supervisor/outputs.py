@@ -264,10 +264,10 @@ def declares_nothing(disk: Disk) -> bool:
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Return whether `path` is the job's summary file, as opposed to a declared output.
+    """Return whether a request to download only `path` is for the job's summary file.
 
-    Call this only if `path` is the only path to fetch.  It is then the summary unless it was among
-    the outputs with which the job started.
+    That is assumed unless `path` was listed in the job's `outputs` when the job started.  Do not
+    call this for a request with several paths.
     """
     if declares_nothing(disk):
         return True

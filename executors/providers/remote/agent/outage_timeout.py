@@ -143,11 +143,10 @@ class OutageTimeout:
         return self._lost_at() + max(0.0, self._job_time - self._orphan_after)
 
     def _lost_at(self) -> float:
-        """Return the monotonic time at which the unreachable node counts as lost.
+        """Return the monotonic time at which to stop waiting for the unreachable node.
 
-        Unlike `stopped_at`, this leaves out the time by which a job may postpone its machine's
-        self-destruct timer.  The heartbeat timeout is added twice, because two processes on the
-        machine must notice the outage one after the other.
+        This can be earlier than `stopped_at`, which also covers a job that keeps running on a
+        machine with a self-destruct timer.
         """
         link = self._link
         if self._given_up_outage == link.down_since:
@@ -155,6 +154,7 @@ class OutageTimeout:
             return link.down_since + (RECONNECT_S if link.fault is None else 0.0)
         since = max(link.down_since, self._excused_at)
         alone = self._finish_time if self.outlasts_period else self._orphan_after
+        # Two processes on the machine must notice the silence, one after the other.
         orphaned_at = since + 2 * link.silence + alone
         return orphaned_at + self.stop_time + KILL_TIME.total_seconds()
 

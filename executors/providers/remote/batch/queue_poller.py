@@ -47,14 +47,16 @@ QUIET_S = 0.15
 counts as over, and the scheduler is polled.
 """
 LOOKUP_S, LOOKUP_MAX_S = 0.01, 30.0
-"""Limits on how often waiting nodes check for their machine's address.  The interval grows by
-LOOKUP_S seconds per waiting node, and never exceeds LOOKUP_MAX_S seconds.
+"""The settings for how long a queued node pauses before it asks for its machine's address again.
+
+Each waiting node adds `LOOKUP_S` seconds to the minimum pause.  If the scheduler may not be polled
+yet, the pause is extended, up to `LOOKUP_MAX_S` seconds.
 """
 MEET_S, MEET_MOST = 0.3, 32
-"""The most seconds that a lookup of a machine's address waits for an imminent poll of the
-scheduler.
+"""The most seconds that a node which asks for its machine's address waits for fresh data, if the
+scheduler is about to be polled.
 
-With more than `MEET_MOST` machines, lookups do not wait, because they would hold each other up.
+With more than `MEET_MOST` machines, nodes do not wait, because they would hold each other up.
 """
 TICK_S = 0.5
 CAUSE_S = 5.0

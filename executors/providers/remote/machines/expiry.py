@@ -52,11 +52,11 @@ class Expiry:
         """
 
     def take_limits(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Schedule each command to stop before the time limit that `listed` gives for its machine.
+        """Arrange for each command to stop before its machine's time limit, such as a Slurm wall
+        time.  `listed` is the provider's list of machines with their remaining time.
 
-        This normally does nothing if no machine has ever been listed with a limit.  Set
-        `may_be_lifted` to force the update, for a node that may still have the deadline of a
-        removed limit.
+        This is skipped if no machine has ever been listed with a limit.  Pass `may_be_lifted` to
+        run it anyway, which clears a node's deadline if its limit was removed.
         """
         self._has_limits |= any(machine.time_left is not None for machine in listed.all())
         if self._has_limits or may_be_lifted:

@@ -69,11 +69,10 @@ LOGIN_PAUSE_MAX_S = 10.0
 
 
 class Leases(Generic[R]):
-    """Creates, connects to and destroys machines.  This is the logic that `Cloud` and `Scheduler`
-    share.
+    """Creates, connects to and destroys machines, for both clouds and schedulers.
 
-    Any thread may call it, but calls for one attempt must not overlap.  See `Source` for what the
-    methods must guarantee.
+    Any thread may call it, but calls for one attempt must not overlap.  The protocol `Source` in
+    `remote/provider.py` states what each method must guarantee.
     """
 
     def __init__(self, records: LeaseRecords[R], listing: Listing) -> None:
@@ -151,10 +150,11 @@ class Leases(Generic[R]):
     def create(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, find: Callable[[], object]
     ) -> LeaseCreated:
-        """Create a machine for the attempt unless it has one, and return its lease.
+        """Create a machine for the attempt unless it already has one, and return the machine's
+        details.
 
-        A request whose reply was lost is repeated only after `find` has shown that it created
-        nothing.  Raises Throttled if the request must be retried later.
+        If the reply to an earlier request was lost, `find` first searches for that machine, so that
+        no duplicate is created.  Raises Throttled if the request must be retried later.
         """
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.is_unconfirmed:

@@ -43,7 +43,9 @@ class Target(Struct):
     agent: str = ""
     """The socket of a live ssh-agent."""
     ended_agent: str = ""
-    """The socket of an ssh-agent that the login would have used, had the agent not ended."""
+    """The socket path of the user's ssh-agent if that agent is no longer running.  It is used to
+    explain a failed login.
+    """
     heard: Callable[[], None] = lambda: None
     """A callback that is called when the host's sshd has answered."""
     host_key: str | None = None
