@@ -54,9 +54,10 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     fetch_s: int = 0
     """The estimated number of seconds needed to fetch the machine's outputs."""
     doubt: float = 0.0
-    """The unconfirmed part of the cost, for time in which the machine may have been stopped.
+    """The dollars by which this bill may be too high, because the machine may have been switched
+    off for some of the billed time.
 
-    It is cleared when the machine reports how long it has run.
+    This is cleared when the machine reports how long it has run.
     """
 
     def with_unconfirmed(self, amount: float) -> "Bill":

@@ -59,11 +59,11 @@ def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedSh
     """Return the host name or IP address of the node with the id `named`.  Return None if that node
     is not ready or is about to be replaced.
 
-    In a rolling update, the address is returned until the node's turn comes.  Otherwise two nodes
-    could wait for each other.
+    In a rolling update, an outdated node keeps its address until its turn comes.  Otherwise two
+    nodes could wait for each other.
 
-    Callers can detect a change without the ports: those change only with the machine, and the
-    result is None while the machine is replaced.
+    Callers that watch for a new address need not watch the ports too.  Ports change only when the
+    machine is replaced, and this function returns None during a replacement.
     """
     node = observed.nodes.get(named)
     spec = desired.nodes.get(named)

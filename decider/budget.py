@@ -98,15 +98,15 @@ def price_share(
 ) -> float:
     """Return the highest hourly price that the budget allows for each machine of this spec.
 
-    `paid` names the providers that charge money.  Other groups on those providers have their
-    `max_price` deducted from the hourly budget first.  If such a group has no `max_price`, nothing
-    of the hourly budget is left.
+    For example, $10 per hour for four equal machines allows $2.50 each.  The price is rounded down
+    to whole cents, so that a repeated rental request has the same limit.
 
-    The rest of the total budget must last for twice the shutdown time (`margin`), or the run would
-    stop at once.  For a spec without `max_price`, it must also last as long as machines keep
-    running without a reconciler.  The argument `alone` gives that time.
+    Other groups on the `paid` providers get their `max_price` from the hourly budget first.  A
+    group without a `max_price` takes all of that budget.
 
-    The price is rounded down to whole cents, so that a repeated rental request has the same limit.
+    The total budget may lower the price.  The money left must last for twice the shutdown time
+    (`margin`), or the run would stop at once.  If the spec has no `max_price`, the money must also
+    last for `alone`, the time that machines keep running without a reconciler.
     """
     if (budget := shape.budget) is None:
         return inf
@@ -160,12 +160,12 @@ def budget_step(
 
 
 def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """Return the run's cost totals with the unconfirmed part recomputed.  That part was charged for
-    time in which machines may have been switched off.
+    """Return the run's cost totals, with `doubt` set to the amount by which they may be too high.
 
-    Unconfirmed costs alone do not stop a run.  The run just rents nothing until the machines report
-    how long they really ran.  But if any machine is known to be working, all costs count as
-    confirmed.
+    Machines may have been switched off for some of the billed time.  Such uncertain costs must not
+    stop the run.  Instead, the run rents nothing until the machines report how long they ran.
+
+    `doubt` is 0 if the budget is not about to stop the run, or if a machine is known to be working.
     """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
@@ -222,11 +222,11 @@ def _margin_at(account: Account, shape: ClusterShape, prices: float, now: dateti
 
 
 def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:
-    """Return the shortest time in which the run could spend the rest of its total budget, or None
-    if it has no such limit or no costs.
+    """Return how long the rest of the run's total budget will last in the worst case.  Return None
+    if the run has no total budget or no costs.
 
-    The machines' shutdown timers are set from this.  Nodes that wait for a machine count as if they
-    had one, because the timer of a machine that still boots cannot be shortened.
+    The result is used to set the machines' shutdown timers.  Machines that are yet to be rented
+    count too, because a timer cannot be shortened later while its machine boots.
     """
     budget, account = shape.budget, observed.account
     if budget is None or budget.total is None or not account.prices:

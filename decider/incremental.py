@@ -64,8 +64,8 @@ from cluster_reconciler.messages.pools import is_pool, served_by
 Key = TypeVar("Key", datetime, Turn)
 
 STALE_MIN = 64
-"""The smallest size at which a heap of nodes is purged of stale entries.  Each cached decision
-raises that threshold by two.
+"""The slack before a heap is cleared of outdated entries, so that small heaps are rarely rebuilt.
+A heap may grow to twice the number of cached decisions, plus this number.
 """
 
 
@@ -111,7 +111,9 @@ class IncrementalReconciler:
     def forget(self) -> None:
         """Drop all cached decisions, so that the next pass decides about every node."""
         self._nodes: dict[LogicalNodeId, ManagedNode] | None = None
-        """The dict of nodes for which decisions are cached.  A different dict resets the cache."""
+        """The `ClusterState.nodes` dict from which the last plan was made.  If a caller passes
+        another dict object, all nodes are planned again.
+        """
         self._desired: ExpandedShape | None = None
         self._open: dict[LogicalNodeId, None] = {}
         """The nodes whose next step must be recomputed for the next plan.  This is a dict used as
@@ -146,8 +148,8 @@ class IncrementalReconciler:
         """
         self._unavailable: defaultdict[NodeGroupId, set[LogicalNodeId]] = defaultdict(set)
         self._on_trial: dict[LogicalNodeId, NodeDecision] = {}
-        """For each just restarted node, a decision to wake up when it has been ready long enough
-        for a rolling update to move on.
+        """A scheduled wake-up for each node that a rolling update has just restarted.  It is due
+        when the node has stayed ready long enough for the update to continue.
         """
         self._trials: _Heap[datetime] = _Heap(self._on_trial)
         self._order, self._ordered_until = StopOrder(), END_OF_TIME
@@ -158,16 +160,20 @@ class IncrementalReconciler:
         self._stops: _Heap[datetime] = _Heap(self._stopping)
         self._groups = Groups()
         self._views: dict[NodeGroupId, tuple[GangStep, bool, bool]] = {}
-        """For each group, the group-wide facts on which its nodes' cached decisions rest: the
-        gang's next step, whether all prerequisite jobs are done, and whether checkpoints remain to
-        be downloaded.
+        """A summary of each group at the last plan.  When it changes, all of the group's nodes are
+        planned again.
+
+        It holds the gang's next step, whether the jobs in `after` are done, and whether checkpoints
+        remain to be downloaded.
         """
         self._kept_lives: set[LogicalNodeId] = set()
-        """The nodes whose cached decision comes from `LifeRules`, the rules for jobs, gangs and
-        restarts on the same machine.
+        """The nodes with a cached decision that have a `Lifecycle`, such as jobs.  The check for
+        convergence skips them, because it checks their groups as a whole.
         """
         self._now = END_OF_TIME
-        """The time at which the latest plan was made for nodes with a `Lifecycle`."""
+        """The time of the latest plan.  Methods without a `now` argument, such as `have_finished`,
+        use it as the current time.  It is updated only if some group has a `Lifecycle`.
+        """
 
     def touch(self, node_id: LogicalNodeId) -> None:
         """Report that the node was added, changed or removed."""

@@ -87,7 +87,9 @@ class RetryState(Struct, frozen=True, gc=False):
     is cleared once a search settles what happened ‡.
     """
     ambiguous_since: datetime | None = None
-    """The time since which the outcome of `ambiguous_operation` has been unknown."""
+    """The time since which it has been unknown whether a provider call took effect, for example
+    after a timeout.  `ambiguous_operation` identifies the call.
+    """
     last_error_attempt: NodeAttemptId | None = None
     """The id of the attempt (a node's time on one machine) in which `last_error` occurred.  That
     may be earlier than the current attempt.
@@ -109,8 +111,8 @@ JOIN = ProgressWait.JOIN
 class ProgressDeadline(Struct, frozen=True, gc=False):
     """The deadline by which a starting node must get an address or join the cluster.
 
-    A node must not time out just because a concurrency limit holds it back.  So before its command
-    has started, the deadline is checked only when a provider call returns ‡.
+    Until the node's command has started, the deadline is checked only when a provider call returns
+    ‡.  Otherwise a node could time out merely by waiting for its turn to call the provider.
     """
 
     wait: ProgressWait
@@ -235,10 +237,10 @@ class Gathering(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     since: Annotated[datetime, Meta(tz=True)] | None = None
-    """The time at which the gang began to wait for its missing machines.
+    """The start of the gang's current wait.
 
-    If the gang has released its machines, this is instead the time at which the last machine was
-    gone.
+    Usually the gang waits for its missing machines.  If it has given up and released the machines
+    that it had, the wait starts when the last of those is gone.
     """
     is_overlong: bool = False
     """Whether the gang has waited for its remaining machines longer than a normal start takes."""

@@ -123,7 +123,8 @@ class Machine(Struct, frozen=True):
     downloaded.  The reconciler keeps trying to connect for `lost_after`.
     """
     never_starts: bool = False
-    """Whether the machine will keep waiting until the user changes something."""
+    """Whether the machine cannot start until the user fixes something, such as a wrong image name.
+    """
     time_left: float | None = None
     """The seconds until the service ends the machine, as at a wall time.
 
@@ -261,8 +262,8 @@ class Starter(Struct, frozen=True):
     never appear on a command line or on the shared disk.
     """
     tag: str
-    """An id of the secret variables that the job was submitted with.  It is also stored in the
-    machine's tags.
+    """A hash that identifies the variables with which the job was submitted.  It is stored in the
+    machine's tags, so that a later reconciler can tell whether they have changed.
     """
 
     def __repr__(self) -> str:
@@ -350,7 +351,10 @@ class SearchesSparingly(Protocol):
 
 
 class Avoids(Protocol):
-    """Optional: a `Machines` that can avoid given hosts.  It needs `Traits` and `Machine.host`."""
+    """An optional plug-in method that creates a machine while avoiding faulty hosts.
+
+    The plug-in's `Machines` class must have `traits`, and must fill in `Machine.host`.
+    """
 
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
@@ -359,10 +363,10 @@ class Avoids(Protocol):
 
 
 class StartsAlone(Protocol):
-    """Optional: a `Machines` whose queued jobs can start without a reconciler.
+    """An optional plug-in method that queues a job which can start while no reconciler runs.
 
-    It needs `Traits.lists_ends` and `Traits.shared_disk`, and each machine must run the program in
-    `executors/node/batch` as its first process.
+    The plug-in must set `Traits.lists_ends` and `Traits.shared_disk`.  Each machine must run the
+    program in `executors/node/batch` as its first process.
     """
 
     def create_with_starter(
@@ -377,7 +381,10 @@ class StartsAlone(Protocol):
 
 
 class Resumes(Protocol):
-    """Optional: a `Machines` with `Traits` that can start a stopped machine again."""
+    """An optional plug-in method that switches a stopped machine on again.
+
+    The plug-in's `Machines` class must have `traits`.
+    """
 
     def resume(self, machine: str) -> None:
         """Request that a stopped machine starts again, without waiting for it.
@@ -399,21 +406,30 @@ class Stops(Protocol):
 
 @runtime_checkable
 class Prepaid(Protocol):
-    """Optional: a provider, or a `Machines` with `Traits`, that reports its account's credit."""
+    """An optional plug-in method that reports the credit left in the cloud account.
+
+    A provider may implement it, and so may a `Machines` class that has `traits`.
+    """
 
     def credit(self) -> float | None:
         """Return the US dollars left before the service stops machines, or None for no limit."""
 
 
 class HasAccountKeys(Protocol):
-    """Optional: a `Machines` with `Traits` that names its credentials, to keep them off nodes."""
+    """An optional plug-in method that lists the cloud's API keys, to keep them out of uploads.
+
+    The plug-in's `Machines` class must have `traits`.
+    """
 
     def account_keys(self) -> Sequence[str]:
         """Return the account's credentials, which are blanked in the files that `copy` sends."""
 
 
 class HasBootLog(Protocol):
-    """Optional: a cloud's `Machines` with `Traits` that can read a machine's boot output."""
+    """An optional plug-in method that reads a machine's boot output, to explain a failed login.
+
+    The plug-in's `Machines` class must have `traits`.
+    """
 
     def boot_log(self, machine: str) -> str:
         """Return the last lines that a machine has printed, without secrets.

@@ -15,10 +15,11 @@ from cluster_reconciler.executors.node.trees.delivery import is_folder
 def merged(
     own: dict[str, str], folders: Sequence[str], globs: Sequence[str], stop: Event | None
 ) -> dict[str, str]:
-    """Return the node's `own` files, updated with the newest checkpoint files in `folders`.
+    """Return a gang member's `own` files, merged with the other members' checkpoints in `folders`.
+    If several have the same file, the newest copy wins.
 
-    `globs` selects the checkpoints.  Both dicts map relative paths to local paths, with each folder
-    before its content.  This raises OSError.
+    `globs` selects the checkpoints.  `own` and the result map relative paths to local paths, with
+    each folder before its content.  Raises OSError.
     """
     sources = dict(own)
     for folder in filter(os.path.isdir, folders):

@@ -72,7 +72,9 @@ def load(snapshot: str) -> Tree:
 
 
 class Draft:
-    """A snapshot that is being saved."""
+    """An unfinished snapshot of the user's code folder (`copy`).  It is discarded unless `commit`
+    is called.
+    """
 
     def __init__(self, folder: str, scratch: str) -> None:
         self._folder, self._content = folder, os.path.join(folder, TREES, CONTENT)

@@ -35,9 +35,10 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
     values are never treated as secrets.
     """
     life: LifeSpec | None = None
-    """The details of this start of the command, or None if `boot` has no lifecycle.
+    """The settings that differ each time the command is started on this machine, such as the
+    start's sequence number.  None if `boot` has no lifecycle.
 
-    Only a provider that implements `RunsLives` gets a session with a life.
+    This is set only for a provider that implements `RunsLives`.
     """
 
     @property
@@ -118,8 +119,8 @@ class StopCommand(Struct, frozen=True, gc=False, tag=True):
 
     lease: LeaseFacts
     life: int
-    """The sequence number of the command start to stop.  Afterwards, no start with this or a lower
-    number may run.
+    """Which execution of the node's command to stop.  Executions are numbered in order, and
+    afterwards none with this or a lower number may start.
     """
 
 
@@ -145,7 +146,7 @@ NodeManagerCommand = (
 
 
 class OperationKind(StrEnum):
-    """The type of a call to a provider.  Each command class has its own kind."""
+    """The type of a call to a provider, such as creating a machine or fetching outputs."""
 
     CREATE_LEASE = auto()
     LOOKUP_ENDPOINT = auto()

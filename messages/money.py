@@ -20,15 +20,17 @@ Its presence marks a lease as rented.
 IS_FREE = "is_free"
 """The metadata key that marks a lease as costing nothing, as on a shared cluster."""
 KEEPS_DISK = "keeps_disk"
-"""The metadata key that marks a machine that is stopped, not destroyed, while it holds a result.
+"""The metadata key for a machine that switches off instead of destroying itself, so that a finished
+job's outputs survive on its disk.
 
-Its value is the hourly price of the stopped machine, or empty if that is unknown.
+The value is the hourly price of the stopped machine, or empty if that is unknown.
 """
 STARTS_ALONE = "starts_alone"
-"""The metadata key that marks a machine that can start its command without a reconciler.
+"""The metadata key for a machine, such as a queued Slurm job, that can start its command without a
+reconciler.
 
-Such a machine has an endpoint while it is still queued.  It runs `setup` by itself before the
-command, whenever that is needed.
+The provider reports an address for such a machine even while it is queued.  The machine also runs
+`setup` by itself if needed.
 """
 MAX_PRICE = "max_price"
 """The key of `DesiredNodeShape.options` that has the highest price of one machine."""

@@ -212,12 +212,12 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
 
     @property
     def pool(self) -> "RunNodeGroupSpec | None":
-        """Return the generated group whose nodes stand for this group's reusable machines, or None
-        if `reuse` is off.
+        """Return this group's pool, the machines on which its tasks take turns, or None if `reuse`
+        is off.
 
-        The generated group inherits this group's settings, so that its machines get the same
-        shutdown timers.  Its `setup` defaults to a no-op command, because files are uploaded to the
-        machine when the setup starts.
+        The pool is itself a group, with one node for each machine.  It copies this group's
+        settings, and so has the same shutdown timers.  Files are uploaded when `setup` starts, so a
+        pool without a `setup` gets the command `true`.
         """
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
@@ -288,8 +288,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
     that the request is meant to end.
     """
     restart_lives: dict[LogicalNodeId, int] = {}
-    """For each node with a requested restart, which execution of its command to stop, by sequence
-    number.
+    """For each node that is asked to restart, the number of the command's execution (`life`) to
+    stop.  Later executions are left alone, so that the node restarts only once.
 
     The special values `ALL_LIVES` and `EVICTED` move the node to a new machine.
     """

@@ -52,10 +52,10 @@ def ordered(
 def begun_anew(
     order: OrderNodes, state: ClusterState
 ) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """Return the nodes that must be reset before jobs run again, each with its new state.
+    """Return the changes that prepare nodes for running the jobs again, as (node id, new state).
 
-    The nodes in `order.stale` are set to repeat their setup command.  A new state of None means
-    that the node's record is to be deleted.
+    A live node listed in `order.stale` gets a state in which it repeats its `setup`.  If all jobs
+    start afresh, a destroyed node gets None, which means that its record is to be deleted.
     """
     changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():

@@ -55,7 +55,9 @@ class Retire(Struct, frozen=True, gc=False):
 
 @final
 class Tell(Struct, frozen=True, gc=False):
-    """An instruction to append a message to the driver's own mailbox."""
+    """An instruction by which the driver sends itself a message to handle later, such as `RunPass`
+    to make a new plan.
+    """
 
     message: RunPass | DeadlineDue | NodeObserved
 
@@ -88,7 +90,9 @@ class Reply(Struct, frozen=True):
 
 @final
 class Defect(Struct, frozen=True):
-    """An internal error of the driver, which is raised after the other outputs are carried out."""
+    """An instruction to raise an exception that a bug in the driver has caused.  It comes last, so
+    that the driver's other instructions are still carried out.
+    """
 
     error: Exception
 
@@ -103,22 +107,27 @@ publish and log.
 
 @final
 class Answered(Struct, frozen=True):
-    """The executors' immediate answer to one of the driver's instructions, such as whether an
-    operation could be cancelled.  The driver handles it before its next message.
+    """Tells the driver how an instruction went, for example that a provider call was cancelled in
+    time or could not be submitted.
+
+    The driver handles this answer before its next message.
     """
 
     output: Submit | Withdraw | Expire | Retire
     never_runs: bool = False
     """Whether the operation was cancelled before it began."""
     error: Exception | None = None
-    """The exception that the executors raised, if any."""
+    """The exception raised while carrying out the driver's instruction, such as submitting or
+    cancelling a provider call.  None if there was no exception.
+    """
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """Return a warning, as (text, node, attempt), if the executors raised an exception.
+        """Return a warning if cancelling a provider call or forgetting an attempt raised an
+        exception, and otherwise None.
 
-        Return None if they did not.  An exception from submitting an operation also gives None,
-        because the `failure` property reports it.
+        The warning is (text, node, attempt).  A failure to submit a call is reported by the
+        `failure` property instead.
         """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
@@ -150,10 +159,10 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
-    """Return the instructions that clean up after an action on a node.
+    """Return the cleanup instructions for a node that has just begun to stop, or been destroyed.
 
-    Stopping the node cancels its pending operation, and marking it as destroyed makes the executors
-    forget its attempt.  `node` is the state after the action.
+    A stopping node's pending provider call is cancelled.  A destroyed node's attempt is forgotten
+    by the executors.  Any other `action` needs no cleanup.  `node` is the state after `action`.
     """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
         # It must not begin now: it could make a machine, or start a command, only to end it.

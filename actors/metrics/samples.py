@@ -153,7 +153,9 @@ class CensusTaker:
 
 
 class Value(NamedTuple):
-    """A sample of one of `METRICS`."""
+    """One value of a Prometheus metric with its labels, such as the number of running nodes in one
+    group.  `METRICS` lists the metrics.
+    """
 
     metric: str
     labels: dict[str, str]

@@ -27,7 +27,9 @@ _STOPS = frozenset(
 
 
 class Wait(NamedTuple):
-    """A description of what a node is waiting for, with its deadline and kind."""
+    """The status's description of what a node waits for and until when, such as "its restart after
+    a failure".
+    """
 
     what: str | None
     until: datetime | None = None
@@ -84,11 +86,10 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return the time at which a node's current wait reaches the time limit `limit`.
+    """Return the time at which a node will have waited for `limit`, such as its `stop_time`.
 
-    The start of the wait is derived from the node's `deadline`, which was set to the start plus
-    `timeout` plus `more`.  Return None if the limit has already passed, or if `deadline` comes
-    first.
+    The start of the wait is not stored, so it is computed as `deadline - timeout - more`.  Return
+    None if the result has already passed, or is later than `deadline`.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

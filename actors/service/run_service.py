@@ -98,7 +98,9 @@ class RunService:
         self.desired: DesiredShape | None = None
         """The running cluster with its shape file, or None until the cluster has started."""
         self._has_worked = False
-        """Whether some jobs of this run had already ended under an earlier reconciler."""
+        """Whether some jobs of this run had already ended under an earlier reconciler.  If so, a
+        failure to get machines is not treated as a failed start of the run.
+        """
         self._search: Search | None = None
         self._notifier: Notifier | None = None
         self._readers: set[str] = set()

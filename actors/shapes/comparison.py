@@ -51,8 +51,10 @@ _NO_LIFECYCLE = Lifecycle(restart_on="new-machine")
 _OF_THE_START = ("swarm", "providers", "unattended")
 _NEXT = {f"shape.options.{name}": name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}
 _ENABLE = f"shape.options.{ENABLE}"
-"""The path of the option that lists a group's opt-in features.  It is set automatically from other
-keys, so a plan shows a change in it only if nothing else has changed.
+"""The path of the option `enable`, which a plan usually hides when it lists changed settings.
+
+The option lists a group's opt-in features and is derived from other keys.  So a change in it is
+shown only if nothing else has changed.
 """
 _NEW = ("added", "replaced")
 _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}

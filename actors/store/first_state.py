@@ -138,7 +138,7 @@ class FirstState(Struct, frozen=True):
     first_attempt: NodeAttemptId
     inherited: Inherited
     attempts: tuple[EarlierAttempt, ...]
-    """The earlier attempts that are taken over, with their leases."""
+    """The nodes that this reconciler takes over from the previous one, each with its machine."""
     without_provider: tuple[EarlierAttempt, ...]
     """The stored attempts whose provider is not configured.  They stay in the state file."""
     found: FoundMachines
@@ -213,11 +213,10 @@ def first_state(
 def _in_turns(
     attempts: Iterable[EarlierAttempt], turns: Iterable[Turn], desired: ExpandedShape
 ) -> list[EarlierAttempt]:
-    """Return the attempts, corrected by the providers' reports (`turns`) of which task is running
-    on which shared machine.
+    """Return `attempts` with each task assigned to the pool machine on which it really runs.
 
-    A shared machine that is missing from the state file is released after its current task, because
-    it is unknown how that machine was set up.
+    The state file may be out of date, so the providers' reports in `turns` take priority.  A pool
+    machine that the file lacks is released after its current task, because its setup is unknown.
     """
     every = {earlier.identity: earlier for earlier in attempts}
     tasks_by_machine: dict[LogicalNodeId, list[EarlierAttempt]] = {}
@@ -348,11 +347,11 @@ def _with_end(
     entry: StoredAttempt,
     machines: list[ListedLease],
 ) -> EarlierAttempt:
-    """Return the attempt with a cap on its estimated cost, if its machine has stopped or
-    disappeared while no reconciler was running.
+    """Avoid overcharging for a machine that stopped or vanished while no reconciler was running.
 
-    Such a machine is charged only until its shutdown timer would have expired.  One that had
-    stopped before the state file was written keeps its stored hourly rate.
+    Return `earlier`, changed so that the machine counts as running only until its shutdown timer
+    would have expired.  A machine that had stopped before the state file was written keeps its
+    stored hourly rate.
     """
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
     if (bill := earlier.node.bill) is None or listing is None or is_live:
@@ -402,10 +401,10 @@ def _only_listed(
 
 
 def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
-    """Return a placeholder command state for a machine that is missing from the state file.
+    """Guess the command's state on a machine that the provider lists but the state file lacks.
 
-    The placeholder makes the reconciler attach to the command that is already running there, or
-    report that the command differs.  Return None if the node has no lifecycle.
+    The guess is that the command is running.  The reconciler then attaches to that command, or
+    reports that it is not the wanted one.  Return None if the node has no lifecycle.
     """
     if (lifecycle := spec.boot.lifecycle) is None:
         return None

@@ -51,7 +51,9 @@ class StoredStateTracker:
         lets a write drop unused specs without scanning all attempts.
         """
         self._seen: dict[LogicalNodeId, tuple[ManagedNode, int]] = {}
-        """The state and restart count of each node when it was last recorded."""
+        """Each node's state and restart count as last recorded for the state file, used to skip
+        nodes that have not changed.
+        """
         self._peers: dict[NodeGroupId, tuple[str, ...]] = {}
         self._lost_outputs: dict[LogicalNodeId, str] = {}
         self._restarts = dict(driver.restarts)
@@ -75,7 +77,9 @@ class StoredStateTracker:
             for earlier in first.without_provider
         )
         self.version = 1
-        """A counter that increases with each change that must be stored."""
+        """A counter of changes to the run's state.  The state file must be written again when this
+        exceeds the value at the last write.
+        """
         self.versions: dict[LogicalNodeId, int] = {}
         """For each node, the value of the change counter `version` when the node last changed.  It
         shows whether that change has been written to disk.

@@ -59,8 +59,8 @@ class StoreWriter:
         self._lock = threading.RLock()
         self._work, self._done = threading.Condition(self._lock), threading.Condition(self._lock)
         self._written, self._awaited = 0, record.version
-        """Two values of the state's change counter: the latest that has been written to disk, and
-        the latest that a caller is waiting to have written.
+        """The version of the run's state that is on disk (`_written`), and the newest version that
+        a caller is waiting to have on disk (`_awaited`).
         """
         self._is_failing = self._is_closed = False
         self._failing_since = monotonic()

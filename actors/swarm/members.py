@@ -40,7 +40,7 @@ _NO_TIME = timedelta(0)
 
 
 class Joined(Struct, frozen=True):
-    """The event that a node has joined the swarm."""
+    """The event that a node has connected to the reconciler, and now counts as alive."""
 
     identity: AttemptIdentity
     session_id: BootstrapSessionId
@@ -48,7 +48,9 @@ class Joined(Struct, frozen=True):
 
 
 class Lost(Struct, frozen=True):
-    """The event that a member of the swarm is lost."""
+    """The event that a node no longer counts as alive, for example because its heartbeats have
+    stopped.
+    """
 
     identity: AttemptIdentity
     reason: str
@@ -119,10 +121,11 @@ class Members:
         lost.
         """
         self._open_since: datetime | None = None
-        """The time since which nodes are known to be able to connect, or None if that is unknown.
+        """The time since which the network is assumed to work, because a node got through to the
+        reconciler.  None if no node has done so yet.
 
-        During an outage, one silent node is replaced to test the network.  The value is then None
-        until any node joins or resumes its heartbeats.
+        During an outage, one silent node is replaced as a test, and this is reset to None.  That
+        spares the other nodes until some node joins or resumes its heartbeats.
         """
         self._local = local
         self._grace = grace

@@ -74,11 +74,11 @@ def _sum_of(value: object) -> int:
 
 _READY = BootSpec.__struct_fields__.index("ready")
 _ENV_FILE = BootSpec.__struct_fields__.index("env_file")
-"""The index of the `env_file` field in `BootSpec`.  Checksums encode the fields from this index on
-separately.
+"""The index at which the fields of `BootSpec` are split in two, so that the checksums in old traces
+stay valid.
 
-The split keeps the checksums in old traces valid.  Without it, the struct would have 16 or more
-fields.  MessagePack gives such a struct a different header, even if some fields are omitted.
+`env_file` and all later fields are encoded separately.  Otherwise the struct would have 16 or more
+fields, and MessagePack would give it a different header even if some are omitted.
 """
 _SummedBoot = msgspec.defstruct(
     "_SummedBoot",
@@ -89,7 +89,9 @@ _SummedBoot = msgspec.defstruct(
     omit_defaults=True,
     gc=False,
 )
-"""A `BootSpec` for checksums, which omits unset newer fields so that old traces still match."""
+"""The form in which a node's startup settings (`BootSpec`) are hashed for a trace.  Newer fields
+are left out unless set, so that the checksums in old traces still match.
+"""
 
 
 @cache
@@ -131,7 +133,9 @@ def _summed_spec(spec: LogicalNodeSpec) -> Struct:
 
 
 class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
-    """A `CreateLease` for checksums, which omits unset fields that older traces lack."""
+    """The form in which a request to create a machine (`CreateLease`) is hashed for a trace.  Newer
+    fields are left out unless set, so that the checksums in old traces still match.
+    """
 
     spec: Struct
     adopt_only: bool
@@ -152,7 +156,9 @@ def _effect_sum(effect: PlannedEffect) -> int:
 
 
 class EffectChecksum(Struct, frozen=True, gc=False):
-    """An effect that was submitted, and its checksum."""
+    """A submitted provider call and its checksum, with which the replay of a trace checks that it
+    makes the same call.
+    """
 
     effect: PlannedEffect
     sum: int
@@ -173,7 +179,7 @@ class NodeChecksum(Struct, frozen=True, array_like=True, gc=False):
     pending: int
     """The sequence number of the pending operation, or 0 if there is none."""
     deadline: datetime | None
-    """The deadline of the pending operation."""
+    """The time at which the node's pending provider call times out, or None if there is no call."""
     failures: int
     """The number of consecutive failures."""
     next_effect_at: datetime | None

@@ -84,12 +84,11 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Return copies of the observed state, desired state and plan, adapted for the general plan
-        checks, which know nothing of rolling updates.
+        """Hide a rolling update from the general plan checks, which would take its delays for bugs.
 
-        In the copies, an outdated node that may keep running is desired with its old spec.  A node
-        that must stop now is not desired.  An outdated node that is already destroyed has no
-        backoff.
+        Return edited copies of the observed state, the desired state and `plan`.  In the copies, an
+        outdated node that may keep running looks up to date.  A node that must stop now looks
+        unwanted.  An outdated node that is already destroyed has no backoff.
         """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)

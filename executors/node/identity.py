@@ -39,10 +39,11 @@ _SAME_BOOT = 3
 
 
 def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
-    """Find or create this host's folder in `base`, and return its path.
+    """Find or create this host's own folder in the state directory `base`, which other hosts may
+    share.  Return the folder's path, even if it could not be created.
 
-    If the folder cannot be created, its first use fails.  `alias` is the name by which the caller
-    reached this host, and `names` are node directories that the caller knows to be on it.
+    Two hints help to recognize the folder.  `alias` is the name by which the caller reached this
+    host.  `names` are node directories that are known to be on this host.
     """
     facts = _facts(alias)
     named = os.path.join(base, PREFIX + facts["name"])

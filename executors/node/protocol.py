@@ -81,9 +81,10 @@ class Setup(TypedDict):
 
 
 class GiveBack(TypedDict):
-    """The settings with which a Slurm job or pod exits by itself after its command has ended.
+    """The settings for freeing a Slurm job or pod whose command has ended, without a reconciler.
 
-    They apply only if the node's folder is on a shared disk.  See `keeper/presence.py`.
+    They apply only if the node's folder is on a shared disk, where the results outlast the machine.
+    See `keeper/presence.py`.
     """
 
     seconds: float
@@ -117,7 +118,9 @@ class InPlace(TypedDict):
 
 
 class Life(TypedDict):
-    """One numbered start of a command on its machine; see `keeper/life.py`."""
+    """Describes one execution of a node's command.  Each restart on the same machine gets a higher
+    `number`.  See `keeper/life.py`.
+    """
 
     number: int
     digest: str
@@ -171,11 +174,11 @@ class _SpecOptions(TypedDict, total=False):
     time_limit: float
     """The seconds for which the command may run, counted from its start."""
     hold: float
-    """The seconds to which the machine's self-destruct timer is repeatedly reset while the command
-    runs.  See `keeper/timer.py`.
+    """The seconds that are kept on the machine's self-destruct timer while the command runs, so
+    that the command can finish.  See `keeper/timer.py`.
 
-    If this is positive, the command also keeps running without a reconciler.  On a machine without
-    a timer, pass `loop.FOREVER` to get that effect.
+    A positive value also lets the command keep running without a reconciler.  For a machine that
+    has no timer, pass `loop.FOREVER`.
     """
     shell: list[str]
     """The shell that runs command lines, with the arguments that come before `-c`."""
@@ -199,7 +202,9 @@ class _SpecOptions(TypedDict, total=False):
     """
     give_back: GiveBack
     gang: list[str]
-    """The directory names of all nodes that run together in this node's Slurm job."""
+    """The directory names of the gang members that share this node's Slurm job.  The members
+    coordinate their start through files in those directories.
+    """
     may_stay: bool
     """Whether the node's supervisor process may stay alive after a short task, to be reused for the
     next one.

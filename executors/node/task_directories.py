@@ -34,8 +34,8 @@ machine, each task inherits them from the previous task.
 """
 _BYTECODE = "__pycache__"
 _FOLDER = [0, 0, 0]
-"""The placeholder for a folder's mode, size and mtime in change detection, so that folders always
-compare equal.
+"""The dummy [mode, size, mtime] recorded for every folder when searching for a task's changes.
+With it, a folder does not count as changed just because a file was added to it.
 """
 
 

@@ -121,12 +121,12 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Forget the node's cached machine if the driver has rejected it for belonging to another
-        node.  Call this just before running `effect`.
+        """Stop trusting the node's cached machine if the driver found that it belongs to another
+        node.  Call this just before the provider call `effect`.
 
-        A rejection is inferred if `effect` searches for a machine although the previous call
-        returned one in time.  The search must then bypass the cache, because the provider may have
-        another machine for this node.
+        The driver does not report that finding.  It shows when `effect` searches for a machine
+        although the previous call returned one in time.  The search must then ask the provider,
+        which may have another machine for this node.
         """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:
@@ -224,7 +224,9 @@ class Executors:
         self.carry_out: Callable[[Provisioner, NodeManagerCommand], OperationOutcome] = (
             Provisioner.carry_out
         )
-        """The function that runs each operation, in the operation's thread."""
+        """The function that makes each provider call, such as creating a machine.  It runs in that
+        call's background thread.
+        """
         self._session_ids = SessionIds()
         self._changed = threading.Condition(threading.Lock())
         """The lock for the attempts and their records.  It is notified when an operation ends."""

@@ -23,7 +23,9 @@ KeyPath = tuple[str | int, ...]
 """The position of a value in a document, as a sequence of keys and list indexes."""
 
 _NAME_MAX = 100
-"""How many characters before a value are searched for the name of its option or variable."""
+"""How many characters before a possible secret are searched for a telltale name, such as
+`--password` in `--password X`.
+"""
 _WORD = re.compile(
     r"""\$[^\s'"]*+|'[^']*+(?:'|\Z)|"(?:\\[\s\S]|[^"\\]++)*(?:"|\\?\Z)|&?(?:[^\s'"=,;\[\]{}&]++|&(?![\w.-]{1,100}=))+"""
 )
@@ -45,7 +47,9 @@ _QUOTES_MAX = 100
 Each escaped quote counts as one level.
 """
 _PART = re.compile(r"""&?(?:[^\s'"=,;\[\]{}\\&]++|&(?![\w.-]{1,100}=))+""")
-"""Matches the text between separators and quotes.  `&name=` begins a new part, as in a URL."""
+"""Splits a line into words, to find out which of them were masked as secrets.  Words end at
+separators and quotes, and before `&name=` in a URL.
+"""
 _OPTION = re.compile(r"--?[A-Za-z0-9_-]+")
 _VARIABLE = re.compile(r"\$(?:\(.*|\{?\w+\}?.*)", re.DOTALL)
 """Matches a shell variable or substitution, which reveals no value and needs no mask."""

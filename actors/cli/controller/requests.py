@@ -18,10 +18,11 @@ MARK = "cluster-reconciler-controller:"
 program's output from anything that login scripts print.
 """
 EXIT, INTERRUPT, READER_GONE = 0, b"\x03", b"\x04"
-"""The control codes on the stream of a forwarded subcommand.
+"""The codes exchanged while a subcommand runs on the controller for the user's machine.
 
-The controller sends pairs: 1 or 2 with text for stdout or stderr, or `EXIT` with the exit code.
-The laptop sends answers to prompts, `INTERRUPT` or `READER_GONE`.
+The controller sends `EXIT` with the exit code.  Before that, it sends 1 with text for stdout, or 2
+with text for stderr.  The user's machine sends `INTERRUPT` for Ctrl-C, and `READER_GONE` when
+nobody reads the output any more.  It also sends answers to prompts.
 """
 
 
@@ -46,8 +47,10 @@ class Secrets(_Request, frozen=True):
     variables: dict[str, str]
     files: dict[str, bytes]
     written: dict[str, str]
-    """Maps the local path of each secret file to the path as the shape file spells it, such as
-    `~/key`.  The value is empty if the shape file uses a relative path.
+    """How the shape file spells each secret file's path, such as `{"/home/ann/key": "~/key"}`.
+
+    The controller needs the spelling because its `~` may be another folder.  The value is empty for
+    a relative path.
     """
     keys: dict[str, str]
     """The environment variables that hold the API keys of cloud providers."""
@@ -75,7 +78,7 @@ class Verb(_Request, frozen=True):
 
     words: list[str]
     options: dict[str, Any] = {}
-    """Option values that override those parsed from `words`."""
+    """Values for the subcommand's options, by name.  They override the command line in `words`."""
     paths: dict[str, str | list[str]] = {}
     """Option values that are paths on the user's machine, by option name.  The controller replaces
     each with the path of its uploaded copy.
@@ -115,7 +118,7 @@ class Look(_Request, frozen=True):
 
 
 class Send(_Request, frozen=True):
-    """Asks the controller to send the files of this output folder."""
+    """Asks the controller to send one folder of job outputs to the user's machine."""
 
     folder: str
 
@@ -161,7 +164,9 @@ class Found(Struct, frozen=True):
     is_up: bool
     results: list[Result]
     worked_ago: float
-    """Seconds since the end of the last run in which a job has succeeded."""
+    """How many seconds ago the controller's latest run with a successful job ended.  This helps to
+    detect results that the user has not seen yet.
+    """
 
 
 class Chosen(Struct, frozen=True):

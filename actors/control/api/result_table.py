@@ -13,7 +13,9 @@ from cluster_reconciler.messages.addresses import group_of
 Cell = str | bool | int | float | None
 
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
-"""Matches text that counts as a number.  `assets/plot.js` uses the same rule."""
+"""Matches a cell of the results table that is a number, such as `-1.5e3`.  `assets/plot.js` uses
+the same rule.
+"""
 _WORDS = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 
 

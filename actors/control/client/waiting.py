@@ -106,8 +106,8 @@ def _wait_for_jobs(
 ) -> RunStatus | None:
     """Wait until the jobs have finished or the run has ended, and return the status.
 
-    For a run without jobs, return None instead of waiting.  However, a run that is shutting down
-    for lack of money or machines is always awaited.
+    Return None if the run has only services, since those never finish.  If such a run is shutting
+    down for lack of money or machines, wait for its end instead.
     """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
     last_warning = ""

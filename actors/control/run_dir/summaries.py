@@ -24,9 +24,9 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import shortened
 
 BYTES_MAX, DEPTH_MAX, NUMBERS_MAX, TEXT_MAX = 1_000_000, 10, 200, 200
-"""The limits on a job's JSON summary file: its size, nesting depth, number of values, and string
-length.
+"""The limits for reading the JSON file in which a job reports metrics such as its accuracy.
 
+They limit the file's size, its nesting depth, the number of values and the length of a string.
 `NUMBERS_MAX` also limits the metric columns of the results table, since each job may report
 different metrics.
 """

@@ -32,8 +32,8 @@ WATCHED_S, COSTLY_S, OTHERS_S = 5.0, 20.0, 60.0
 At other times, paid or GPU nodes use `COSTLY_S`, and all other nodes use `OTHERS_S`.
 """
 SHARE, WATCHED_SHARE = 0.0025, 0.01
-"""The fraction of a CPU core that may be spent on measuring one provider's nodes: normally, and
-while a user is viewing the status.
+"""The limits on the CPU time that the reconciler spends on measuring one provider's nodes, as
+fractions of a core.  The higher `WATCHED_SHARE` applies while a user views the status.
 """
 YOUNG_S = 120.0
 STALE_S = 30.0
@@ -55,9 +55,13 @@ class _Sample(Struct, frozen=True, gc=False):
     asked_at: float
     is_at_work: bool
     rounds: int
-    """The number of usage samples since the readiness of the node's command last changed."""
+    """How often the node has been measured in its current state, ready or not ready.  The second
+    measurement is taken early, because the CPU load is the difference of two.
+    """
     since: float
-    """The time of the first usage sample after the readiness of the node's command last changed."""
+    """The time at which the node was first measured in its current state, ready or not ready.  A
+    job's time without output is counted from here at the earliest.
+    """
     reading: Reading | None = None
     usage: NodeUsage | None = None
     idle_since: float | None = None

@@ -39,7 +39,9 @@ if TYPE_CHECKING:
     )
 
 VISIBLE, GPUS_FILE, LABEL = "CUDA_VISIBLE_DEVICES", "gpus.json", "cluster-reconciler-gpus"
-"""The environment variable, file and container label that list a node's GPUs.  The label has
+"""The names under which a node's assigned GPUs are recorded.
+
+`VISIBLE` is an environment variable and `GPUS_FILE` is a file.  `LABEL` is a container label with
 comma-separated UUIDs.
 """
 LOCK_S, ENGINE_S = 2.0, 1.0

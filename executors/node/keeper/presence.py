@@ -96,12 +96,11 @@ class Presence:
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Tell the main process of the Slurm job or pod how the command ended, and how long to keep
-        the machine up.
+        """Tell the main process of the Slurm job or pod how the command ended, and when to exit.
 
-        Without a reconciler, the machine stays up only to preserve data.  It stays up indefinitely
-        if the command may finish unattended and there is no shared disk.  Exiting would then lose
-        the last log lines, and would take a member from the node's gang.
+        Without a reconciler, the machine stays up only to preserve data.  For example, a job with
+        `unattended = "finish"` and no shared disk keeps its machine indefinitely.  Otherwise its
+        last log lines would be lost, and its gang would lose a member.
         """
         if not self.address:
             return

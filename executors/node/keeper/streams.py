@@ -95,7 +95,7 @@ class Lines:
         self.whole: list[Callable[[str], None]] = []
         """Callbacks that receive one or more masked lines, without the final newline."""
         self.is_redrawn = False
-        """Whether the line last passed to the `whole` callbacks is a progress bar update."""
+        """Whether the latest line of output is one that overwrites itself, like a progress bar."""
         self._mask = mask
         self._withheld = self._unfinished = self._shown = b""
         self._show_at = NEVER
@@ -239,7 +239,9 @@ class Tail:
         self._descriptor: int | None = None
         self._position, self._mark = 0, b""
         self._older_ns: int | None = None
-        """The file's mtime when following began, or None once new data has been read."""
+        """The file's mtime when following began, used to detect that the file was rewritten with
+        the same size.  None once new data has been read.
+        """
         loop.ticks += [lines.tick, self._tick]
         if from_end:
             with suppress(OSError):

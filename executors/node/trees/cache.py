@@ -39,8 +39,8 @@ _BOOT_OF_MACOS = "/usr/sbin/sysctl", "-n", "kern.bootsessionuuid"
 
 
 class _Sources(dict):  # type: ignore[type-arg]
-    """A mapping from content ids to files in the cache.  Each value is computed on lookup and not
-    stored, to save memory.
+    """Maps the hash of an uploaded file to its copy in the machine's upload cache.  The paths are
+    computed on lookup and not stored, to save memory.
     """
 
     def __init__(self, folder: str) -> None:

@@ -23,8 +23,8 @@ OWNER, RUN, NODE, ATTEMPT, DIGEST, NAME = (
 or slashes, which some clouds forbid.
 """
 STARTER = "cluster-reconciler-starter"
-"""The name of the tag that marks a queued job as able to start without a reconciler.  The tag's
-value identifies the job's environment variables.  See `Starter.tag`.
+"""The name of the tag on a queued job that can start without a reconciler.  Its value is a hash
+that identifies the job's environment variables; see `Starter.tag`.
 """
 
 

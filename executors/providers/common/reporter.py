@@ -65,8 +65,8 @@ class Reporter:
         self.life = life
         self.end: End | None = None
         self.life_end: LifeEnd | None = None
-        """How the command ended, if it has ended and its machine can be used again.  `end` is then
-        set too.
+        """How the command ended, such as its exit code and run time.  This is set, along with
+        `end`, only if the machine is kept for another start.
         """
         self.needs_stop = True
         """Whether the ended command may have left processes behind, so that the reconciler must

@@ -10,8 +10,10 @@ from cluster_reconciler.executors.providers.ec2.catalog import Choice, options_o
 from cluster_reconciler.messages import Disposition
 
 USER, PRICE, EXTRAS = (f"cluster-reconciler-{word}" for word in ("user", "price", "extras"))
-"""The names of the instance tags that store the login user, the total hourly price, and the part of
-that price that pays for the disks and the public IP address.
+"""The names of three tags on an EC2 instance.
+
+`USER` holds the SSH user name.  `PRICE` holds the total hourly price.  `EXTRAS` holds the hourly
+price of just the disks and the public IP address.
 """
 DISKS = "cluster-reconciler-disks"
 """The tag that stores the hourly price of the disks, which is all that a stopped instance costs."""

@@ -39,7 +39,9 @@ def wrapped(pod: Json) -> Json:
 
 
 class Jobs:
-    """Tracks each Job's first pod, and describes Jobs without a pod.  Calls must not overlap."""
+    """Remembers each Kubernetes Job's first pod, to tell it from a replacement.  Also explains why
+    a Job has no pod.  Calls must not overlap.
+    """
 
     def __init__(
         self, kubectl: Kubectl, file_of: Callable[[Mapping[str, str], str], Path | None]

@@ -30,7 +30,9 @@ class Target(NamedTuple):
     context: str
     namespace: str
     server: str = ""
-    """The URL of the API server that the context must point to."""
+    """The URL of the Kubernetes API server.  A kubeconfig context that points elsewhere is refused,
+    because all pods would seem to be gone there.
+    """
 
     def kubectl(self) -> tuple[str, ...]:
         """Return the start of a kubectl command line that is pinned to this cluster and

@@ -56,7 +56,9 @@ def machine_name() -> str:
 
 
 class Hardware(Struct, frozen=True):
-    """The facts that distinguish a machine from its clones, and recognize it after a rename."""
+    """Details, such as the MAC address, that identify this computer when its host name does not:
+    after a rename, or among clones with the same name.
+    """
 
     address: str = ""
     """The machine's MAC address, or "" if that does not identify it."""

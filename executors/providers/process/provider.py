@@ -605,8 +605,9 @@ class ProcessProvider:
     def close(self) -> None:
         """Release threads and files, and kill the running nodes.
 
-        A nonzero `unattended` lets nodes outlive the reconciler.  Jobs that are not already being
-        stopped are also spared if `finishes_jobs` is set (`unattended = "finish"` in a shape file).
+        No node is killed if the provider was created with a nonzero `unattended`.  With
+        `finishes_jobs` (`unattended = "finish"` in a shape file), jobs keep running unless they are
+        already being stopped.
         """
         _OPEN_INSTANCES.discard(self._instance)
         self._fetches.close()

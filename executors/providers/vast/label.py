@@ -12,8 +12,8 @@ from urllib.parse import quote, unquote
 LENGTH_MAX = 256
 _PREFIX = "cluster-reconciler-"
 _OURS = 182
-"""The most characters of an instance's label that the machine's name and the built-in tags take up,
-not counting the node's name.
+"""The number of characters of a Vast.ai instance's label that are reserved for this tool's own
+data.  The node's name and the user's labels must fit into the rest.
 """
 
 

@@ -48,7 +48,9 @@ PENALTY_S = 12.0
 PAGE_ROWS, PAGES_MAX, PAGE_TRIES = 25, 400, 4
 ATTACH_TIMEOUT_S = 3.0
 REFUSALS_MAX = 3
-"""Once this many offers are refused with the same message, our request is probably at fault."""
+"""How many offers Vast.ai may refuse with the same message before the user gets an error.  The
+request is then probably at fault, for example its image or disk size.
+"""
 _MISSING = re.compile(r"(?i)no_such_instance|\binstance( \d+)? not found")
 _NOT_DONE = {*range(400, 500)} - {408}
 """The HTTP statuses which prove that a rental request created no instance.  After any other error,

@@ -43,9 +43,11 @@ HANG_UP_S = 10.0
 `unattended` is set.  A reconciler that is still alive can reconnect in this time.
 """
 FIRST_PAUSE_S, PAUSE_MAX_S, LASTING_PAUSE_MAX_S = 0.1, 4.0, 300.0
-"""The delays in seconds between connection attempts: the initial delay, the maximum, and the
-maximum after a permanent error.  The last is long because hosts ban clients that often fail to log
-in.
+"""The seconds between tries to connect to a machine, which grow from `FIRST_PAUSE_S` to
+`PAUSE_MAX_S`.
+
+After a permanent error they grow to `LASTING_PAUSE_MAX_S`, because hosts ban clients that often
+fail to log in.
 """
 RELAYED_FIRST_PAUSE_S, RELAYED_PAUSE_MAX_S = 0.5, 15.0
 """The initial and maximum seconds between attempts to connect through a scheduler's server.  They

@@ -41,8 +41,8 @@ class WithheldKeys:
         self._lock = threading.Lock()
         self._keys: set[bytes] = set()
         self._substitutes: dict[str, Source | None] = {}
-        """Maps each scanned file's content key to a copy with the API keys masked, or to None if
-        the file contains no API key.
+        """The masked copy to upload in place of each scanned file, by the file's hash.  None means
+        that the file contains no API key and is uploaded unchanged.
         """
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 

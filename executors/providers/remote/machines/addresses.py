@@ -57,8 +57,8 @@ class Addresses:
         self._queries: dict[str, _Query] = {}
         self._allowance = Allowance(GAP_S, AT_ONCE)
         self._news = 0
-        """The number of consecutive requests to the cloud that have each returned a new machine
-        address.
+        """How many requests in a row have returned a new machine address.  From two on, the rate
+        limit is lifted, since the other machines probably have addresses too.
         """
 
     def of(self, machine: str, *, is_urgent: bool) -> Address | None:
@@ -95,9 +95,9 @@ class Addresses:
     def _takes_turn(self, query: _Query) -> bool:
         """Return whether the rate limit allows asking the cloud for this machine's address now.
 
-        A machine is refused if more than half of the waiting machines have waited longer.  All
-        machines are allowed after two requests in a row have returned new addresses, because
-        machines rented together tend to get their addresses together.
+        For fairness, only the half of the machines that have waited longest may ask.  The limit is
+        lifted while the last two requests have both returned new addresses.  Machines that were
+        rented together tend to get their addresses together.
         """
         if self._news < 2:
             if self._allowance.wait():

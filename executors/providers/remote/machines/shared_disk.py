@@ -124,8 +124,8 @@ class _Remains(Struct):
     """
 
     heard: dict[str, int] = {}
-    """The number of the last log line read from the shared disk, for each output stream.  Used only
-    if no `Node` object tracks that.
+    """How far the node's stdout and stderr logs on the shared disk have been read, as line numbers,
+    so that no line is shown twice.  `Node.heard` is used instead if the `Node` exists.
     """
     has_lines: bool = False
     reads_disk: bool = False
