@@ -113,6 +113,7 @@ def test_host_keys_are_accepted_or_refused_exactly_as_by_openssh(
     assert target.logins() - logins == ssh_logs_in(host, config) == (not cause)
 
 
+@pytest.mark.server
 @pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "HostKeyAlgorithms rsa-*"])
 def test_ssh_config_restrictions_also_apply_to_host_keys_trusted_by_a_plug_in(site, setting):
     config = configured(site, setting, "")
