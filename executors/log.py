@@ -37,7 +37,7 @@ _LEVELS = ("TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 _numbers = {level: loguru.logger.level(level).no for level in _LEVELS}
 
 _core = getattr(loguru.logger, "_core", None)
-"""The internals of loguru, read to skip unwanted messages.  Without them logging is just slower."""
+"""The internals of loguru, used to skip unwanted messages and to abandon blocked sinks."""
 
 
 class _Message(Struct, frozen=True):
@@ -107,8 +107,10 @@ class Log:
 
     def _end(self) -> None:
         """Flush the log at exit, and keep loguru from waiting for ever for a sink that blocks."""
-        if not self.complete():
-            atexit.unregister(loguru.logger.remove)
+        if not self.complete() and _core is not None:
+            # loguru's exit handler runs later, and would wait for each sink's lock.  In Python
+            # 3.14, unregistering that handler during the exit has no effect.
+            _core.handlers = {}
 
     def _put(
         self, level: str, text: str, values: tuple[object, ...], extra: dict[str, object]

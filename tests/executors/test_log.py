@@ -139,7 +139,7 @@ os.wait()
 """
 
 
-@pytest.mark.process
+@pytest.mark.smoke  # The exit differs between versions of Python.
 @pytest.mark.parametrize(
     ("sink", "then", "told"),
     [
@@ -152,7 +152,7 @@ os.wait()
 def test_process_exit_flushes_the_log_but_does_not_hang_on_a_blocked_sink(sink, then, told):
     program = ENDS.format(sink=sink, then=then)
     done = subprocess.run(
-        [sys.executable, "-c", program],
+        [sys.executable, "-Wignore:This process:DeprecationWarning", "-c", program],
         capture_output=True, text=True, check=True, timeout=DEADLINE_S, env={**os.environ},
     )  # fmt: skip
     assert sorted(done.stderr.split()) == told
