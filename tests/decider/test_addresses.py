@@ -74,7 +74,7 @@ def test_a_node_waits_until_its_address_dependency_is_ready_and_up_to_date(node)
     assert action(READY, node) is not None
 
 
-def test_machine_adoption_and_lookup_do_not_wait_for_an_address_dependency():
+def test_a_nodes_existing_machine_is_looked_up_even_while_the_node_waits_for_another_nodes_address():
     retry = d.RetryState(ambiguous_operation=words.op(2, 1), ambiguous_since=T0)
     found = replace(NEW, retry=retry, next_operation_sequence=2)
     assert isinstance(action(DOWN, found).effect.command, m.CreateLease)
@@ -83,7 +83,7 @@ def test_machine_adoption_and_lookup_do_not_wait_for_an_address_dependency():
     )
 
 
-def test_a_node_running_with_an_outdated_address_prevents_convergence():
+def test_a_cluster_is_not_converged_while_a_node_still_uses_the_old_address_of_a_moved_node():
     observed, incremental = state(MOVED, RUNNING), d.IncrementalReconciler()
     assert incremental.reconcile(observed, DESIRED, T0).actions == (action(MOVED, RUNNING),)
     assert not incremental.is_converged(observed, DESIRED)
@@ -98,7 +98,9 @@ def test_a_lost_worker_is_exempt_from_the_repair_limit_while_the_node_whose_addr
 
 
 @pytest.mark.parametrize(("said", "check"), BROKEN_ADDRESSES)
-def test_invariant_checks_report_plans_that_violate_address_rules(said, check):
+def test_invariant_checks_report_plans_that_mishandle_a_node_needing_another_nodes_address(
+    said, check
+):
     with pytest.raises(AssertionError, match=said):
         check()
 
@@ -108,13 +110,13 @@ def test_a_changed_node_is_replaced_at_once_even_while_waiting_for_an_address():
     assert action(DOWN, old) == d.BeginDelete("w-0", 2)
 
 
-def test_a_node_started_with_an_unresolved_address_reference_is_kept_when_the_referenced_node_moves():
+def test_moving_a_node_does_not_restart_a_dependent_node_that_was_never_given_its_address():
     node = replace(RUNNING, addresses=(("OTHER", "a"),))
 
     assert action(MOVED, node) is None
 
 
-def test_a_new_reconciler_passes_resolved_addresses_when_reconnecting_to_a_node_that_awaits_a_restart():
+def test_a_node_due_for_restart_is_still_given_other_nodes_addresses_when_a_new_reconciler_connects():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

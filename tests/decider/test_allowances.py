@@ -40,7 +40,9 @@ def wait_of(cluster):
         (VERIFY | READY, words.JOINED, 0),
     ],
 )
-def test_the_join_deadline_includes_time_for_remaining_verify_and_ready_checks(boot, report, hours):
+def test_a_nodes_startup_deadline_includes_time_for_the_checks_that_it_has_yet_to_pass(
+    boot, report, hours
+):
     cluster = cluster_of(**boot)
 
     seen(cluster, report)
@@ -48,7 +50,7 @@ def test_the_join_deadline_includes_time_for_remaining_verify_and_ready_checks(b
     assert node(cluster).progress.deadline == at(600) + hours * HOUR
 
 
-def test_a_silent_node_fails_only_after_its_check_time_plus_the_join_timeout():
+def test_a_silent_starting_node_fails_only_after_its_ready_check_timeout_plus_the_join_timeout():
     cluster = cluster_of(**READY)
 
     assert cluster.advance(4199) == []
@@ -67,7 +69,7 @@ def test_a_silent_node_fails_only_after_its_check_time_plus_the_join_timeout():
         ({}, STARTING, "the node to join the swarm", 600),
     ],
 )
-def test_the_status_says_what_a_start_waits_for_and_how_long(boot, report, what, until):
+def test_the_status_says_what_a_starting_node_waits_for_and_until_when(boot, report, what, until):
     cluster = cluster_of(**boot)
     cluster.advance(7)
 
@@ -87,7 +89,9 @@ def test_a_maximal_join_timeout_does_not_overflow():
 
 @pytest.mark.parametrize("step", [words.bootstrapping, words.ready], ids=["cancel", "destroy"])
 @pytest.mark.parametrize(("stop_s", "more"), [(10, 0), (20, 24), (3600, 3604)])
-def test_stop_time_extends_the_cleanup_deadlines_and_shows_in_the_status(step, stop_s, more):
+def test_a_long_grace_period_for_stopping_a_command_extends_cleanup_deadlines_and_shows_in_the_status(
+    step, stop_s, more
+):
     cluster = cluster_of(step, stop_time=timedelta(seconds=stop_s))
 
     cluster.tell(Drain())
@@ -101,7 +105,7 @@ def test_stop_time_extends_the_cleanup_deadlines_and_shows_in_the_status(step, s
     assert wait_of(cluster)[1] == node(cluster).pending.deadline == at(120 + more)
 
 
-def test_the_deadline_for_destroying_a_machine_omits_the_stop_time_once_its_command_was_cancelled():
+def test_the_deadline_for_destroying_a_machine_adds_no_grace_period_for_an_already_cancelled_command():
     cluster = cluster_of()
     cluster.tell(Drain())
     [cancel] = cluster.drive()
@@ -111,7 +115,7 @@ def test_the_deadline_for_destroying_a_machine_omits_the_stop_time_once_its_comm
     assert wait_of(cluster) == ("the end of its machine", at(120))
 
 
-def test_stop_time_does_not_extend_the_create_deadline():
+def test_the_grace_period_for_stopping_a_command_does_not_extend_the_deadline_for_creating_a_machine():
     cluster = cluster_of(lambda cluster: cluster.drive(), stop_time=HOUR)
 
     assert node(cluster).pending.deadline == at(120)

@@ -54,7 +54,7 @@ def test_estimated_spend_follows_the_hourly_rates_that_a_machine_reports():
     assert world.status("g-0").price == 2.0
 
 
-def test_an_ambiguous_create_counts_against_the_budget_until_it_proves_to_have_failed():
+def test_a_machine_whose_creation_timed_out_counts_against_the_budget_until_proven_not_to_exist():
     def given(script):
         script.create("g-0").fail(TimeoutError(), times=1)
 
@@ -250,7 +250,7 @@ def test_a_fetch_that_would_exceed_the_total_budget_is_abandoned(is_down):
     assert world.status().spend.is_spent != is_down
 
 
-def test_a_spent_budget_does_not_abandon_outputs_on_a_machine_that_keeps_its_disk():
+def test_a_machine_whose_disk_can_keep_its_unfetched_outputs_is_not_destroyed_when_the_budget_is_spent():
     budget = Budget(total=1, margin=MINUTE)
     world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
     world.node("g-0").record.lease.provider_metadata[KEEPS_DISK] = "0.01"
@@ -287,7 +287,7 @@ def after_a_weekend(how, *others):
 
 @pytest.mark.parametrize("how", ["frozen", "asleep"])
 @pytest.mark.parametrize(("so_far", "is_spent"), [(1.6, False), (5.0, True), (None, True)])
-def test_a_reconciler_waking_from_sleep_awaits_the_machines_cost_report_before_deeming_the_budget_spent(
+def test_a_reconciler_waking_from_sleep_waits_for_actual_costs_before_declaring_the_budget_spent(
     how, so_far, is_spent
 ):
     world = after_a_weekend(how)
@@ -305,7 +305,7 @@ def test_a_machine_with_uncertain_cost_does_not_let_other_machines_exceed_the_bu
     assert after_a_weekend("frozen", group("other", 1)).status().spend.is_spent
 
 
-def test_suspended_time_does_not_count_toward_the_provider_outage_limit():
+def test_time_that_the_reconciler_was_suspended_does_not_count_as_part_of_a_provider_outage():
     def is_away(*_):
         error = ProviderError("no network")
         error.error = replace(error.error, is_away=True)
@@ -451,7 +451,9 @@ def test_a_provider_error_that_needs_the_user_is_reported_once_and_retried():
         (msg.LocalEndpoint("/here"), "127.0.0.1:80"),
     ],
 )
-def test_an_address_with_a_port_gives_the_port_that_peers_can_reach(endpoint, value):
+def test_a_reference_to_another_nodes_port_resolves_to_a_host_and_port_that_peers_can_reach(
+    endpoint, value
+):
     def given(script):
         script.create("s-0").play(lambda _, effect: replace(effect(), endpoint=endpoint), 1)
 
@@ -525,7 +527,7 @@ def test_the_price_limit_for_a_machine_is_its_share_of_the_remaining_budget(budg
     assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
 
 
-def test_a_total_budget_alone_leaves_the_hourly_price_unlimited_for_a_machine_lacking_a_shutdown_timer():
+def test_a_total_budget_sets_no_hourly_price_limit_for_a_machine_without_a_shutdown_timer():
     rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
     run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
 

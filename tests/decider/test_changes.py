@@ -120,7 +120,7 @@ def test_a_cluster_is_not_converged_from_the_moment_that_a_restart_is_accepted()
     world.check()
 
 
-def test_a_manual_restart_skips_the_backoff_and_the_repair_limit():
+def test_manually_restarting_a_lost_node_skips_its_backoff_and_the_queue_for_replacement():
     world = running(group(most=None))
     for node in world.ready:
         world.lose(node)
@@ -158,7 +158,7 @@ def test_stop_and_restart_requests_are_dropped_when_their_node_is_removed():
     assert (world.cluster.desired.stopped, world.cluster.desired.restarts) == ((), {})
 
 
-def test_a_stopped_address_dependency_is_reported_as_the_cause_of_a_stall():
+def test_a_stalled_group_restart_names_the_stopped_node_whose_address_the_group_needs():
     world = running(group(name="s", count=1), group(names="s-0"))
 
     world.order("stop", "s-0")

@@ -9,7 +9,7 @@ from tests.kits.decider import decider_words as w
 from tests.kits.decider.decider_words import but, group, ready, shape, state_of
 
 
-def test_a_cluster_with_exactly_its_ready_nodes_is_converged():
+def test_a_cluster_is_converged_when_all_wanted_nodes_are_ready_and_no_other_node_exists():
     assert is_converged(state_of(ready()), shape(group())) is True
     assert is_converged(state_of(ready()), expand_shape(shape(group()))) is True
     assert is_converged(ClusterState(), shape()) is True
@@ -34,7 +34,7 @@ def test_a_starting_stopping_or_outdated_node_prevents_convergence(node):
     assert is_converged(state_of(node), shape(group())) is False
 
 
-def test_a_missing_or_surplus_node_prevents_convergence_whatever_generation_was_observed():
+def test_a_cluster_with_a_missing_or_surplus_node_is_not_converged():
     assert is_converged(state_of(ready()), shape()) is False
     assert is_converged(replace(state_of(), observed_generation=1), shape(group())) is False
 

@@ -50,7 +50,7 @@ def test_the_planner_keeps_an_expired_deadline_as_its_wake_up_time_until_the_tim
     assert life.plan(1_000).requeue_at == at(500)
 
 
-def test_overdue_nodes_are_found_before_the_first_plan():
+def test_the_incremental_planner_finds_timed_out_nodes_even_before_it_has_made_a_plan():
     life = Life(creating(), next_attempt=2)
 
     assert life.incremental.overdue(life.state, at(119)) == []
@@ -69,7 +69,7 @@ def test_a_waiting_node_is_replanned_when_its_wait_ends():
         assert plans == [[], [], [(action, G0)]]
 
 
-def test_equal_deadlines_in_the_heap_never_compare_node_names():
+def test_the_incremental_planner_orders_equal_deadlines_without_comparing_node_names():
     class Unordered(str):
         __slots__ = ()
 
@@ -95,7 +95,7 @@ def test_equal_deadlines_in_the_heap_never_compare_node_names():
 # -- actions that were planned --------------------------------------------------------------------
 
 
-def test_an_action_that_was_not_applied_is_planned_again():
+def test_the_incremental_planner_repeats_its_plan_if_the_plan_was_not_carried_out():
     life = Life(*many(new(), 2), count=3, next_attempt=3)
     specs = {name: spec for name, spec in life.desired.nodes.items() if name != "g-1"}
     life.desired = ExpandedShape(life.desired.shape, specs)
@@ -106,7 +106,7 @@ def test_an_action_that_was_not_applied_is_planned_again():
     assert life.plan(1) == first
 
 
-def test_cached_actions_that_add_or_restart_nodes_are_planned_with_the_next_free_attempt_ids():
+def test_replanning_gives_new_and_restarted_nodes_the_next_free_attempt_ids_instead_of_cached_ids():
     life = Life(named(destroyed(), 1), count=2, next_attempt=5)
     insert, restart = life.plan().actions
     assert (insert.attempt, restart.new_attempt) == (5, 6)
@@ -132,7 +132,7 @@ def test_a_new_generation_does_not_replan_nodes_with_unchanged_specs(monkeypatch
     assert decided == []
 
 
-def test_a_shape_change_alone_makes_the_incremental_planner_delete_changed_and_removed_nodes():
+def test_the_incremental_planner_deletes_nodes_that_a_new_configuration_changes_or_removes():
     life = Life(*many(w.creating(), 2), next_attempt=3)
     life.plan()
 
@@ -144,7 +144,7 @@ def test_a_shape_change_alone_makes_the_incremental_planner_delete_changed_and_r
     assert life.plan().actions == (BeginDelete("g-1", 2),)
 
 
-def test_replacing_the_nodes_dict_resets_the_decision_cache():
+def test_the_incremental_planner_discards_its_cache_when_given_a_different_dict_of_nodes():
     # given two pending creates, which take both places and have a deadline
     life = Life(*many(creating(), 2), in_flight=2, next_attempt=3)
     life.plan()
@@ -198,7 +198,7 @@ def test_incremental_and_full_convergence_checks_agree_as_nodes_change():
         assert converged(plan=False) == other.record.ready
 
 
-def test_the_overdue_list_is_sorted_and_omits_removed_nodes():
+def test_the_planners_list_of_timed_out_nodes_is_sorted_and_omits_removed_nodes():
     life = Life(*reversed(many(creating(), 12)), next_attempt=13)
     life.plan()
     assert life.incremental.overdue(life.state, at(119.9)) == []

@@ -66,7 +66,7 @@ def test_evicting_a_gang_member_replaces_only_its_machine_and_uses_no_retry(rest
     assert world.running["g-1"].life.resumes.startswith("/results")
 
 
-def test_an_evicted_job_keeps_its_code_and_the_count_of_its_tries():
+def test_an_evicted_job_reruns_the_same_source_code_with_the_same_number_of_retries_left():
     world = World(job(retries=1), code={"g": "/old"})
     world.exit("g-0", code=1)
     world.run(60)
@@ -114,7 +114,7 @@ def test_a_machine_too_faulty_to_start_a_command_is_replaced_without_using_a_ret
     assert not world.running["g-0"].life.resumes
 
 
-def test_a_failed_destroy_call_is_retried_at_once_after_a_report_that_cleanup_is_unblocked():
+def test_a_failed_machine_destroy_is_retried_without_backoff_once_its_cause_is_reported_as_resolved():
     world = World(group("g", 1))
     unblocked = NodeObserved("g-0", 1, CleanupUnblocked())
     world.cluster.tell(unblocked)

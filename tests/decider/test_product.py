@@ -76,7 +76,7 @@ def test_a_destroyed_node_is_removed_if_unwanted_and_otherwise_restarted_once_it
         assert row_of(node, desired, NOW).name == expected
 
 
-def test_the_fast_path_for_steady_nodes_agrees_with_the_decision_table():
+def test_the_quick_check_that_a_node_needs_no_action_agrees_with_the_full_decision_table():
     for case, node in cases().items():
         if (desired := DESIRED[case[4]]) is not None:
             row = row_of(node, desired, NOW)

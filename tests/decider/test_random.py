@@ -33,7 +33,7 @@ def test_the_cluster_converges_without_leaked_machines_after_any_random_history(
 
 @settings(max_examples=20)
 @given(st.lists(STEPS, min_size=15, max_size=60))
-def test_the_same_random_history_gives_the_same_state(trace):
+def test_running_the_same_random_sequence_of_events_twice_gives_the_same_cluster_state(trace):
     first, second = World(), World()
     first.run(trace)
     second.run(trace)

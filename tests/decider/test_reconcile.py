@@ -132,7 +132,7 @@ def test_the_plan_does_not_depend_on_the_order_of_nodes_in_the_state():
     assert reconcile(turned, desired, T0) == reconcile(state, desired, T0)
 
 
-def test_skipping_steady_nodes_does_not_skip_nodes_that_need_an_action():
+def test_planning_skips_ready_nodes_but_still_acts_on_new_and_missing_nodes():
     # given nodes whose specs are the very objects of the shape
     desired = expand_shape(shape(group(count=6)))
     nodes = (ready(), ready(), creating(), new())
@@ -188,13 +188,13 @@ def test_the_provider_limit_bounds_concurrent_operations(limit, nodes, act, wait
     assert acting(plan) == ([f"g-{n}" for n in act], [f"g-{n}" for n in wait])
 
 
-def test_a_provider_without_a_limit_in_the_shape_runs_64_operations_at_once():
+def test_at_most_64_calls_to_a_provider_run_at_once_by_default():
     plan = plan_for(*[new()] * 70)
 
     assert (len(plan.actions), len(plan.held_back)) == (64, 6)
 
 
-def test_an_operation_counts_against_the_limit_of_its_attempts_provider():
+def test_calls_for_a_node_that_is_switching_providers_count_against_the_old_providers_call_limit():
     # given two attempts at provider `old`, whose nodes are to move to `new`
     was = shape(group(count=2, provider="old")).expand()
     wanted = shape(group(count=3, provider="new"), limits={"old": 1, "new": 1}, generation=2)

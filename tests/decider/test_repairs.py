@@ -102,7 +102,7 @@ def test_an_unconfirmed_destroy_of_a_lost_node_blocks_the_next_nodes_replacement
     assert begun(of_three(still_there).plan(59)) == []
 
 
-def test_the_repair_share_setting_does_not_limit_updates_removals_or_failed_startups():
+def test_the_limit_on_replacing_lost_nodes_does_not_apply_to_updates_removals_or_failed_startups():
     # a new command, fewer nodes, and attempts that were never ready
     life = Life(*many(LOST, 6), next_attempt=7)
     life.desired = wanted(life, 6, 0, command="another")
@@ -167,7 +167,7 @@ def test_the_limit_on_concurrent_repairs_of_lost_nodes_applies_to_each_group_sep
     assert begun(life.plan()) == ["g-0"]
 
 
-def test_a_new_node_queued_behind_repairs_by_the_provider_limit_is_not_reported_as_awaiting_repair():
+def test_a_new_node_delayed_by_the_provider_call_limit_is_not_reported_as_awaiting_repair():
     repairing = but(w.creating(), under_repair=True)
     life = Life(*many(repairing, 2), named(w.new(), 2), in_flight=2, next_attempt=4)
 
@@ -175,7 +175,7 @@ def test_a_new_node_queued_behind_repairs_by_the_provider_limit_is_not_reported_
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_a_group_is_no_longer_reported_as_awaiting_repairs_once_the_limit_admits_all_its_lost_nodes():
+def test_a_group_is_no_longer_reported_as_waiting_once_all_its_lost_nodes_may_be_replaced_at_once():
     life = of_three(REPAIRED)
     life.plan()
 

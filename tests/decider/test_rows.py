@@ -152,7 +152,7 @@ def test_cleanup_never_abandons_the_lookup_of_a_possibly_created_machine():
     assert row_of(node, None, at(10_000)).name == "adopt create"
 
 
-def test_an_equal_copy_of_a_spec_gives_the_same_decision():
+def test_the_decider_picks_the_same_next_step_when_a_nodes_spec_is_replaced_by_an_equal_copy():
     extra_machine = replace(SPEC, shape=replace(SPEC.shape, options={}))
 
     for node in (

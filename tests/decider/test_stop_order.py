@@ -64,7 +64,7 @@ def test_a_head_node_is_stopped_only_after_all_workers_that_use_its_address_have
 
 
 @both
-def test_status_shows_which_workers_the_head_node_waits_for_and_until_when(kind):
+def test_status_shows_which_workers_must_stop_before_the_head_node_and_their_deadline(kind):
     world = World(kind("head"), kind("w", 2, env=HEAD))
     takes(world, 5, "w-0", "w-1")
 
@@ -84,7 +84,7 @@ def test_stopping_only_the_head_node_does_not_wait_for_running_workers():
     assert stops(world) == {"head-0": 0}
 
 
-def test_a_dependency_chain_stops_in_reverse_order_with_a_full_stop_time_each():
+def test_a_chain_of_dependent_nodes_stops_in_reverse_order_and_each_node_gets_its_own_stop_timeout():
     world = World(plain("head"), plain("api", env=HEAD), service("web", env={"A": "address:api-0"}))
     takes(world, 9, "api-0", "web-0")
 
@@ -93,7 +93,7 @@ def test_a_dependency_chain_stops_in_reverse_order_with_a_full_stop_time_each():
     assert stops(world) == {"web-0": 0, "api-0": 9, "head-0": 18}
 
 
-def test_the_head_node_waits_for_workers_that_stop_in_batches_under_the_provider_limit():
+def test_the_head_node_stops_after_all_workers_even_if_only_two_workers_can_be_stopped_at_a_time():
     limits = {"memory": ProviderLimits(2)}
     world = Rented(plain("head"), plain("w", 5, env=HEAD), limits=limits)
     takes(world, 9, *(f"w-{n}" for n in range(5)))
@@ -103,7 +103,7 @@ def test_the_head_node_waits_for_workers_that_stop_in_batches_under_the_provider
     assert stops(world)["head-0"] == 27
 
 
-def test_a_node_whose_address_its_own_group_uses_stops_last():
+def test_a_node_stops_last_in_its_group_if_the_other_members_use_its_address():
     world = World(plain("head", 2, env=HEAD))
     takes(world, 3, "head-1")
 
@@ -112,7 +112,7 @@ def test_a_node_whose_address_its_own_group_uses_stops_last():
     assert stops(world) == {"head-1": 0, "head-0": 3}
 
 
-def test_a_gang_stops_together_after_the_nodes_that_use_a_members_address():
+def test_no_gang_member_stops_until_a_worker_that_uses_one_members_address_has_stopped():
     world = World(service("head", 2, together=True), plain("w", env=HEAD))
     takes(world, 3, "w-0", "head-1")
 
@@ -214,7 +214,7 @@ def test_a_spent_budget_stops_workers_first_and_the_head_node_within_the_time_re
         (-1, BootSpec(), 0),
     ],
 )
-def test_the_wait_for_workers_leaves_the_head_node_time_to_stop_within_the_drain_timeout(
+def test_waiting_for_workers_to_stop_leaves_enough_of_the_shutdown_timeout_to_stop_the_head_node(
     limit, boot, wait
 ):
     assert longest_wait(timedelta(seconds=limit), [boot]) == timedelta(seconds=wait)

@@ -110,7 +110,9 @@ def test_a_powered_off_machine_that_never_starts_is_destroyed_and_its_job_fails(
 
 
 @pytest.mark.parametrize(("keeps_disk", "outputs"), [(False, MODEL), (True, MODEL), (True, ())])
-def test_abandoning_outputs_ends_the_wait_for_a_powered_off_machine(keeps_disk, outputs):
+def test_shutdown_stops_waiting_for_a_powered_off_machine_once_the_user_gives_up_its_outputs(
+    keeps_disk, outputs
+):
     world = (keeping if keeps_disk else World)(job(outputs=outputs))
     Machine(world)
     world.cluster.tell(Drain())

@@ -50,7 +50,7 @@ def dispatch(sequence=1):
 @pytest.mark.parametrize(
     "action", [BEGIN, MARK, RESTART, REAP, dispatch()], ids=lambda action: type(action).__name__
 )
-def test_an_action_for_an_earlier_attempt_is_refused(action):
+def test_a_planned_action_is_refused_if_its_node_has_since_been_replaced_or_removed(action):
     state = w.state_of(new(attempt=2))
 
     assert refusal(state, action) == "g-0 is at attempt 2, the plan meant attempt 1"
@@ -111,16 +111,14 @@ def test_a_planned_action_that_is_invalid_in_the_nodes_current_state_is_refused_
         ),
     ],
 )
-def test_the_action_that_adds_a_node_is_accepted_only_with_the_next_free_attempt_id(
-    free, planned, reason
-):
+def test_adding_a_node_is_refused_unless_it_uses_the_next_free_attempt_id(free, planned, reason):
     assert refusal(w.state_of(next_attempt=free), Insert(planned, SPEC)) == reason
 
 
 # -- what an action changes -----------------------------------------------------------------------
 
 
-def test_the_insert_action_creates_a_new_active_node_with_its_attempt_id_and_start_time():
+def test_adding_a_node_records_it_as_new_and_active_with_its_attempt_id_and_start_time():
     node = applied(None, Insert(2, SPEC), at(3))
 
     assert node == but(new(attempt=2), started_at=at(3))
@@ -128,7 +126,7 @@ def test_the_insert_action_creates_a_new_active_node_with_its_attempt_id_and_sta
     assert stage == (NodeStage.NEW, NodeIntent.ACTIVE, 1)
 
 
-def test_the_dispatch_action_records_the_provider_call_as_the_nodes_pending_operation():
+def test_dispatching_a_provider_call_records_the_call_as_pending_on_its_node():
     pending = PendingOperation(OperationId(1, 1), OperationKind.CREATE_LEASE, at(125))
 
     assert applied(new(), dispatch(), at(5)) == but(
@@ -137,7 +135,7 @@ def test_the_dispatch_action_records_the_provider_call_as_the_nodes_pending_oper
 
 
 @pytest.mark.parametrize("node", [w.unsure_create(), w.unsure_start()], ids=["create", "start"])
-def test_an_ambiguous_provider_call_is_repeated_only_as_a_lookup_when_its_node_is_being_deleted(
+def test_a_node_being_deleted_looks_up_the_unknown_outcome_of_a_provider_call_instead_of_retrying(
     node,
 ):
     looking = w.dispatched(deleting(node), at(1), None)
@@ -167,14 +165,14 @@ def test_deleting_a_node_clears_its_backoff_except_after_a_provider_call_with_an
     )
 
 
-def test_the_mark_destroyed_action_records_the_time_of_destruction_and_clears_the_nodes_backoff():
+def test_marking_a_node_as_destroyed_records_the_time_and_clears_its_retry_delay():
     before = but(w.cleaned_up(), next_effect_at=at(1))
 
     expected = but(before, stage=NodeStage.DESTROYED, destroyed_at=at(9), next_effect_at=None)
     assert applied(before, MARK, at(9)) == expected
 
 
-def test_the_restart_action_resets_a_nodes_state_except_for_its_failure_count_and_last_error():
+def test_restarting_a_node_resets_its_state_except_for_its_failure_count_and_last_error():
     before = destroyed(deleting(w.with_failures(w.lost(new()), 4)))
 
     retry = RetryState(4, last_error="the node is lost: gone", last_error_attempt=1)
@@ -182,5 +180,5 @@ def test_the_restart_action_resets_a_nodes_state_except_for_its_failure_count_an
     assert applied(before, Restart(G0, 1, 2, w.OTHER_SPEC), at(9)) == expected
 
 
-def test_the_reap_action_removes_a_destroyed_node_from_the_cluster_state():
+def test_reaping_a_destroyed_node_removes_it_from_the_cluster_state():
     assert apply(destroyed(), REAP, at(0), w.POLICY) is None

@@ -77,7 +77,9 @@ def test_a_deadline_takes_effect_exactly_when_it_is_reached(node, due):
 
 @pytest.mark.parametrize("touched", [False, True])
 @pytest.mark.parametrize(("node", "due"), [(w.creating(), 120), (bootstrapping(), 600)])
-def test_the_incremental_reconciler_lists_an_overdue_node_until_it_changes(node, due, touched):
+def test_a_node_past_its_deadline_stays_listed_as_timed_out_until_its_state_changes(
+    node, due, touched
+):
     state, incremental = ClusterState(nodes={w.G0: node}), IncrementalReconciler()
     incremental.reconcile(state, expand_shape(w.shape(w.group())), at(0))
     if touched:
@@ -215,7 +217,7 @@ def test_a_join_timeout_reason_omits_errors_of_earlier_attempts():
 
 
 @pytest.mark.parametrize("make", [w.leased, w.starting, bootstrapping, w.joined])
-def test_deleting_or_losing_a_node_clears_its_progress_deadline(make):
+def test_deleting_or_losing_a_starting_node_clears_its_startup_deadline(make):
     assert make().progress is not None
     assert w.deleting(make()).progress is None
     assert w.lost(make()).progress is None
@@ -233,7 +235,7 @@ def test_simultaneous_operation_and_join_timeouts_count_as_a_single_failure():
         assert over.record.failed_reason.startswith(JOIN_OVER)
 
 
-def test_a_nodes_failing_final_startup_call_is_retried_until_the_join_timeout_fails_the_node():
+def test_a_failing_call_to_finish_a_nodes_startup_is_retried_until_the_startup_times_out():
     node = answered(w.handing_over(), w.failed("busy"), at(5))
     assert reconcile_node(node, SPEC, at(5.5)).requeue_at == at(6)
 
@@ -247,7 +249,7 @@ def test_a_nodes_failing_final_startup_call_is_retried_until_the_join_timeout_fa
 
 
 @pytest.mark.parametrize(("begun", "wakes"), [(100, 220), (479, 599), (480, 600), (500, 600)])
-def test_a_node_in_its_final_startup_call_is_rechecked_at_the_earlier_of_the_call_and_join_deadlines(
+def test_a_node_finishing_its_startup_is_rechecked_as_soon_as_its_provider_call_or_startup_times_out(
     begun, wakes
 ):
     assert reconcile_node(w.joined(), SPEC, at(begun)).requeue_at == at(600)

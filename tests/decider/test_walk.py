@@ -39,7 +39,9 @@ def test_no_transition_mutates_its_source_state():
 
 
 @pytest.mark.parametrize("wanted", range(len(SHAPES)), ids=["as it is", "another spec", "none"])
-def test_sampled_reachable_states_converge_once_all_operations_succeed(wanted):
+def test_a_cluster_converges_from_a_sample_of_its_possible_states_once_all_provider_calls_succeed(
+    wanted,
+):
     for found in list(walk().places.values())[wanted::12]:
         place = replace(found, wanted=wanted)
         for _ in range(60):

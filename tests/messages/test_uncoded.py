@@ -40,7 +40,9 @@ def decoded(kind, fields):
         ("its ready command to succeed", WaitKind.OTHER),
     ],
 )
-def test_the_wait_kind_is_derived_from_the_text_of_an_older_status(text, kind):
+def test_a_node_status_from_an_older_release_gets_its_missing_wait_reason_code_from_its_text(
+    text, kind
+):
     assert decoded(NodeView, NODE | {"waits_for": text}).wait_kind == kind
 
 
@@ -71,17 +73,17 @@ def test_the_wait_kind_is_derived_from_the_text_of_an_older_status(text, kind):
         ("failed", "exited with code 1: its outputs were not fetched: ", Step.OTHER),
     ],
 )
-def test_the_step_code_is_derived_from_the_text_of_an_older_event(kind, text, step):
+def test_an_event_from_an_older_release_gets_its_missing_step_field_from_its_text(kind, text, step):
     assert decoded(RunEvent, EVENT | {"kind": kind, "text": text}).step == step
 
 
 @pytest.mark.parametrize("text", ["busy", "busy, next try in 2 s", "busy (restart 3 in 8 s)"])
-def test_the_failure_cause_is_derived_from_the_text_of_an_older_event(text):
+def test_a_failure_event_from_an_older_release_gets_its_missing_cause_field_from_its_text(text):
     assert decoded(RunEvent, EVENT | {"kind": "failed", "text": text}).cause == "busy"
 
 
 @pytest.mark.parametrize("code", ["other", "of_a_later_release"])
-def test_decoding_keeps_explicit_wait_kind_and_step_fields_instead_of_deriving_them_from_the_text(
+def test_decoding_a_status_or_event_does_not_overwrite_fields_with_values_guessed_from_its_text(
     code,
 ):
     node = decoded(NodeView, NODE | {"waits_for": "its gang", "wait_kind": code})

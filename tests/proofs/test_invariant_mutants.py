@@ -208,7 +208,7 @@ def switched_off(check):
     return becoming(check, (lambda *_values, **_options: None).__code__)
 
 
-def test_the_bug_injection_scenario_satisfies_all_invariants_on_unmodified_code():
+def test_the_scenario_used_for_mutation_testing_breaks_no_invariant_when_no_bug_is_injected():
     assert seen() is None
 
 

@@ -64,7 +64,9 @@ def test_the_state_space_search_detects_a_bug_injected_into_reconciler_takeover(
 
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_simulation_detects_an_injected_takeover_bug(monkeypatch, fault):
+def test_the_simulation_detects_a_bug_injected_into_how_a_new_reconciler_takes_over_a_run(
+    monkeypatch, fault
+):
     monkeypatch.setattr(*FAULTS[fault])
 
     assert first_failure(range(400), Mode.SAFETY).kind in ("InvariantBroken", "AssertionError")

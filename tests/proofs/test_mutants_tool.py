@@ -37,7 +37,7 @@ def test_a_comparison_is_mutated_to_other_operators_and_to_constants():
     )
 
 
-def test_a_condition_is_mutated_by_swapping_enum_members_and_dropping_operands():
+def test_the_mutation_tool_swaps_enum_members_and_drops_operands_in_a_condition():
     assert changes("def f(c):\n    if c is Colour.BLUE or c:\n        g(c)\n") == (
         "if c is Colour.BLUE or c: g(c)",
         [
@@ -54,7 +54,7 @@ def test_a_condition_is_mutated_by_swapping_enum_members_and_dropping_operands()
     )
 
 
-def test_a_call_is_mutated_by_passing_none_and_by_dropping_variadic_arguments():
+def test_the_mutation_tool_replaces_call_arguments_with_none_and_drops_variadic_arguments():
     before = "return g(_earliest(a.x, h(a)), len(a), 'no') if isinstance(a, int) else min(a, b)"
     _, found = changes(f"def f(a):\n    {before}\n")
 

@@ -150,13 +150,13 @@ def test_the_hypothesis_state_machine_detects_an_injected_bug(fault, monkeypatch
         run_examples(200, phases=(Phase.generate,))
 
 
-def test_all_injectable_bugs_except_one_are_covered_by_a_detection_test():
+def test_every_bug_defined_for_mutation_testing_has_a_test_unless_explicitly_exempted():
     found = {*SIMULATION, *SEARCH, *MACHINE, *(fault for fault, _, _ in DISPATCH_POINTS)}
     assert found == FAULTS.keys() - {"a lost create is no reason to look"}
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_functions_that_each_injected_bug_replaces_still_exist(fault):
+def test_the_functions_that_mutation_tests_replace_with_buggy_versions_still_exist(fault):
     """Most searches are too long for every run, so a rename would go unnoticed."""
     replaced = []
 

@@ -223,7 +223,7 @@ def test_the_driver_recovers_from_a_lost_request_to_reconcile_at_the_second_peri
     assert (dispatched, c._driver.planning.compared) == ([0, 1], 1)
 
 
-def test_a_reconcile_pass_stops_adding_nodes_at_the_first_planned_node_with_a_wrong_attempt_id(
+def test_a_plan_to_add_nodes_is_applied_only_up_to_the_first_node_with_a_wrong_attempt_id(
     monkeypatch,
 ):
     def crossed(state, desired, now):

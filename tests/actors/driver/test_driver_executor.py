@@ -32,7 +32,7 @@ class Withdrawing(Submitting):
         return True
 
 
-def test_an_executor_whose_optional_methods_raise_blocks_no_node():
+def test_nodes_are_still_retried_and_deleted_when_the_executors_expire_and_retire_methods_raise():
     # given two creates that expire, and an executor that cannot say whether they ran
     c = Stepped(shape(group(count=2)), executor=Raises(lambda _: None))
     c.drive()

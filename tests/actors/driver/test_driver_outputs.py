@@ -58,7 +58,7 @@ def test_a_reconcile_pass_returns_its_events_the_provider_calls_to_make_and_the_
     ]
 
 
-def test_an_effect_whose_submission_fails_is_scheduled_for_retry():
+def test_a_provider_call_that_cannot_be_submitted_to_the_executor_is_scheduled_for_retry():
     driver = creating()
     refused = Answered(Submit(CREATE), error=RuntimeError("no thread"))
     assert driver.handle(refused, T0) == [

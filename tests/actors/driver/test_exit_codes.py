@@ -26,7 +26,7 @@ def test_a_nodes_exit_code_is_taken_from_the_exit_code_field_of_its_first_failur
     assert codes(cluster) == [shown]
 
 
-def test_a_failure_reported_before_the_start_result_keeps_its_exit_code():
+def test_a_node_failure_keeps_its_exit_code_when_reported_before_the_start_call_returns():
     cluster = Stepped()
     start = cluster.leased()
     cluster.seen(m.BootstrapFailed(SESSION + 1, "over", 1))

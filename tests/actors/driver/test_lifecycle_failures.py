@@ -245,7 +245,9 @@ def test_results_that_arrive_after_a_machine_creation_has_timed_out_are_refused(
 
 
 @pytest.mark.parametrize("deadline_first", [False, True])
-def test_a_result_already_in_the_mailbox_at_the_deadline_is_accepted(deadline_first):
+def test_a_provider_call_does_not_time_out_if_its_result_is_already_in_the_drivers_mailbox(
+    deadline_first,
+):
     c = Stepped()
     [create] = c.drive()
     c.advance(119.9)
@@ -257,7 +259,7 @@ def test_a_result_already_in_the_mailbox_at_the_deadline_is_accepted(deadline_fi
     assert c.node().retry.ambiguous_operation is None
 
 
-def test_an_expired_start_is_retried_within_the_same_attempt():
+def test_a_timed_out_call_to_start_a_node_is_retried_on_the_same_machine():
     c = Stepped()
     start = c.leased()
     c.advance(120)

@@ -43,7 +43,7 @@ def test_an_executor_may_return_the_result_directly_from_submit():
     assert c.node().record.failed_reason == "no such image"
 
 
-def test_a_node_becomes_ready_when_results_arrive_during_submit():
+def test_a_node_becomes_ready_even_if_each_provider_call_finishes_while_it_is_being_submitted():
     def at_once(effect):
         match effect.command:
             case m.CreateLease():

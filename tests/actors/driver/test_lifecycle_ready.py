@@ -55,7 +55,7 @@ def test_a_refused_shape_update_leaves_the_drivers_desired_and_actual_state_unch
     assert (c.desired, c.state, c.queued) == before
 
 
-def test_of_two_shape_updates_before_a_reconcile_pass_only_the_later_gets_a_machine():
+def test_after_two_quick_shape_updates_a_machine_is_created_only_for_the_latest_shape():
     c = Stepped(version(1))
     c.ready()
     c.update_desired(version(2))
@@ -77,7 +77,7 @@ def test_each_reconcile_pass_advances_a_node_by_a_single_step():
     assert (c.drive(), c.planned(), c.requeue_at) == ([], [], at(120))
 
 
-def test_an_operation_is_recorded_before_it_is_submitted():
+def test_the_driver_records_a_provider_call_as_pending_before_submitting_it_to_the_executor():
     inside = []
     c = Stepped(executor=Submitting(lambda effect: inside.append(c.node())))
     c.drive()
@@ -199,7 +199,7 @@ def test_an_address_lookup_that_finds_nothing_is_repeated_after_two_seconds_and_
         m.BootstrapObserved(SESSION, m.BootstrapStage.CANCELLED),
     ],
 )
-def test_a_session_that_ends_before_the_join_fails_the_attempt(end):
+def test_a_node_fails_if_its_startup_ends_before_it_has_joined_the_swarm(end):
     c = Stepped()
     c.bootstrapping()
     [destroy] = c.seen(end)

@@ -65,5 +65,5 @@ def after_some_rounds(seed, order):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_order_in_which_effects_are_carried_out_changes_no_state(seed):
+def test_the_cluster_reaches_the_same_state_when_queued_provider_calls_run_in_reverse_order(seed):
     assert after_some_rounds(seed, "fifo") == after_some_rounds(seed, "lifo")

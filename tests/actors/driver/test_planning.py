@@ -149,7 +149,7 @@ def test_incremental_and_full_plans_both_list_the_nodes_blocked_by_the_providers
     assert planning.waiting == {"g-0", "g-2"}
 
 
-def test_falling_back_to_full_planning_does_not_report_convergence_early():
+def test_an_unready_cluster_is_not_reported_as_converged_when_the_incremental_planner_crashes():
     with pytest.MonkeyPatch.context() as patch:
         raise_at(patch, TICK)
         cluster = production()

@@ -42,7 +42,7 @@ def test_the_planner_reports_no_plan_before_the_first_reconcile_pass():
     assert Asked(creating()).named() is None
 
 
-def test_the_warning_that_incremental_and_full_plans_differ_shows_both_from_the_first_differing_action(
+def test_a_warning_about_two_mismatched_plans_shows_each_plan_from_the_first_difference(
     monkeypatch,
 ):
     # given an incremental plan with the last of four actions in the second one's place
@@ -64,7 +64,7 @@ def test_the_warning_that_incremental_and_full_plans_differ_shows_both_from_the_
     ]
 
 
-def test_cached_decisions_are_discarded_once_the_incremental_plan_differs_from_the_full_plan():
+def test_the_incremental_planner_discards_its_cache_when_a_full_scan_gives_a_different_plan():
     # given a node that has changed without a report
     asked = Asked(creating())
     asked.plan()
@@ -76,7 +76,7 @@ def test_cached_decisions_are_discarded_once_the_incremental_plan_differs_from_t
 
 
 @pytest.mark.parametrize("found", [[], ["g-1"]])
-def test_checking_the_incremental_planner_against_a_full_scan_detects_a_wrong_list_of_overdue_nodes(
+def test_a_full_scan_corrects_the_incremental_planners_wrong_list_of_timed_out_nodes(
     found, monkeypatch
 ):
     asked = Asked(*reversed(many(creating(), 3)), always=True)

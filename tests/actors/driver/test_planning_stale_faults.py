@@ -116,7 +116,9 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("fault", "proof"), ROWS)
-def test_each_injected_stale_cache_bug_is_caught_by_its_check(fault, proof, monkeypatch):
+def test_the_proofs_catch_each_injected_bug_that_leaves_the_planners_cache_stale(
+    fault, proof, monkeypatch
+):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
     with pytest.raises(Exception) as caught:
         proof()
@@ -125,7 +127,7 @@ def test_each_injected_stale_cache_bug_is_caught_by_its_check(fault, proof, monk
 
 @pytest.mark.proof
 @pytest.mark.parametrize("proof", [traces, states])
-def test_the_stale_cache_checks_pass_without_an_injected_bug(proof):
+def test_the_proofs_that_look_for_stale_planner_caches_pass_when_no_bug_is_injected(proof):
     proof()  # The other proofs have tests of their own.
 
 

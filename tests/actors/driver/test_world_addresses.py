@@ -77,7 +77,7 @@ def test_a_node_is_replaced_if_an_address_it_uses_changes_while_the_outcome_of_i
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_a_lost_node_bypasses_the_repair_limit_when_the_rest_of_its_group_needs_its_address():
+def test_a_lost_node_does_not_queue_for_replacement_when_the_rest_of_its_group_needs_its_address():
     # Given w-1 with the only place for repairs
     world = world_of(group("w", 3, S="w-0"))
     world.settle()
@@ -95,7 +95,7 @@ def test_a_lost_node_bypasses_the_repair_limit_when_the_rest_of_its_group_needs_
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_an_injected_host_address_is_never_treated_as_a_secret():
+def test_a_node_address_that_looks_like_a_secret_reference_is_passed_to_other_nodes_as_plain_text():
     world = world_of(group("s"), group("w", TOKEN_SERVER="s-0"))
     world.provider.host = "env:HOME"
     world.settle()

@@ -10,7 +10,7 @@ MADE_ONCE = {"Row", "Column"}
 """Constants of their modules, from which no cluster can be reached."""
 
 
-def test_a_closed_stepping_world_is_garbage_collected():
+def test_a_simulated_cluster_is_garbage_collected_after_it_is_closed():
     world = World(2)
     world.run(5)
     assert world.cluster.converged

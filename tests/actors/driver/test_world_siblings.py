@@ -133,7 +133,7 @@ def test_a_refused_create_is_repeated_after_growing_waits_whatever_the_other_nod
     assert {create.identity for create in creates} == {world.identity("g-0", 1)}
 
 
-def test_a_bootstrap_that_always_fails_at_once_is_restarted_only_after_its_delay():
+def test_a_node_whose_startup_always_fails_waits_for_its_backoff_before_every_restart():
     # given a bootstrap that fails after 100 ms each time, and is reported twice
     world = World()
     world.script.start().never_join(times=None)

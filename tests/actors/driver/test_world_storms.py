@@ -93,7 +93,7 @@ def test_a_queued_create_retry_never_runs_if_its_node_is_deleted():
     assert len(world.calls(CallKind.CREATE_LEASE)) == 1
 
 
-def test_repairs_delayed_by_the_repair_share_setting_cause_a_single_warning():
+def test_a_single_warning_is_given_when_more_nodes_are_lost_than_may_be_replaced_at_once():
     world = SteppingWorld(shape(group(count=6)))
     world.settle()
 

@@ -35,7 +35,9 @@ def noted(folder):
 @pytest.mark.parametrize(
     "key", ["core.fsmonitor", "filter.Own.one.clean", "filter.Own.one.process"]
 )
-def test_recording_the_commit_runs_no_program_from_the_git_config(tmp_path, key):
+def test_looking_up_the_git_commit_of_a_code_folder_runs_no_program_named_in_its_git_config(
+    tmp_path, key
+):
     head = repository(tmp_path / "code")
     git(tmp_path / "code", "config", key, f"touch {tmp_path}/ran; false")
     git(tmp_path / "code", "config", "filter.Own.one.required", str("filter" in key))
@@ -46,7 +48,9 @@ def test_recording_the_commit_runs_no_program_from_the_git_config(tmp_path, key)
     assert found == Commit(head, is_dirty=False)
 
 
-def test_recording_the_commit_ignores_an_inherited_git_dir_variable(tmp_path, monkeypatch):
+def test_looking_up_the_git_commit_of_a_code_folder_ignores_the_git_dir_environment_variable(
+    tmp_path, monkeypatch
+):
     head, _ = repository(tmp_path / "code"), repository(tmp_path / "other")
     monkeypatch.setenv("GIT_DIR", str(tmp_path / "other/.git"))
 

@@ -169,7 +169,7 @@ def test_a_call_pending_during_close_raises_cluster_closed_and_has_no_effect(
 # -- a start that fails ----------------------------------------------------------------------------
 
 
-def test_a_failed_cluster_start_releases_its_lock_swarm_and_threads(tmp_path):
+def test_a_cluster_that_fails_to_start_leaves_no_lock_or_listener_or_thread_behind(tmp_path):
     class Swarm(SwarmListener):
         closed = False
 
@@ -209,7 +209,7 @@ WRONG = "it answered with a wrong value, expected"
         ([NO_IDENTITY], f"{WRONG} ListedLease: its identity must be AttemptIdentity, found None"),
     ],
 )
-def test_a_start_fails_when_a_provider_cannot_list_its_leases(answer, why):
+def test_starting_a_cluster_fails_when_a_provider_cannot_list_its_machines(answer, why):
     class Provider(LockedMemory):
         def list_leases(self, run_id):
             if isinstance(answer, Exception):

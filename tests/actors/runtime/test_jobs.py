@@ -94,7 +94,7 @@ def test_edited_code_runs_only_after_an_update_code_call_and_only_for_tasks_that
 
 
 @pytest.mark.process
-def test_the_update_code_method_restarts_a_plain_service_with_the_edited_files(project):
+def test_calling_update_code_restarts_a_service_whose_files_were_edited(project):
     Path("serve.sh").write_text("exec sleep 100")
 
     with start(Group("web", copy=".", command="sh serve.sh")) as cluster:

@@ -50,7 +50,9 @@ def test_the_log_records_at_most_64_distinct_startup_stages_per_node_without_rep
     assert (line(STAGE, steps[0]), line(STAGE, steps[65], node="g-1")) == (None, steps[65])
 
 
-def test_the_log_merges_a_nodes_failures_after_eight_distinct_causes(line):
+def test_the_log_tells_apart_eight_failure_causes_per_node_and_counts_further_causes_as_repeats(
+    line,
+):
     kinds = words(12)
     assert [line(FAILED, kind) for kind in kinds] == [
         *kinds[:9], f"{kinds[9]} (seen 2 times)", None, f"{kinds[11]} (seen 4 times)",
@@ -91,7 +93,9 @@ def test_events_below_info_level_are_not_deduplicated(line, kind):
 
 
 @pytest.mark.parametrize("kind", [EventKind.CONVERGED, EventKind.DIVERGED])
-def test_convergence_log_lines_are_deduplicated_per_generation(line, kind):
+def test_a_convergence_log_line_counts_as_a_repeat_only_while_the_shape_version_stays_the_same(
+    line, kind
+):
     texts = ["generation 10001"] * 3 + ["generation 10002"]
     assert [line(kind, text, node=None) for text in texts] == [
         "generation 10001", "generation 10001 (seen 2 times)", None, "generation 10002",

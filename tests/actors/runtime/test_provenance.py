@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def test_gang_members_in_an_unnamed_run_can_use_a_saved_checkpoint_even_if_a_later_fetch_was_incomplete(
+def test_an_incomplete_fetch_does_not_stop_a_gang_in_an_unnamed_run_from_using_an_older_checkpoint(
     tmp_path,
 ):
     def describe(id_):
@@ -64,7 +64,7 @@ def test_a_job_resumes_from_the_previous_checkpoint_if_the_newest_was_deleted(sa
     assert given.resumes == (str(copies[1]) if removed == 1 else "")
 
 
-def test_setting_aside_an_earlier_runs_checkpoints_renames_the_newest_and_deletes_the_rest(saved):
+def test_only_the_newest_checkpoint_of_an_earlier_run_is_kept_and_it_is_renamed(saved):
     node, provenance, copies = saved
 
     provenance._set_aside(node)
@@ -74,7 +74,9 @@ def test_setting_aside_an_earlier_runs_checkpoints_renames_the_newest_and_delete
 
 
 @pytest.mark.parametrize(("code", "left"), [(errno.ENOSPC, 2), (errno.ECONNRESET, 3)])
-def test_a_full_disk_deletes_older_checkpoints_but_not_those_the_user_renamed(saved, code, left):
+def test_old_checkpoints_are_deleted_when_the_disk_is_full_unless_the_user_has_renamed_them(
+    saved, code, left
+):
     node, provenance, copies = saved
     best = copies[0].rename(copies[0].with_name("best"))
 

@@ -29,7 +29,7 @@ def store(tmp_path):
     return RunStore(tmp_path / "run.json")
 
 
-def test_a_version_1_store_file_can_be_taken_over(store):
+def test_a_new_reconciler_can_continue_a_run_from_a_version_1_state_file(store):
     store.path.write_bytes(GOLDEN.read_bytes())
     provider = Keeping()
     provider.create_lease(identity("g-0", 2), nodes(1).expand()["g-0"])
@@ -111,7 +111,7 @@ def test_starting_a_cluster_with_an_unusable_state_file_raises_an_error_with_the
         start(store=store.path.parent)
 
 
-def test_start_without_a_store_file_fails_when_a_provider_listing_fails(store):
+def test_starting_a_cluster_fails_if_it_has_no_state_file_yet_and_cannot_list_its_machines(store):
     provider = Keeping()
     provider.script.list().refuse()
 
@@ -195,7 +195,7 @@ def test_state_is_recovered_from_the_change_log_when_the_main_state_file_is_miss
     assert aside == ["torn"] * (fault == "is damaged")
 
 
-def test_the_rows_of_a_matrix_are_written_once_and_not_with_each_change(store):
+def test_the_state_store_does_not_repeat_an_unchanged_matrix_in_its_change_log(store):
     def of(count, *values):
         shape = ClusterShape(7, groups=(grid(*values),)).canonical()
         return replace(sweep(count), shape=shape)

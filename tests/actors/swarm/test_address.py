@@ -33,7 +33,7 @@ def test_an_invalid_listen_address_is_refused_with_the_reason(listen, remote, re
     assert repr(listen) in str(raised.value)
 
 
-def test_the_listener_advertises_the_configured_host():
+def test_nodes_are_told_to_send_heartbeats_to_the_host_given_in_the_advertise_setting():
     listener = SwarmListener("127.0.0.1:0", allow_remote=True, advertise="fd00::1")
     try:
         assert listener.ticket(NODE).address.rpartition(":")[0] == "[fd00::1]"

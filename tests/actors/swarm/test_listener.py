@@ -208,7 +208,7 @@ def test_a_heartbeat_in_either_json_encoding_makes_a_node_suspected_dead_count_a
     until(lambda: listener.is_alive(NODE), "the end of the doubt")
 
 
-def test_a_hello_sent_too_slowly_is_disconnected_at_the_timeout(world):
+def test_the_heartbeat_listener_disconnects_a_client_that_sends_its_first_message_too_slowly(world):
     world.listen(hello_timeout=0.2)
     connected = world.connect()
     connected.sendall((1000).to_bytes(4, "big"))
@@ -241,7 +241,7 @@ def test_a_node_joins_despite_two_thousand_idle_or_invalid_connections(world):
 # -- the end --------------------------------------------------------------------------------------
 
 
-def test_a_callback_that_raises_ends_neither_the_listener_nor_the_other_callback(world):
+def test_the_heartbeat_listener_still_reports_a_lost_node_after_its_join_callback_has_raised(world):
     def joined(*_what):
         raise ValueError("a fault of the host")
 

@@ -163,7 +163,7 @@ def test_thousands_of_nodes_that_miss_their_heartbeats_are_all_reported_lost_in_
     assert members.is_empty()
 
 
-def test_many_retired_attempts_of_a_node_leave_a_single_membership_record():
+def test_heartbeat_tracking_keeps_only_one_record_for_a_node_replaced_thousands_of_times():
     members = Swarm()
     for number in range(1, 10_000):
         members.expect(attempt(number))

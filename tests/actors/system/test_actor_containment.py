@@ -110,7 +110,7 @@ def test_a_base_exception_ends_only_its_actor_and_notifies_the_watchers(system, 
     assert other.seen == ["alive?"]
 
 
-def test_ctrl_c_while_a_manually_stepped_actor_handles_a_message_ends_the_actor_and_reaches_the_caller(
+def test_ctrl_c_in_an_actor_without_its_own_thread_ends_the_actor_and_propagates_to_the_caller(
     system,
 ):
     actor = Recorder(system, "driver")
@@ -137,7 +137,9 @@ def test_an_actor_that_gets_no_thread_fails_to_start_and_releases_its_name(syste
     Recorder(system, "driver").start_contained()
 
 
-def test_messages_before_a_stop_are_handled_and_later_messages_count_as_undelivered(system, log):
+def test_an_actor_told_to_stop_handles_earlier_messages_and_later_messages_count_as_undelivered(
+    system, log
+):
     actor = Recorder(system, "driver")
     actor.tell("before")
     actor.stop()

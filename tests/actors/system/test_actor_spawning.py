@@ -88,7 +88,7 @@ def test_an_actor_spawned_with_a_duplicate_name_gets_a_numeric_suffix(system):
     assert system.names() == ("worker-0", "worker-0~2", "worker-0~3")
 
 
-def test_spawning_restores_the_thread_stack_size(system):
+def test_spawning_an_actor_leaves_pythons_default_thread_stack_size_unchanged(system):
     spawner, before = ThreadSpawner(system), threading.stack_size()
 
     spawner.spawn("worker-0", Notes("a", []), nobody)

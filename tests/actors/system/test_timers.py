@@ -127,7 +127,7 @@ def test_the_timer_thread_is_woken_only_for_an_earlier_deadline(threaded, monkey
     assert done.wait(DEADLINE_S)
 
 
-def test_closing_timers_respects_its_timeout_and_ignores_later_timers():
+def test_closing_the_timer_thread_times_out_on_a_stuck_callback_and_a_closed_thread_never_restarts():
     timers = ThreadTimers(SystemClock(), name="timers-of-this-test")
     entered, release = threading.Event(), threading.Event()
 

@@ -30,7 +30,9 @@ def test_detailed_logging_is_off_until_the_application_configures_a_log():
     subprocess.run([sys.executable, "-c", PROGRAM], env=plain, check=True, timeout=DEADLINE_S)
 
 
-def test_failures_before_logging_is_enabled_do_not_count_as_repeats(tmp_path, monkeypatch):
+def test_a_failure_is_logged_as_new_if_it_previously_occurred_only_while_logging_was_off(
+    tmp_path, monkeypatch
+):
     run = Recording(tmp_path / "run.jsonl")
     failure = ClusterEvent(START, EventKind.FAILED, "g-0", 1, "no capacity")
     with monkeypatch.context() as unread:

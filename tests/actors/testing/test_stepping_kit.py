@@ -29,7 +29,7 @@ def test_the_stepping_cluster_raises_on_a_broken_invariant_only_while_invariant_
 
 
 @pytest.mark.parametrize("end", [SystemExit(3), GeneratorExit(), BaseException("a thread's end")])
-def test_a_driver_that_has_died_raises_at_every_step(end):
+def test_a_test_cluster_whose_driver_actor_has_died_raises_each_time_it_is_stepped(end):
     def kill(_effect):
         raise end
 

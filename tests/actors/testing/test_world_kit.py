@@ -8,7 +8,7 @@ from cluster_reconciler.executors import MemoryProvider
 from tests.kits.driver.driver_kit import World
 
 
-def test_run_to_next_advances_the_clock_to_each_deadline():
+def test_the_cluster_simulator_can_advance_its_clock_from_one_deadline_straight_to_the_next():
     world, moments = World(), []
     world.script.create().refuse(times=3)
     begun = world.now
@@ -17,7 +17,7 @@ def test_run_to_next_advances_the_clock_to_each_deadline():
     assert (moments, world.cluster.converged) == ([1, 3, 7], True)
 
 
-def test_a_scripted_slow_call_delays_only_its_own_node():
+def test_a_simulated_slow_machine_creation_delays_only_the_node_that_needs_the_machine():
     world = World(2)
     world.slow(world.script.create("g-0"), seconds=50)
     for seconds in (0, 49.9):
@@ -34,7 +34,7 @@ def test_run_until_raises_when_its_condition_is_not_met_in_time():
         world.run_until(lambda: world.cluster.converged, within=30)
 
 
-def test_closing_the_stepping_world_ends_its_slow_calls():
+def test_closing_the_cluster_simulator_ends_provider_calls_that_are_still_running():
     world = World()
     world.slow(world.script.create(), seconds=86_400)
     world.settle()
@@ -70,7 +70,9 @@ def with_account():
     ("attempt", "found"),
     [(99, r"machines that nobody knows of.*attempt=99"), (1, "two machines or sessions of one")],
 )
-def test_the_stepping_world_detects_unknown_and_duplicate_machines(made, attempt, found):
+def test_the_cluster_simulator_raises_when_a_machine_has_no_node_or_a_node_has_two_machines(
+    made, attempt, found
+):
     world, providers = made()
     world.settle()
     assert (world.cluster.converged, len(world.live)) == (True, 1)
@@ -84,7 +86,7 @@ def test_the_stepping_world_detects_unknown_and_duplicate_machines(made, attempt
             world.settle()
 
 
-def test_the_stepping_world_detects_a_falsely_confirmed_destroy():
+def test_the_cluster_simulator_raises_when_a_machine_reported_as_destroyed_still_exists():
     world = World()
     world.settle()
     world.script.destroy().lie()
@@ -93,7 +95,7 @@ def test_the_stepping_world_detects_a_falsely_confirmed_destroy():
         world.settle()
 
 
-def test_the_stepping_world_refuses_fault_scripting_unless_its_provider_is_the_in_memory_provider():
+def test_the_cluster_simulator_allows_injecting_faults_only_into_the_in_memory_provider():
     world, _ = a_world_without_an_account()
     with pytest.raises(ValueError, match="can be scripted"):
         _ = world.provider

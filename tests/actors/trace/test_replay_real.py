@@ -63,7 +63,7 @@ def runs(pid, *words):
 
 
 @pytest.mark.process
-def test_the_trace_of_a_real_up_replays_identically(log):
+def test_the_trace_recorded_by_the_up_command_replays_identically(log):
     ran, lines = proved(log), lines_of(log)
     passes = [line for line in lines if isinstance(line.message, RunPass)]
     assert {type(line.message) for line in lines} >= {UpdateDesired, Drain, RunPass}

@@ -21,7 +21,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_a_request_is_traced_as_the_message_that_it_wraps(run):
+def test_a_message_that_expects_a_reply_is_written_to_the_trace_without_its_reply_wrapper(run):
     replies = {}
 
     def ask(name, message, *, cancelled=False):
@@ -92,7 +92,7 @@ def test_a_trace_still_replays_when_computing_a_checksum_raised_an_exception_dur
     ) == missing
 
 
-def test_a_message_subclass_is_traced_only_by_its_type_name(run):
+def test_a_trace_records_only_the_class_name_for_an_unknown_subclass_of_a_message_type(run):
     class Trigger2(Trigger, frozen=True, tag=True):
         pass
 
@@ -114,7 +114,7 @@ def test_a_message_subclass_is_traced_only_by_its_type_name(run):
         ((1, 0, 2), (False, False, False)),
     ],
 )
-def test_the_checksum_chain_accepts_lines_only_in_their_original_order(order, fit):
+def test_trace_lines_pass_checksum_verification_only_in_their_original_order(order, fit):
     chain = Chain()
     lines = [closed(chain, b'{"n":%d}' % number) for number in range(3)]
     reader, bare = Chain(), Chain()
@@ -123,11 +123,11 @@ def test_the_checksum_chain_accepts_lines_only_in_their_original_order(order, fi
 
 
 @pytest.mark.parametrize("raw", [b"", b"\n", b"{}\n", b'{"n":1,"chain":"zzzzzzzz"}\n'])
-def test_the_checksum_chain_rejects_a_line_without_a_valid_checksum(raw):
+def test_a_trace_line_without_a_valid_checksum_fails_verification(raw):
     assert not Chain().fits(raw)
 
 
-def test_the_trace_reader_yields_a_single_marker_directly_after_an_altered_line(run):
+def test_reading_a_trace_reports_an_edited_line_as_altered_but_not_the_lines_after_it(run):
     run.begin()
     path = run.close()
     lines = path.read_bytes().splitlines(keepends=True)

@@ -67,7 +67,7 @@ def test_replay_output_for_a_differing_trace_matches_the_golden_file(log):
     compare("replay_differs.txt", shown)
 
 
-def test_replay_json_has_counts_node_state_and_node_history(log):
+def test_replay_json_includes_message_counts_and_the_state_and_history_of_the_selected_node(log):
     found = report(log, "--state", "--node", "g-0")
     assert (found.messages, found.passes, found.nodes, found.ready) == (
         len(sequences(log)), found.plans_compared, 2, 0,

@@ -152,7 +152,9 @@ def every_message(generation, dice):
     ]
 
 
-def test_a_quick_replay_detects_differing_state_and_executor_calls(run):
+def test_replay_in_quick_mode_still_detects_node_state_or_executor_calls_that_differ_from_the_trace(
+    run,
+):
     [create] = run.begin()
     run.fail(create, "no reply", Disposition.AMBIGUOUS)
     run.tell(Drain())

@@ -128,7 +128,7 @@ def test_the_trace_reader_returns_the_header_and_messages_that_were_written(path
     ]
 
 
-def test_a_trace_line_with_precomputed_checksums_is_written_in_order(path):
+def test_a_ready_made_trace_line_is_written_unchanged_after_the_lines_queued_before_it(path):
     traced = begin(path, Trigger())
     traced.write(Delivery(LOST, 2, NOW, "driver").record(), LOST, (), "0a1b2c3d", raised="odd")
     traced.close()

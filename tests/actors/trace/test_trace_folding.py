@@ -26,13 +26,15 @@ def log():
     ],
     ids=["fast", "slow"],
 )
-def test_repeated_failures_are_logged_at_powers_of_two_and_hourly(times, apart, written):
+def test_a_repeating_failure_is_logged_whenever_its_count_doubles_and_at_least_once_an_hour(
+    times, apart, written
+):
     repeats = RepeatedFailureFilter()
     counts = [repeats.count("key", START + number * apart) for number in range(times)]
     assert [(n, count) for n, count in enumerate(counts, 1) if count] == [(n, n) for n in written]
 
 
-def test_the_repeat_filter_counts_each_key_separately_and_can_forget_a_key():
+def test_the_log_filter_for_repeated_failures_counts_each_failure_separately_and_can_reset_a_count():
     repeats = RepeatedFailureFilter()
     assert [repeats.count(key, START) for key in "aab"] == [1, 2, 1]
     repeats.forget("a")
@@ -40,7 +42,7 @@ def test_the_repeat_filter_counts_each_key_separately_and_can_forget_a_key():
     assert [repeats.count(key, START) for key in "ab"] == [1, 2]
 
 
-def test_the_repeat_filter_evicts_the_least_recently_used_key_at_its_limit():
+def test_the_log_filter_for_repeated_failures_forgets_the_least_recently_seen_failure_when_full():
     repeats = RepeatedFailureFilter(keys_max=2)
     assert [repeats.count(key, START) for key in "abacab"] == [1, 1, 2, 1, None, 1]
     with pytest.raises(ValueError, match="keys_max=0"):
@@ -57,7 +59,7 @@ def test_a_repeated_log_line_shows_its_occurrence_count(log):
     ]
 
 
-def test_a_mailbox_message_is_logged_at_trace_level_with_its_record(log):
+def test_a_message_handled_by_an_actor_is_logged_at_trace_level_with_its_delivery_details(log):
     record = MailboxRecord(5, START, "driver", "Trigger", "", None, None, None, 0, 0.0)
     log_message(record)
     assert log == [f"TRACE driver handles Trigger #5 {{'mailbox': {record!r}}}"]

@@ -78,7 +78,7 @@ def test_the_furthest_startup_stage_is_recorded_when_stage_reports_arrive_early_
 
 @pytest.mark.parametrize("end", [BootstrapStage.CONVERGED, BootstrapStage.CLOSED])
 @pytest.mark.parametrize("stage", WAY)
-def test_a_startup_stage_reported_after_the_session_end_is_ignored_even_before_the_start_call_returns(
+def test_a_late_progress_report_does_not_change_the_stage_of_a_startup_that_has_already_ended(
     stage, end
 ):
     node = fold(w.deleting(fold(starting(), JOINED)), seen(end))

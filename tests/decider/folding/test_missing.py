@@ -112,7 +112,9 @@ def test_failed_lookups_back_off_up_to_the_maximum_delay(asked_at, retry_after, 
     ],
     ids=["leased", "reachable", "joined"],
 )
-def test_a_starting_node_continues_its_startup_while_missing_from_the_listing(node, step):
+def test_a_node_continues_its_startup_while_its_machine_is_missing_from_the_providers_list(
+    node, step
+):
     assert next_step(missed(node)) == step
 
 
@@ -139,11 +141,13 @@ def test_a_booting_node_fails_when_both_the_providers_list_and_a_direct_lookup_m
     ],
     ids=["creating", "missing", "lost", "deleting"],
 )
-def test_a_redundant_missing_machine_report_is_refused(node, reason):
+def test_a_missing_machine_report_is_refused_if_repeated_or_if_the_node_has_no_machine_in_use(
+    node, reason
+):
     assert refusal(node, MISSING) == reason
 
 
-def test_a_node_missing_from_the_providers_list_fails_without_a_lookup_once_it_is_reported_lost():
+def test_a_node_whose_machine_is_already_suspected_missing_fails_at_once_when_reported_lost():
     assert fold(missed(w.ready()), w.GONE).record.failed_reason == "the node is lost: gone"
 
 

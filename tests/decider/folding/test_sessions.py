@@ -79,7 +79,7 @@ def test_an_ended_session_keeps_its_last_stage_and_time(node, end, stage):
 
 
 @pytest.mark.parametrize("end", ENDS, ids=str)
-def test_a_session_that_ends_before_the_join_fails_the_attempt(end):
+def test_a_node_fails_if_its_startup_ends_before_it_has_joined_the_cluster(end):
     node = fold(bootstrapping(), end, at(3))
 
     assert (node.record.stage, node.record.failed_at) == (NodeStage.FAILED, at(3))
@@ -154,7 +154,7 @@ def facts_after(*news):
     return node.record.bootstrap
 
 
-def test_a_stage_report_changes_only_the_session_fields_of_the_node_record():
+def test_reporting_a_startup_stage_changes_nothing_in_the_node_record_except_its_startup_progress():
     node = fold(bootstrapping(), seen(Stage.BOOT_CHECKING, 3, 4), at(1))
 
     facts = BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 3, 4, at(1), Stage.BOOT_CHECKING)
@@ -175,14 +175,14 @@ def test_reporting_a_later_startup_stage_renews_the_startup_deadline_and_an_earl
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
-def test_a_report_of_an_already_passed_startup_stage_updates_only_the_output_line_counters():
+def test_a_late_report_of_an_earlier_startup_stage_updates_only_how_many_lines_the_node_has_printed():
     facts = facts_after(seen(Stage.BOOT_CHECKING, 3, 4), seen(Stage.SSH_READY, 5, 2))
 
     assert facts == BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 5, 4, at(1), Stage.BOOT_CHECKING)
 
 
 @pytest.mark.parametrize(("stdout", "stderr"), [(7, None), (None, 7), (0, 0)])
-def test_stdout_and_stderr_positions_are_stored_independently(stdout, stderr):
+def test_a_nodes_last_output_line_number_is_stored_separately_for_stdout_and_stderr(stdout, stderr):
     facts = facts_after(seen(Stage.CREATED, stdout, stderr))
 
     assert (facts.last_stdout_seq, facts.last_stderr_seq) == (stdout, stderr)
@@ -209,7 +209,7 @@ def test_progress_in_copying_files_to_a_node_renews_its_startup_deadline_without
     assert fold(w.deleting(node), seen(Stage.COPYING), at(9)).progress is None
 
 
-def test_copy_progress_renews_the_deadline_of_the_pending_start():
+def test_progress_in_copying_files_extends_the_deadline_of_the_call_that_starts_the_node():
     node = w.starting()
     for second in 3, 5:
         node = fold(node, seen(Stage.COPYING), at(second))
@@ -269,7 +269,7 @@ def test_a_startup_report_is_ignored_unless_its_session_id_is_the_nodes_active_s
 
 
 @pytest.mark.parametrize("news", [seen(Stage.BOOT_CHECKING, 3), w.JOINED, FAILED, CLOSED], ids=str)
-def test_startup_reports_update_a_node_record_normally_even_if_its_bootstrap_field_is_none(news):
+def test_a_startup_report_is_applied_even_if_the_node_record_has_no_startup_progress_yet(news):
     by_hand = but(bootstrapping(), bootstrap=None)
 
     node = fold(by_hand, news, at(5))

@@ -93,7 +93,7 @@ def test_invariant_checks_accept_allocating_the_next_attempt_id():
     check_step(w.state_of(), w.state_of(new(100), next_attempt=101))
 
 
-def test_the_step_invariant_checks_only_nodes_that_changed():
+def test_the_invariant_check_after_a_state_change_skips_unchanged_nodes():
     broken = but(new(attempt=2), lease=w.LEASE)
     before = replace(w.state_of(w.creating()), nodes={w.G0: w.creating(), "b-0": broken})
 

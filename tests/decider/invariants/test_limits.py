@@ -32,11 +32,13 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_OTHERS)
-def test_invariant_checks_report_violations_of_limit_plan_and_message_rules(says, check):
+def test_invariant_checks_report_exceeded_limits_and_invalid_plans_and_invalid_messages(
+    says, check
+):
     assert_reported(says, check)
 
 
-def test_the_ownership_invariant_passes_when_the_states_nodes_equal_the_drivers_own_copy():
+def test_the_check_that_only_the_driver_changes_nodes_passes_when_the_nodes_are_untouched():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 
@@ -87,7 +89,7 @@ def test_invariant_checks_accept_the_deciders_plan_for_any_two_nodes(limit, next
         check_plan(state, wanted, at(seconds), reconcile(state, wanted, at(seconds)))
 
 
-def test_invariant_checks_accept_reports_and_provider_calls_that_match_the_nodes_current_attempt():
+def test_invariant_checks_accept_valid_messages_about_a_node_whose_machine_is_being_created():
     told(w.creating(), w.GONE)()
     told(w.creating(), OperationSucceeded(OperationId(1, 1), w.LEASED))()
     submitted(w.creating(), CreateLease(SPEC))()

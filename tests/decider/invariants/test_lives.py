@@ -28,5 +28,7 @@ def test_invariant_checks_report_each_command_lifecycle_violation(says, check):
         ),
     ],
 )
-def test_a_command_action_with_the_wrong_start_number_or_state_is_refused(make, action, why):
+def test_invalid_steps_such_as_stopping_an_ended_command_or_starting_a_running_command_are_refused(
+    make, action, why
+):
     assert why in transitions.refusal(ClusterState(nodes={"g-0": make()}), action)

@@ -64,7 +64,7 @@ def test_a_gang_does_not_restart_while_a_member_cannot_be_stopped():
     assert epochs(world) == {2} and len(world.running) == 3
 
 
-def test_lost_members_are_replaced_at_once_and_the_others_keep_their_machines():
+def test_lost_gang_members_are_replaced_at_once_while_the_other_members_keep_their_machines():
     world = World(gang(setup="install"))
     world.exit(*RANKS)
 
@@ -108,7 +108,7 @@ def test_the_whole_gang_fails_when_one_members_setup_fails_with_no_retries_left(
 
 @pytest.mark.parametrize("finished", [False, True])
 @pytest.mark.parametrize("count", [2, 4])
-def test_changing_the_count_restarts_the_whole_gang(count, finished):
+def test_changing_the_number_of_gang_members_restarts_the_whole_gang(count, finished):
     world = World(gang())
     if finished:
         world.exit(*RANKS)
@@ -167,7 +167,7 @@ def test_a_dependent_job_gets_a_machine_and_inputs_only_after_its_dependencies_s
     assert world.running["train-2"].life.inputs == ("/results/prepare-0", "/results/prepare-1")
 
 
-def test_a_dependent_job_gets_only_output_folders_that_this_run_fetched():
+def test_a_job_gets_the_output_folders_of_its_dependencies_as_inputs_only_if_this_run_fetched_them():
     world = World(job("a", 2, outputs=("data",)), job("b", after=("a",)))
     world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data",)), 1)
     world.exit("a-0", "a-1")
@@ -220,7 +220,7 @@ def test_dependents_of_a_failed_job_are_skipped_until_the_job_is_rerun():
     assert set(world.running) == {"api-0", "b-0", "client-0"} and not world.status().finished
 
 
-def test_a_failed_job_does_not_skip_dependents_of_another_job():
+def test_a_job_waiting_for_its_dependency_stays_queued_when_an_unrelated_job_fails():
     world = World(job("a", restart="never"), job("b"), job("c", after=("b",)))
 
     world.exit("a-0", code=1)
@@ -228,7 +228,7 @@ def test_a_failed_job_does_not_skip_dependents_of_another_job():
     assert world.states == {"a-0": "failed", "b-0": "running", "c-0": "queued"}
 
 
-def test_a_gang_of_which_one_member_lacks_its_result_runs_again_as_a_whole():
+def test_a_finished_gang_runs_again_as_a_whole_if_one_member_is_missing_from_the_cluster_state():
     world = World(gang(count=2))
     world.exit("g-0", "g-1")
     nodes = {"g-0": world.node("g-0")}

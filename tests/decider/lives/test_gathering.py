@@ -161,7 +161,7 @@ def test_a_gang_member_giving_up_its_machine_has_its_newest_files_fetched_up_to_
     assert files.left_behind(str(tmp_path), str(work)) == ["old"]
 
 
-def test_input_data_is_excluded_from_the_files_fetched_when_a_gang_member_gives_up_its_machine(
+def test_fetching_all_files_that_a_gang_member_created_skips_its_input_data_folder(
     tmp_path,
 ):
     (tmp_path / "data").mkdir()
@@ -244,7 +244,7 @@ def test_increasing_the_gather_timeout_extends_the_deadline_of_a_gang_that_is_wa
 
 
 @pytest.mark.parametrize("end", [lambda w: w.order("stop", "g"), lambda w: w.change(group("g"))])
-def test_a_gangs_timer_for_getting_all_its_machines_is_dropped_when_it_is_stopped_or_no_longer_a_gang(
+def test_a_gangs_deadline_for_getting_machines_is_cleared_when_the_gang_is_stopped_or_dissolved(
     end,
 ):
     world = Queue(impatient(), slots=2)

@@ -154,7 +154,9 @@ def test_the_trace_of_a_job_that_fails_with_zero_retries_replays_identically(tmp
     assert replayed(path)[0].difference is None
 
 
-def test_an_older_trace_that_retried_despite_zero_retries_replays_by_the_older_rule(tmp_path):
+def test_a_version_0_4_trace_that_retried_despite_zero_retries_replays_only_in_compatibility_mode(
+    tmp_path,
+):
     path = record_a_failure_after_a_success(tmp_path / "trace.jsonl", as_version_0_4=True)
 
     assert replayed(path, obeys_zero_retries=False)[0].difference is None
@@ -258,7 +260,7 @@ def test_neither_a_gang_nor_a_stopped_job_gets_extra_retries_for_having_failed_o
     assert (world.starts("g-0"), world.starts("g-1"), world.starts("h-0")) == ("aa", "b", "cc")
 
 
-def test_a_host_counts_as_bad_only_while_at_least_three_jobs_have_failed_on_it_and_nowhere_else():
+def test_a_host_stops_counting_as_bad_once_fewer_than_three_jobs_have_failed_only_on_that_host():
     here, there = Setback("a", T0, 1), Setback("b", T0, 1)
     lives = {f"g-{n}": Life(host="a", setbacks=(here,)) for n in range(4)}
     judge = Judge(lives | {"g-4": Life(host="c")})

@@ -58,7 +58,7 @@ def test_a_gang_member_that_crashes_while_being_stopped_at_the_wall_time_uses_no
     assert (attempts(world), {*world.states.values()}) == ([3, 4], {"running"})
 
 
-def test_a_job_on_a_lost_machine_uses_no_retry_if_it_had_been_stopped_for_lack_of_a_reconciler():
+def test_a_job_stopped_because_no_reconciler_was_connected_reruns_without_using_a_retry():
     world = World(job(retries=0))
 
     stop_finds(world, "g-0", EndCause.ORPHANED)
@@ -87,7 +87,7 @@ def test_a_job_fails_after_three_machines_are_preempted_during_setup():
     assert world.status("g-0").verdict.startswith("3 rented machines in a row were unusable")
 
 
-def test_a_service_pauses_after_three_machines_are_preempted_during_setup():
+def test_a_service_waits_an_hour_to_rent_again_after_three_machines_are_preempted_during_setup():
     world = Rented(service(setup="prepare"))
 
     for _ in range(3):

@@ -48,7 +48,7 @@ def test_a_service_restarts_on_its_machine_after_a_backoff_and_is_set_up_once():
     assert world.cluster.converged and world.status("g-0").restarts == 1
 
 
-def test_a_failed_setup_command_is_retried_on_the_same_machine_even_after_it_is_edited():
+def test_retrying_or_correcting_a_failed_setup_command_keeps_the_same_machine():
     world = World(job(setup="instal"))
     world.exit("g-0", code=127)
     world.run(1)
@@ -174,7 +174,7 @@ def test_a_nodes_command_can_be_recorded_as_ended_before_the_reconciler_has_reco
     assert ended.record.stage is NodeStage.LEASE_CREATED and not ended.life.runs
 
 
-def test_a_finished_job_is_fetched_before_its_machine_is_destroyed_and_does_not_rerun():
+def test_a_finished_job_is_not_rerun_and_its_outputs_are_fetched_before_its_machine_is_destroyed():
     world = World(job(outputs=("model.pt",)))
     world.run(90)
 
@@ -227,7 +227,7 @@ def test_a_job_uses_a_retry_for_a_lost_machine_or_refused_start_but_not_for_a_re
 
 
 @pytest.mark.parametrize(("restart", "state"), [("on-failure", "running"), ("never", "failed")])
-def test_a_job_stopped_for_lack_of_a_reconciler_restarts_without_using_a_retry_unless_restarts_are_off(
+def test_a_job_stopped_because_no_reconciler_was_attached_gets_a_free_retry_if_it_allows_restarts(
     restart, state
 ):
     world = World(job(restart=restart, retries=0))
@@ -249,7 +249,7 @@ def test_the_setup_command_is_repeated_on_a_machine_found_running_an_unexpected_
 
 
 @pytest.mark.parametrize("cause", ["stop", "loss", "change"])
-def test_a_success_discovered_while_stopping_the_command_is_recorded(cause):
+def test_a_job_that_succeeded_just_before_the_reconciler_stopped_it_is_recorded_as_succeeded(cause):
     world = World(job(outputs=("a",)))
     world.provider.lives._finish(world.identity("g-0"), EndCause.EXIT, "exited with code 0", 0)
 
@@ -266,7 +266,7 @@ def test_a_success_discovered_while_stopping_the_command_is_recorded(cause):
     assert world.commands() == [(1, "run")] + [(2, "new")] * (cause == "change")
 
 
-def test_an_exit_reported_before_the_start_result_is_recorded():
+def test_a_job_succeeds_even_if_its_command_exits_before_the_providers_start_call_returns():
     world = World(job(count=0))
 
     def ends_at_once(call, effect):
@@ -281,7 +281,7 @@ def test_an_exit_reported_before_the_start_result_is_recorded():
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_exit_reports_for_an_earlier_start_or_a_plain_service_are_ignored():
+def test_an_exit_report_is_ignored_if_it_is_outdated_or_the_node_has_no_lifecycle_settings():
     world = World(job(), group("plain"))
     first = world.node("g-0").record.bootstrap.session_id
     world.exit("g-0", code=1)
@@ -313,7 +313,7 @@ def test_changing_the_command_during_a_slow_start_runs_the_new_command(fails):
     world.close()
 
 
-def test_a_start_with_a_lost_reply_is_stopped_without_a_session_lookup():
+def test_a_command_that_may_have_started_is_replaced_after_an_edit_without_checking_whether_it_runs():
     world = World(service(count=0))
     world.provider.script.start("g-0").lose_reply()
     world.change(service())
@@ -369,7 +369,7 @@ def test_a_machine_is_replaced_when_its_command_cannot_be_stopped_in_time():
     assert world.commands() == [(1, "run"), (2, "run")]
 
 
-def test_a_machine_that_disappears_between_two_starts_is_replaced():
+def test_a_job_is_retried_on_a_new_machine_if_its_old_machine_disappears_before_the_retry():
     world = World(job(count=2, retries=1, outputs=("a",)))
     world.exit("g-0", code=1)
     world.provider.remove(world.identity("g-0"))
@@ -419,7 +419,9 @@ def test_a_failed_output_fetch_fails_the_job_without_rerunning_it(fault, cause):
 
 
 @pytest.mark.parametrize("is_amid_outputs", [False, True])
-def test_a_reconciler_suspended_during_a_start_extends_the_start_deadline(is_amid_outputs):
+def test_the_deadline_for_starting_a_command_is_extended_by_the_time_the_reconciler_was_suspended(
+    is_amid_outputs,
+):
     world = World(job(setup="install"))
     world.slow(world.provider.script.start("g-0"), 10)
     world.exit("g-0")
@@ -454,7 +456,7 @@ def test_a_reconciler_suspended_during_a_fetch_completes_the_fetch_afterwards(
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_changing_the_outputs_to_setting_unblocks_a_fetch_into_a_full_folder():
+def test_a_fetch_blocked_by_a_full_disk_succeeds_once_the_user_picks_another_output_folder():
     world = World(job(outputs=("a",)))
     full = lambda call, effect: effect() if "/large" in call.argument else refuses("full")(0, 0)
     world.provider.script.fetch("g-0").play(full, None)
@@ -485,7 +487,7 @@ def test_a_drain_blocked_by_a_stuck_output_fetch_finishes_once_the_user_abandons
 
 
 @pytest.mark.parametrize(("exit_code", "replaced"), [(None, 1), (137, 3)])
-def test_the_repair_share_setting_delays_lost_nodes_but_not_nodes_with_a_known_exit_code(
+def test_lost_nodes_are_replaced_gradually_but_nodes_that_report_an_exit_code_are_replaced_together(
     exit_code, replaced
 ):
     world = World(group(count=3))

@@ -86,7 +86,7 @@ def test_a_dependent_job_is_skipped_if_a_new_task_fails_and_reruns_once_it_succe
     assert len(world.running["best-0"].life.inputs) == 2
 
 
-def test_a_stopped_dependent_job_reruns_for_new_tasks_once_it_is_started():
+def test_starting_a_stopped_job_reruns_it_if_the_matrix_it_depends_on_gained_a_task_meanwhile():
     world = World(rows("a"), BEST)
     finish(world)
     world.order("stop", "best")
@@ -107,7 +107,7 @@ def test_adding_a_dependency_stops_a_running_job_until_that_dependency_finishes(
     assert set(world.running) == {"g-0"}
 
 
-def test_restarting_a_job_without_a_matrix_does_not_interrupt_its_dependent():
+def test_a_running_job_is_not_interrupted_when_a_non_matrix_job_that_it_depends_on_is_restarted():
     world = World(job(), BEST)
     world.exit("g-0")
 

@@ -174,7 +174,7 @@ def test_a_lost_machine_is_replaced_and_only_its_task_runs_again():
     assert world.states == {"g-0": "succeeded", "g-1": "succeeded"}
 
 
-def test_a_machine_that_has_vanished_while_it_was_idle_costs_the_next_task_no_try():
+def test_a_task_does_not_use_up_a_retry_when_its_idle_pool_machine_turns_out_to_have_vanished():
     world = warm(sweep(1, idle_timeout=HOUR, restart="never"))
     world.exit("g-0")
     world.provider.remove(world.identity(FIRST))
@@ -198,7 +198,7 @@ def test_a_pool_machine_reported_lost_is_kept_until_its_running_task_ends():
     assert FIRST not in world.states
 
 
-def test_a_pool_machine_whose_setup_files_a_task_changed_is_destroyed_before_that_task_is_retried():
+def test_a_task_that_modifies_the_setup_files_is_retried_only_after_its_pool_machine_is_destroyed():
     world = warm(sweep(2, 2, restart_on="new-machine"))
     world.exit("g-1")
     world.provider.script.destroy("g-0").fail(MachineSpoiled("it has changed lib/a.py"), times=2)
@@ -373,7 +373,7 @@ def test_a_drain_stops_a_service_only_after_the_pool_task_that_uses_its_address(
     assert not world.running
 
 
-def test_a_drain_stops_and_fetches_a_pool_task_before_destroying_its_machine():
+def test_a_drain_stops_a_pool_task_and_fetches_its_outputs_before_destroying_its_machine():
     world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
     world.provider.world.forget()
 
@@ -537,7 +537,9 @@ def test_a_new_reconciler_does_not_rerun_a_running_pool_task_that_is_missing_fro
         (sweep(2, 2, shape=msg.DesiredNodeShape("other")), True),
     ],
 )
-def test_no_task_starts_until_pool_machines_with_unknown_tasks_are_destroyed(then, has_notes):
+def test_after_a_takeover_tasks_wait_until_pool_machines_running_unidentified_tasks_are_destroyed(
+    then, has_notes
+):
     world = warm(sweep(2, 2))
     if not has_notes:
         world.provider.turns.clear()

@@ -152,7 +152,7 @@ def test_a_setup_command_never_reports_a_duration_and_reports_its_exit_code_only
         (DONE, ""),
     ],
 )
-def test_an_unfinished_job_reports_the_outputs_it_resumed_from_until_newer_outputs_are_fetched(
+def test_a_resumed_job_reports_its_previous_output_folder_until_new_outputs_are_fetched(
     life, outputs
 ):
     assert replace(life, resumes="/earlier").outputs == outputs

@@ -31,9 +31,7 @@ def starting(metadata):
 
 
 @pytest.mark.parametrize(("metadata", "first"), [({STARTS_ALONE: "true"}, "run"), ({}, "install")])
-def test_a_machine_that_starts_its_job_without_a_reconciler_gets_no_separate_start_call_for_setup(
-    metadata, first
-):
+def test_a_job_that_starts_straight_from_the_queue_has_no_separate_setup_step(metadata, first):
     _, start = starting(metadata)
 
     assert start.command.session.boot.start_swactor_command == first
@@ -62,7 +60,7 @@ def test_status_shows_no_deadline_for_a_queued_job_that_can_start_without_a_reco
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_a_job_that_can_start_without_a_reconciler_gets_its_host_and_address_from_its_startup_report(
+def test_a_job_that_starts_straight_from_the_queue_has_its_reported_host_and_address_recorded(
     is_early,
 ):
     cluster, start = starting({STARTS_ALONE: "true"})
@@ -78,7 +76,7 @@ def test_a_job_that_can_start_without_a_reconciler_gets_its_host_and_address_fro
     assert (host_of(node.record), node.life.host) == ("10.0.0.2", "n2")
 
 
-def test_a_session_report_does_not_change_the_endpoint_of_an_ordinary_machine():
+def test_an_address_reported_at_startup_is_ignored_unless_the_job_starts_straight_from_the_queue():
     cluster, start = starting({})
     cluster.succeed(start, BootstrapStarted(7))
 

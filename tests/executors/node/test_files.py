@@ -53,12 +53,16 @@ def test_only_symlinks_that_leave_the_code_folder_are_listed_as_outside(tmp_path
     assert copied_files.links_outside(app) == ["out"]
 
 
-def test_fingerprinting_a_missing_folder_points_to_the_copy_key(tmp_path):
+def test_hashing_a_missing_code_folder_raises_an_error_that_suggests_checking_the_copy_setting(
+    tmp_path,
+):
     with pytest.raises(ProviderError, match="check `copy`"):
         code.fingerprint(tmp_path / "none")
 
 
-def test_a_fetch_fails_if_its_files_are_removed_meanwhile(tmp_path):
+def test_fetching_outputs_fails_if_already_downloaded_files_are_deleted_before_it_finishes(
+    tmp_path,
+):
     work = write(tmp_path / "work", {"a": "1", "b": "2"})
 
     def bring(transfer):

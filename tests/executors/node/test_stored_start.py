@@ -20,14 +20,16 @@ def over_quota(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_a_stored_start_request_can_be_withdrawn_when_the_disk_quota_is_exceeded(over_quota):
+def test_a_command_queued_on_a_shared_disk_can_be_cancelled_even_if_the_disk_quota_is_exceeded(
+    over_quota,
+):
     found = stored_start.withdraw(str(over_quota), 1)
 
     assert (found["is_unused"], "quota" in found["fault"]) == (True, True)
     assert not (over_quota / stored_start.STORED).exists()
 
 
-def test_withdrawing_a_stored_start_request_too_late_reports_that_the_machine_has_already_taken_it(
+def test_cancelling_a_queued_command_reports_that_the_machine_has_already_picked_the_command_up(
     over_quota,
 ):
     (over_quota / stored_start.STORED).rename(over_quota / stored_start.TAKEN)

@@ -175,7 +175,7 @@ def test_removing_a_node_directory_keeps_the_unfetched_outputs_of_its_task(tmp_p
     assert files_in(kept)["model"] == "weights\n"
 
 
-def test_outputs_are_kept_in_a_single_folder_after_task_cleanup_fails(tmp_path):
+def test_a_tasks_outputs_are_saved_exactly_once_even_if_cleaning_its_work_folder_fails(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "echo weights >model; rm env/lib/a.py", outputs=["model"])
     with pytest.raises(OSError, match="has removed"):

@@ -36,7 +36,7 @@ def worker_of(heard, actor):
     return worker
 
 
-def test_executor_worker_runs_effects_and_ignores_other_messages():
+def test_an_executor_worker_runs_requested_provider_calls_and_ignores_other_messages():
     heard = Heard()
     worker = worker_of(heard, None)
     worker.handle("a word")
@@ -53,7 +53,7 @@ def test_an_executor_worker_that_raises_reports_its_death_and_stops_its_actor(er
     assert heard.asked == ["run op(1,1)", f"died: {type(error).__name__}: {error}", "stop"]
 
 
-def test_an_operation_is_reported_as_not_run_if_its_actor_is_killed_before_starting():
+def test_a_provider_call_is_reported_as_not_run_if_its_executor_is_killed_before_making_the_call():
     rig = Rig()
     rig.executors.submit(create(1))
     rig.spawner.kill(0)
@@ -104,7 +104,9 @@ def test_an_executor_actor_stops_without_a_result_if_its_only_operation_was_canc
     assert lines == []
 
 
-def test_a_stale_message_for_a_withdrawn_operation_does_not_start_the_next_operation(by_hand):
+def test_an_executor_worker_runs_nothing_when_it_receives_an_operation_that_was_already_withdrawn(
+    by_hand,
+):
     by_hand.executors.submit(create(1))
     withdraw(by_hand)
     by_hand.executors.submit(create(2))
@@ -142,7 +144,9 @@ def test_an_executor_actor_that_dies_during_startup_receives_no_operation(by_han
     assert (by_hand.actor.asked, by_hand.sequences) == ([], [1])
 
 
-def test_an_operation_submitted_during_actor_startup_goes_to_that_actor(by_hand):
+def test_an_operation_submitted_while_its_executor_is_still_starting_does_not_start_a_second_executor(
+    by_hand,
+):
     def replace(_died):
         withdraw(by_hand)
         by_hand.executors.submit(create(2))

@@ -70,7 +70,7 @@ def test_a_machine_created_before_create_raised_an_exception_is_adopted(attempt)
     assert attempt.story == ["create_lease", "find_lease"]
 
 
-def test_an_ambiguous_create_is_repeated_after_a_lookup_finds_no_machine(attempt):
+def test_a_create_call_with_an_unknown_outcome_is_repeated_after_a_lookup_finds_no_machine(attempt):
     attempt.script.create().fail(RuntimeError("no route"))
     assert attempt.asks(CREATE, CREATE, CREATE) == [AMBIGUOUS, ABSENT, FOUND]
     assert attempt.story == ["create_lease", "find_lease", "create_lease"]
@@ -96,7 +96,7 @@ def test_a_machine_that_lookups_do_not_find_counts_as_absent_a_fixed_time_after_
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_a_slow_lookup_started_right_after_a_failed_create_does_not_prove_that_the_machine_is_absent(
+def test_a_lookup_begun_too_soon_after_a_failed_create_cannot_rule_out_a_machine_even_if_it_ends_late(
     slow,
 ):
     slow.script.create().fail(RuntimeError())
@@ -150,7 +150,7 @@ def test_a_session_found_after_a_lost_start_reply_is_rejected_if_its_id_belongs_
     )
 
 
-def test_retrying_a_start_after_a_lost_reply_reports_that_the_session_has_already_ended(
+def test_retrying_a_nodes_start_call_after_a_lost_reply_reports_a_startup_that_ended_meanwhile(
     attempt,
 ):
     attempt.script.start().close_early()
@@ -176,7 +176,7 @@ def test_a_node_start_repeated_after_a_failure_gets_a_new_session_id(attempt):
     ids=["lease", "session"],
 )
 @pytest.mark.parametrize("error", [RuntimeError("reset"), SystemExit("killed")], ids=repr)
-def test_finding_nothing_after_a_crashed_provider_call_proves_absence_only_after_the_settle_time(
+def test_after_a_crashed_provider_call_an_empty_lookup_is_trusted_only_once_listings_had_time_to_update(
     slow, make, fail, adopt, unseen, absent, error
 ):
     if make is START:
@@ -233,7 +233,9 @@ def test_a_fatal_provider_error_ends_the_attempt_during_an_address_lookup_but_no
 # -- commands that succeed once -------------------------------------------------------------------
 
 
-def test_repeating_a_successful_command_does_not_call_the_provider_again(attempt):
+def test_repeating_a_successful_operation_such_as_a_destroy_does_not_call_the_provider_again(
+    attempt,
+):
     steps = CREATE, START, HAND_OVER, CANCEL, HAND_OVER, CANCEL, DESTROY, DESTROY
     done = BootstrapConvergenceAccepted(), CANCELLED
     assert attempt.asks(*steps) == [FOUND, STARTED, *done, *done, DESTROYED, DESTROYED]
@@ -270,7 +272,7 @@ def test_a_machine_recreated_after_a_destroy_gets_its_own_destroy_call_to_the_pr
     assert attempt.story == ["create_lease", "destroy_lease"] * 2
 
 
-def test_the_provider_is_still_called_for_a_machine_whose_destruction_is_unconfirmed(
+def test_cancel_and_destroy_requests_still_reach_the_provider_until_a_machine_is_confirmed_destroyed(
     attempt,
 ):
     attempt.script.destroy().unfinished()
@@ -311,7 +313,9 @@ NO_HOST = RuntimeError("no such host")
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_adopting_a_session_on_a_deleted_machine_reports_definite_absence(deleted, fails):
+def test_looking_for_a_started_command_on_a_deleted_machine_reports_that_the_command_does_not_exist(
+    deleted, fails
+):
     if fails:
         deleted.script.find_session().fail(NO_HOST)
     assert deleted.asks(ADOPT_SESSION) == [NO_SESSION]
@@ -343,7 +347,9 @@ def test_a_failed_find_lease_does_not_count_as_a_deleted_machine(slow):
     assert answers == [FOUND, AMBIGUOUS, UNSEEN_SESSION, DEFINITE]
 
 
-def test_adopting_a_session_does_not_call_find_lease_when_no_lease_is_known(attempt, slow):
+def test_looking_for_a_started_command_skips_the_machine_lookup_when_the_node_has_no_known_machine(
+    attempt, slow
+):
     attempt.script.find_session().fail(NO_HOST)
     assert attempt.asks(ADOPT_SESSION) == [DEFINITE]
     assert attempt.story == ["find_bootstrap"]
@@ -374,7 +380,9 @@ def test_the_machine_is_adopted_after_create_returns_a_malformed_result(attempt,
     assert attempt.asks(CREATE, CREATE) == [AMBIGUOUS, FOUND]
 
 
-def test_a_malformed_lookup_cancel_or_destroy_result_is_a_definite_failure(attempt):
+def test_a_malformed_reply_to_a_lookup_or_cancel_or_destroy_call_counts_as_a_definite_failure(
+    attempt,
+):
     for calls in (attempt.script.lookup, attempt.script.cancel, attempt.script.destroy):
         calls().answer("done")
     assert attempt.asks(CREATE, START, LOOK_UP, CANCEL, DESTROY)[2:] == [DEFINITE] * 3
@@ -400,20 +408,20 @@ UNSURE = Holding().making()
         (UNSURE.interrupted(T0), Holding(unresolved=True, call_ended_at=T0)),
     ],
 )
-def test_interrupting_an_unresolved_provider_call_again_does_not_change_its_recorded_end_time(
+def test_a_provider_call_that_is_interrupted_twice_keeps_the_time_of_the_first_interruption(
     before, after
 ):
     assert before.interrupted(LATER) == after
 
 
-def test_the_settle_time_counts_from_the_first_lookup_if_the_end_time_of_the_create_call_is_unknown():
+def test_the_wait_for_a_machine_to_appear_starts_at_the_first_lookup_if_its_create_time_is_unknown():
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive
     assert second.not_seen(T0 + settle, settle) == (Holding(), True)
 
 
-def test_finding_the_machine_of_an_interrupted_create_call_keeps_the_calls_recorded_end_time():
+def test_the_time_at_which_a_create_call_was_interrupted_is_remembered_after_its_machine_is_found():
     found = UNSURE.interrupted(T0).found("lease")
     assert found == Holding("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):

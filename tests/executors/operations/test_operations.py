@@ -98,7 +98,7 @@ def test_an_operation_can_be_withdrawn_only_before_starting(rig, way):
     assert [withdraw(operation) for operation in begun_or_unknown] == [False] * 3
 
 
-def test_effects_for_another_node_or_provider_are_refused(rig):
+def test_executors_refuse_a_provider_call_that_names_the_wrong_node_or_an_unknown_provider(rig):
     rig.run(create(1))
     assert refuses(rig, create(2, node="g-1"), "attempt 1 belongs to node g-0, not to g-1")
     assert refuses(rig, create(1, 2, provider="nebula"), "provider 'nebula' is not known")
@@ -106,7 +106,9 @@ def test_effects_for_another_node_or_provider_are_refused(rig):
     assert refuses(rig, other_node, "its command is for node g-1 of run 7")
 
 
-def test_submit_is_refused_when_no_thread_can_start_and_succeeds_on_retry(rig, monkeypatch):
+def test_a_provider_call_is_refused_when_no_thread_can_start_and_succeeds_when_resubmitted(
+    rig, monkeypatch
+):
     def no_thread(*_arguments):
         raise RuntimeError("can't start new thread")
 
@@ -116,7 +118,7 @@ def test_submit_is_refused_when_no_thread_can_start_and_succeeds_on_retry(rig, m
     assert rig.run(create(1)) == FOUND
 
 
-def test_executors_drop_a_retired_attempt_and_refuse_its_operations(rig):
+def test_executors_forget_a_nodes_ended_attempt_and_refuse_further_provider_calls_for_it(rig):
     rig.run(create(1))
     for attempt in (1, 2):  # The second was never seen.
         rig.executors.retire(attempt)
@@ -124,7 +126,7 @@ def test_executors_drop_a_retired_attempt_and_refuse_its_operations(rig):
     assert (rig.executors.attempts, rig.executors.recorded) == (0, 0)
 
 
-def test_a_retired_attempt_is_kept_until_its_running_operation_finishes(rig):
+def test_executors_remember_a_nodes_ended_attempt_until_its_running_provider_call_finishes(rig):
     kept = []
 
     def retire():
@@ -179,7 +181,7 @@ def test_a_machine_is_adopted_after_its_create_call_kills_the_executor_actor(rig
     assert rig.world.story() == ["create_lease", "find_lease"]
 
 
-def test_the_wait_for_a_possibly_created_machine_starts_when_the_actor_calling_create_dies():
+def test_after_a_create_call_crashes_the_time_allowed_for_its_machine_to_appear_counts_from_the_crash():
     rig = Rig(settle=10)
     rig.script.create().fail(SystemExit("killed"))
     rig.run(create(1))
@@ -187,7 +189,7 @@ def test_the_wait_for_a_possibly_created_machine_starts_when_the_actor_calling_c
     assert rig.run(create(2)) == LeaseAbsent(conclusive=True)
 
 
-def test_executors_drop_the_record_of_an_ended_attempt_whose_actor_dies_during_a_provider_call(rig):
+def test_an_ended_attempt_is_forgotten_even_if_its_executor_dies_during_a_provider_call(rig):
     def retire_and_die():
         rig.executors.retire(1)
         raise SystemExit("killed")
@@ -217,7 +219,7 @@ def context_of(rig):
     return rig.world.sessions[0].context
 
 
-def test_output_and_dropped_report_callbacks_receive_the_attempt_identity():
+def test_callbacks_for_valid_and_malformed_output_lines_are_told_which_node_and_attempt_sent_them():
     lines, dropped = [], []
     rig = Rig(output=lambda *line: lines.append(line), dropped=lambda *why: dropped.append(why))
     context = context_of(rig)
@@ -245,7 +247,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("why", ENDS)
-def test_queued_operations_do_not_run_once_their_attempt_is_retired_or_the_executors_are_closed(
+def test_queued_provider_calls_never_run_after_the_nodes_attempt_ends_or_the_executors_close(
     rig, why
 ):
     context = context_of(rig)

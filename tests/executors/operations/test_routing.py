@@ -34,20 +34,20 @@ def refusal(command, *kinds):
 
 
 @pytest.mark.parametrize("command", [CANCEL, HAND_OVER, START])
-def test_a_command_naming_no_provider_is_routed_to_the_only_provider(command):
+def test_an_operation_that_names_no_provider_is_routed_to_the_only_provider(command):
     only = provider("only")
     assert Routes([only]).of(effect(1, command)).provider is only
 
 
 @pytest.mark.parametrize("command", [CREATE, LOOK_UP, DESTROY])
-def test_a_command_is_routed_to_the_named_provider(command):
+def test_an_operation_is_routed_to_the_provider_that_it_names(command):
     named = provider("memory")
     route = Routes([provider("other"), named]).of(effect(1, command))
     assert (route.provider, route.kind, route.settle_time) == (named, "memory", timedelta(0))
 
 
 @pytest.mark.parametrize("kinds", [(), ("memory", "other"), ("a", "b", "c")])
-def test_a_command_naming_no_provider_is_refused_with_zero_or_several_providers(kinds):
+def test_an_operation_that_names_no_provider_is_refused_unless_exactly_one_provider_exists(kinds):
     assert refusal(CANCEL, *kinds) == (
         "op(1,1) of g-0: cancel_bootstrap names no provider, and no operation of its attempt has "
         "come before"
@@ -63,7 +63,7 @@ def test_routing_to_an_unknown_provider_fails_and_lists_the_known_providers(kind
 
 
 @pytest.mark.parametrize("made", [create(1), effect(1, START)])
-def test_a_command_for_another_run_is_refused_with_both_run_ids(made):
+def test_an_operation_meant_for_another_run_is_refused_with_an_error_that_names_both_runs(made):
     check_effect(made, RUN)
     with pytest.raises(SubmissionRefused) as refused:
         check_effect(made, 8)
@@ -72,12 +72,12 @@ def test_a_command_for_another_run_is_refused_with_both_run_ids(made):
     )
 
 
-def test_submitting_a_value_other_than_a_planned_effect_fails_and_names_its_type():
+def test_an_executor_refuses_a_value_that_is_not_an_operation_and_names_the_values_type():
     with pytest.raises(SubmissionRefused, match=r"^expected a PlannedEffect, found a str$"):
         check_effect("create", RUN)
 
 
-def test_routes_reject_two_providers_with_the_same_name():
+def test_the_provider_routing_table_rejects_two_providers_with_the_same_name():
     with pytest.raises(ValueError, match="two providers are called 'memory'"):
         Routes([provider(), provider()])
 
@@ -86,7 +86,9 @@ WRONG = {"kind": ("", None, 7), "settle_time": (timedelta(microseconds=-1), 3, N
 
 
 @pytest.mark.parametrize(("name", "value"), [(n, v) for n, wrong in WRONG.items() for v in wrong])
-def test_a_provider_without_a_usable_kind_or_settle_time_is_refused(name, value):
+def test_a_provider_with_an_invalid_attribute_is_refused_with_the_attributes_name_and_value(
+    name, value
+):
     with pytest.raises(ValueError, match=f": its {name} must be a") as refused:
         route_to(provider(**{name: value}))
     assert str(refused.value).endswith(f", found {value!r}")

@@ -52,7 +52,7 @@ def test_a_session_does_not_start_if_a_referenced_secret_is_unset(node):
     assert "env A = env:SURELY_NOT_SET" in refusal(node, A="env:SURELY_NOT_SET")
 
 
-def test_session_ticket_uses_the_swarm_address_and_token_from_the_shape(node):
+def test_a_starting_node_is_given_the_configured_address_and_token_for_joining_the_cluster(node):
     ticket = start(node, SwarmJoinSpec("10.0.0.1:99", "env:A_KEY", NODE)).ticket
     assert (ticket.address, ticket.token) == ("10.0.0.1:99", "the-secret")
 

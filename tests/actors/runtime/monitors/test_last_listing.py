@@ -153,7 +153,7 @@ def test_a_timed_out_drain_succeeds_if_its_last_machine_is_destroyed_during_the_
         cluster.drain(timeout=0)
 
 
-def test_a_late_reply_to_an_older_listing_does_not_clear_leftover_machines():
+def test_a_leftover_machine_is_still_reported_when_an_outdated_empty_machine_list_arrives_late():
     provider, answer, asking = MemoryProvider(), threading.Event(), []
     cluster = started(provider, count=0)
 

@@ -51,7 +51,7 @@ def test_a_machine_that_stays_absent_is_reported_missing_at_the_2nd_4th_and_8th_
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.disputed] == [3, 4, 5, 6, 7, 8, 9]
 
 
-def test_an_unowned_machine_is_reported_after_the_settle_time():
+def test_a_machine_that_belongs_to_no_node_causes_a_warning_only_after_a_grace_period():
     checking = Checking()
     _, lease_id = make(checking.provider, 3)
     assert checking.list(5) == [[], [], [], [lease_id], [lease_id]]
@@ -125,7 +125,9 @@ def test_closing_a_cluster_raises_drain_incomplete_when_a_listed_machine_belongs
 
 
 @pytest.mark.parametrize("looks_fail", [False, True], ids=["listing alone", "every question"])
-def test_repeated_empty_listings_destroy_no_node(looks_fail):
+def test_no_node_is_destroyed_when_the_provider_wrongly_keeps_returning_an_empty_machine_list(
+    looks_fail,
+):
     provider = MemoryProvider()
     with started(provider, count=6, lease_check=0.02) as cluster:
         before = provider.world.live
@@ -151,7 +153,7 @@ def test_repeated_empty_listings_destroy_no_node(looks_fail):
         assert provider.world.live == before
 
 
-def test_a_machine_that_is_really_gone_is_replaced_while_the_listing_is_empty():
+def test_only_the_machine_that_is_really_gone_is_replaced_when_the_provider_lists_no_machines():
     provider = MemoryProvider()
     with started(provider, count=6, lease_check=0.02) as cluster:
         before = provider.world.live

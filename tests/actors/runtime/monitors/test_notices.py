@@ -14,7 +14,7 @@ class Telling(MemoryProvider):
         self.notices = notices
 
 
-def test_status_shows_a_node_as_unreachable_instead_of_running_until_its_provider_clears_the_report():
+def test_status_shows_a_node_as_unreachable_only_while_its_provider_reports_it_unreachable():
     with started(provider := Telling(), count=2) as cluster:
         one, other = cluster.status().nodes
         wait = Wait("its host to answer", 600, unreachable=True)

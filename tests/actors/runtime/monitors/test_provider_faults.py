@@ -80,7 +80,7 @@ def test_a_node_given_another_nodes_machine_fails_without_destroying_the_machine
         assert identity("g-0", 1) in provider.world.live
 
 
-def test_a_machine_can_be_reused_after_its_previous_node_is_gone():
+def test_a_new_node_can_use_a_removed_nodes_machine_only_after_the_removal_has_finished():
     provider = OneHost()
     hang = provider.script.destroy("g-0").hang(limit=NEVER)
     with started(provider) as cluster, releasing(hang):
@@ -100,7 +100,7 @@ def test_machines_labelled_with_the_wrong_provider_name_cause_a_single_warning(k
     assert log == [f"WARNING {MISNAMED}"]
 
 
-def test_warnings_about_wrong_provider_names_are_capped_at_32():
+def test_machines_labelled_with_many_wrong_provider_names_cause_at_most_32_warnings():
     events = []
     faults = ProviderFaults(ManualClock(at(0)), events.append)
     for number in range(100):

@@ -126,7 +126,7 @@ JOB, GANG = Lifecycle(restart="never"), Lifecycle(together=True)
         (Lifecycle(), 0.0, False, None, False),
     ],
 )
-def test_a_job_on_a_free_machine_is_idle_if_it_neither_prints_nor_computes(
+def test_a_job_on_an_unpaid_machine_is_flagged_as_idle_if_it_prints_nothing_and_uses_no_cpu(
     meter, lifecycle, cores, prints, silent_for, is_idle
 ):
     meter.price("free")

@@ -60,7 +60,7 @@ def as_nobody():
 
 
 @pytest.mark.process
-def test_batch_entrypoint_runs_a_requested_command_with_its_own_environment_and_the_callers_streams(
+def test_a_command_sent_to_the_batch_entrypoint_gets_the_entrypoints_env_and_the_senders_stdio(
     stack, name
 ):
     first = first_process(stack, name)
@@ -150,9 +150,7 @@ def test_batch_entrypoint_exits_soon_after_the_node_supervisor_reports_the_machi
         ([b"r259200", b"k", b"i60", b"k"], 72 * 60),
     ],
 )
-def test_batch_entrypoint_sets_its_idle_timeout_from_the_messages_of_reconciler_and_node_supervisor(
-    stack, packets, minutes
-):
+def test_batch_entrypoint_adjusts_its_idle_timeout_as_its_clients_request(stack, packets, minutes):
     first = program.FirstProcess("waits", 900)
     stack.callback(first.listener.close)
 

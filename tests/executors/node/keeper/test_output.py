@@ -46,7 +46,7 @@ def test_an_output_line_without_a_newline_is_shown_after_a_second_and_shown_agai
     assert shown == ["Password: ", *more]
 
 
-def test_an_unfinished_output_line_withholds_the_prefix_of_a_secret():
+def test_a_partly_printed_secret_is_hidden_when_an_unfinished_output_line_is_shown():
     lines, shown = lines_of("s3cr3t")
     lines.feed(b"key: s3cr")
     a_second_passes(lines)

@@ -36,7 +36,9 @@ def held(tmp_path):
     return sorted(path.stat().st_size for path in tmp_path.glob("cache/*/*"))
 
 
-def test_upload_cache_evicts_other_trees_at_its_size_limit(tmp_path, monkeypatch):
+def test_a_full_upload_cache_evicts_earlier_uploads_to_make_room_for_a_new_upload(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(cache, "BYTES_MAX", 300_000)
     make(tmp_path, a=100_000, b=110_000, c=250_000)
     assert [bring(tmp_path, name, f"n{n}") for n, name in enumerate("abab")] == [1, 1, 0, 0]
@@ -80,7 +82,7 @@ def test_upload_cache_discards_files_from_before_a_reboot(tmp_path, monkeypatch)
     ("first", "second", "sent"),
     [("echo A", "echo A", 0), ("echo A", "echo B", 1), ("false", "false", 1), ("true", "true", 1)],
 )
-def test_upload_cache_without_proc_is_reused_only_if_sysctl_reports_the_same_boot(
+def test_upload_cache_on_macos_is_reused_only_if_sysctl_shows_that_the_machine_has_not_rebooted(
     tmp_path, monkeypatch, first, second, sent
 ):
     def bring_in_a_new_process(node, sysctl):
@@ -133,7 +135,9 @@ def test_cleanup_of_a_shared_disk_removes_only_the_code_of_runs_that_no_longer_n
 
 
 @pytest.mark.parametrize("is_link", [False, True])
-def test_code_that_a_queued_job_copies_late_does_not_replace_its_inputs(tmp_path, is_link):
+def test_a_jobs_input_files_are_not_overwritten_when_its_code_is_copied_in_after_them(
+    tmp_path, is_link
+):
     for name, text in {"code/train": "code", "old/t-0/m": "old", "in/outputs/t-0/m": "new"}.items():
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)

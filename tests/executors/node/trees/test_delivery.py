@@ -43,7 +43,9 @@ def test_delivery_skips_unchanged_files_and_restores_files_modified_by_the_node(
     assert [(tmp_path / "work" / name).read_text() for name in ("b", "own")] == ["code", "result"]
 
 
-def test_a_failed_delivery_records_no_delivered_version(tmp_path):
+def test_a_failed_copy_of_code_to_a_node_clears_the_record_of_which_code_version_the_node_has(
+    tmp_path,
+):
     (tmp_path / "from").mkdir()
     (tmp_path / "from/a").write_text("code")
     bring(tmp_path, "first")

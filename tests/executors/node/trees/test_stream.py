@@ -116,7 +116,7 @@ def test_tree_receiver_rejects_files_too_large_for_the_disk_before_the_transfer(
         [Entry("a", FILE, 1, key="../k")],
     ],
 )
-def test_a_tree_listing_with_unsafe_paths_links_or_modes_is_rejected(entries):
+def test_a_folder_transfer_rejects_unsafe_entries_such_as_absolute_paths_or_setuid_files(entries):
     with pytest.raises(BadStream):
         over_the_wire(entries)
 

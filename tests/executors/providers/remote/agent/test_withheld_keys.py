@@ -33,7 +33,9 @@ def test_upload_masks_the_account_key_in_every_file_and_keeps_other_content(
 
 
 @pytest.mark.parametrize("change", [Path.unlink, lambda file: file.write_text("none")])
-def test_a_file_that_changes_during_the_account_key_scan_is_scanned_again(tmp_path, change):
+def test_an_api_key_is_masked_in_the_next_upload_even_if_its_file_changed_during_the_previous_scan(
+    tmp_path, change
+):
     (file := tmp_path / "key").write_text(KEY)
     with closing(WithheldKeys(lambda: [KEY])) as withheld:
         tree = tree_in(tmp_path)[1]

@@ -54,7 +54,7 @@ def amend(cluster, **keys):
 
 
 @pytest.mark.parametrize("keys", [{}, {"count": 2, "together": True}])
-def test_restart_command_replaces_a_machine_that_can_never_start_but_keeps_a_queued_machine(
+def test_restarting_a_queued_job_replaces_its_machine_only_if_the_machine_can_never_start(
     pods, keys
 ):
     pods.batch.is_holding, count = True, keys.get("count", 1)
@@ -95,7 +95,9 @@ def test_a_job_that_failed_because_its_pod_was_deleted_can_be_restarted(pods):
         pytest.param({"outputs": None}, False, id="with new outputs"),
     ],
 )
-def test_a_running_pod_gets_a_changed_fetch_timeout(pods, delivered_timeouts, before, takes_over):
+def test_changing_the_fetch_timeout_takes_effect_on_a_pod_that_is_already_running(
+    pods, delivered_timeouts, before, takes_over
+):
     command, timeout = f"touch state; {WAITS}", timedelta(seconds=1.5)
     if takes_over:
         pods.leave(command, **before)
@@ -114,7 +116,7 @@ def test_a_running_pod_gets_a_changed_fetch_timeout(pods, delivered_timeouts, be
     assert pods.starts() == ["x"]
 
 
-def test_undeclared_files_are_rescued_after_a_running_jobs_outputs_are_reduced_to_its_summary_file(
+def test_a_running_job_edited_to_output_only_its_summary_file_still_has_its_other_files_saved(
     pods,
 ):
     command = f"touch state m model; {WAITS}"

@@ -67,7 +67,9 @@ def test_client_program_output_written_after_its_exit_is_still_captured(programs
 
 
 @pytest.mark.server
-def test_a_missing_client_program_is_a_definite_error_that_needs_user_action(programs):
+def test_running_a_scheduler_command_that_is_not_installed_raises_an_error_for_the_user_to_fix(
+    programs,
+):
     with pytest.raises(NotRun, match=r"`nothing` cannot be started.*: No such file") as raised:
         programs.run(["nothing"])
 
@@ -131,7 +133,9 @@ def works(programs):
 
 
 @pytest.mark.server
-def test_a_failed_login_names_its_phase_and_is_not_repeated_for_each_call(lab, monkeypatch):
+def test_a_failed_ssh_login_says_which_step_failed_and_is_not_retried_for_every_command(
+    lab, monkeypatch
+):
     tries, run = [], ssh.Dialer.run
     monkeypatch.setattr(ssh.Dialer, "run", lambda *one, **two: tries.append(1) or run(*one, **two))
     monkeypatch.setattr(login_host, "FIRST_PAUSE_S", 600)

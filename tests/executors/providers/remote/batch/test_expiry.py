@@ -42,7 +42,7 @@ def told(cluster, part):
     ("limit", "stop_time", "early"),
     [(60, 10, 20), (60, 300, 30), (HOUR, 10, 190), (48 * HOUR, 120, 1020)],
 )
-def test_the_stop_before_the_wall_time_leaves_time_to_exit_and_fetch_outputs(
+def test_a_job_is_stopped_early_enough_before_its_wall_time_to_exit_and_have_its_outputs_fetched(
     limit, stop_time, early
 ):
     assert Allocation(0, limit, stop_time).last_stop == limit - early
@@ -108,7 +108,7 @@ def test_a_job_fails_at_its_wall_time_if_it_saved_no_progress_or_its_restarts_ar
 
 
 @pytest.mark.process
-def test_restored_outputs_do_not_count_as_progress_at_the_next_wall_time(site):
+def test_a_resumed_job_fails_if_it_reaches_its_wall_time_again_without_writing_new_outputs(site):
     with site.running(f"test -f state || {SAVES}; {WAITS}") as cluster:
         for count, machine in enumerate(("m0", "m1"), 1):
             site.await_starts(count)
@@ -201,7 +201,7 @@ def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_machine_ends(sit
 
 
 @pytest.mark.process
-def test_reaching_the_wall_time_unattended_does_not_use_up_a_retry(site):
+def test_a_job_that_reaches_its_wall_time_while_no_reconciler_runs_does_not_use_up_a_retry(site):
     site.batch.time_left = HOUR
     with site.running(TRAINS) as cluster:
         site.await_starts(1)

@@ -38,14 +38,14 @@ def events_until(cluster, kind):
     ("unattended", "poll_interval", "seconds"),
     [(0, 0, 300), (600, 0, 600), (72 * HOUR, 0, 900), (72 * HOUR, 600, 1500)],
 )
-def test_a_scheduler_machine_that_runs_nothing_times_out_in_minutes_despite_a_long_unattended_setting(
+def test_an_unused_slurm_job_or_pod_ends_within_minutes_even_if_the_unattended_timeout_is_long(
     unattended, poll_interval, seconds
 ):
     assert words.unused_timeout(unattended, poll_interval) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "its command's end: {", "its command's end: [1]\n"])
-def test_a_truncated_or_malformed_termination_message_yields_no_command_result(text):
+def test_no_command_result_is_read_from_a_pods_truncated_or_malformed_termination_message(text):
     assert (words.end_in(text), words.for_people(text)) == (None, "")
 
 

@@ -205,7 +205,7 @@ def test_a_long_poll_interval_is_respected_and_does_not_delay_shutdown(tmp_path)
     assert (cluster.possibly_left(), events(cluster, EventKind.WARNING)) == ((), [])
 
 
-def test_gc_lists_the_scheduler_only_once_under_a_long_poll_interval(tmp_path):
+def test_cleaning_up_a_leftover_job_asks_the_scheduler_for_its_job_list_only_once(tmp_path):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S, is_full=True)
     scheduler.create("a", MachinesProvider(scheduler)._ownership.tags(attempt(0)), None)
     with providing(scheduler) as provider:
@@ -270,7 +270,7 @@ class TestLaws(ProviderLaws):
 
 
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_outside_cancellation_of_the_only_queued_machine_is_reported_with_its_cause(
+def test_a_node_fails_with_the_reason_when_someone_else_cancels_its_queued_scheduler_job(
     tmp_path, hasty, is_listed
 ):
     scheduler = Scheduler(tmp_path, is_full=True)

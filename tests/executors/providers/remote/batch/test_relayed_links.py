@@ -117,7 +117,9 @@ def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(hel
 
 
 @pytest.mark.server
-def test_relayed_nodes_and_their_downloads_share_two_ssh_logins(held, tmp_path):
+def test_three_nodes_behind_a_login_host_need_only_two_ssh_logins_to_run_and_fetch_their_outputs(
+    held, tmp_path
+):
     lab = held.enter_context(Lab(tmp_path / "lab", f"{QUICK}\nMaxSessions 1"))
     host, held.login = lab.host(), SshAddress("h0")
     job = Lifecycle("never", outputs=("model",), outputs_to=str(tmp_path / "results"))

@@ -67,7 +67,7 @@ def test_rental_requests_are_spaced_to_match_the_clouds_rate_limit_so_that_all_a
     assert cloud.refusals == 0
 
 
-def test_startup_fails_only_when_all_rented_machines_are_unable_to_start(monkeypatch):
+def test_a_run_is_given_up_at_startup_only_when_none_of_its_rented_machines_can_start(monkeypatch):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
     monkeypatch.setattr(provisioning_errors, "LOOK_S", 0)
     monkeypatch.setattr(listing, "AGE_S", 0.05)
@@ -88,7 +88,7 @@ def test_startup_fails_only_when_all_rented_machines_are_unable_to_start(monkeyp
         assert "its machine cannot start: no such image" in str(refusal_after("m1", 2))
 
 
-def test_rate_limited_pending_rentals_are_not_ordered_after_a_drain():
+def test_a_drain_cancels_rental_requests_that_are_still_waiting_for_the_rate_limit():
     cloud = Seller(create=NEVER_S)
     cloud.boots = True
 
@@ -219,7 +219,7 @@ def test_a_sold_out_or_throttled_rental_is_retried_without_a_node_failure(refusa
     assert cloud.orders == ["o1" if isinstance(refusal, OfferGone) else "o0"]
 
 
-def test_an_ambiguous_rental_is_not_repeated_and_its_offer_is_not_reused():
+def test_a_rental_request_with_an_unknown_outcome_is_not_repeated_and_its_offer_is_not_reused():
     cloud = Seller()
     cloud.settle_time, cloud.is_blind = 60, True
     cloud.rent = lambda order: [Seller.rent(cloud, order), 1 / 0]
@@ -284,7 +284,9 @@ def test_the_next_rental_avoids_a_failed_host_except_after_a_normal_spot_preempt
     assert cloud.orders == ["o0", following]
 
 
-def test_max_price_rejects_costlier_plug_in_offers_until_raised(paused_clock):
+def test_an_offer_above_the_maximum_price_is_rented_only_after_the_user_raises_that_maximum(
+    paused_clock,
+):
     with providing(Seller()) as provider:
         with pytest.raises(ProviderError, match=r"the cheapest costs \$0.10") as raised:
             provider.prepare_lease(attempt(0), spec(max_price="0.05"), math.inf)
@@ -293,7 +295,7 @@ def test_max_price_rejects_costlier_plug_in_offers_until_raised(paused_clock):
         assert rent(provider, 0, max_price="0.1").provider_metadata[PRICE] == "0.1"
 
 
-def test_an_unknown_price_is_refused_under_a_budget(paused_clock):
+def test_an_offer_without_a_price_is_refused_when_the_run_has_a_budget(paused_clock):
     cloud, told = Seller(), Told(limited=True)
     cloud.stock = [Offer("o", None)]
     with providing(cloud, told) as provider:

@@ -98,7 +98,7 @@ def test_a_machine_holding_unfetched_outputs_shuts_down_early_only_if_it_can_pow
     assert (end_after(300), end_after(None)) == (300, HOUR)
 
 
-def test_a_shutdown_timer_extension_that_requires_an_upper_bound_is_ignored_when_none_is_set(
+def test_a_request_to_postpone_shutdown_within_the_time_limit_is_ignored_if_no_limit_is_set(
     tmp_path, monkeypatch
 ):
     (orders := tmp_path / "orders").touch()
@@ -113,7 +113,7 @@ def test_a_shutdown_timer_extension_that_requires_an_upper_bound_is_ignored_when
 
 @pytest.mark.server
 @pytest.mark.parametrize("is_owed", [True, False])
-def test_timer_stops_a_machine_with_an_unfetched_result_and_otherwise_destroys_the_machine(
+def test_the_shutdown_timer_powers_off_a_machine_with_unfetched_results_instead_of_destroying_it(
     rack, is_owed
 ):
     ends = {"self_stop": "echo stop >~/end; poweroff", "login": 60, "most": HOUR, "least": 0}
@@ -134,14 +134,14 @@ def test_timer_stops_a_machine_with_an_unfetched_result_and_otherwise_destroys_t
     ("date", "expected"), [(10**6, HOUR), (600, 600), (-HOUR, 60)],
     ids=["no budget", "a near end of the budget", "an image that took an hour"],
 )  # fmt: skip
-def test_first_boot_clamps_the_shutdown_deadline_between_its_minimum_and_maximum(
+def test_a_rented_machines_first_shutdown_deadline_is_clamped_to_the_allowed_range(
     rack, date, expected
 ):
     assert left(rack.boot(script(date=date))) == about(expected)
 
 
 @pytest.mark.server
-def test_timer_script_detaches_from_its_output_and_starts_a_single_timer_if_run_twice(rack):
+def test_running_the_shutdown_timer_script_twice_starts_only_one_timer_and_does_not_block(rack):
     box = rack.boot(env={"SCRIPT": script()}, script='echo "$SCRIPT" >~/start')
     until(lambda: box.run("cat ~/start", check=False), "it is written")
 
@@ -190,7 +190,7 @@ def test_shutdown_timer_restores_a_corrupt_or_deleted_control_file(rack):
 
 
 @pytest.mark.server
-def test_timer_retries_a_failed_self_destruct_on_a_full_disk_under_each_shell(rack):
+def test_the_shutdown_timer_retries_destroying_its_machine_in_every_shell_even_on_a_full_disk(rack):
     # The command fails, has quotes, and needs the script's environment.
     command = """[ "$KEY" = 'a b' ] && echo >>/run/tries; false"""
     start = f"cat /dev/zero >~/all; {script(command, most=1, least=1)}"

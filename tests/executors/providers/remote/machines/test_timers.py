@@ -107,7 +107,7 @@ class Stopping(Cloud):
     ],
     ids=["a time limit", "only a budget", "spot", "no self_stop"],
 )
-def test_the_machine_of_an_unattended_job_keeps_its_disk_only_if_it_can_power_itself_off(
+def test_a_machines_disk_is_kept_after_its_job_ends_unattended_only_if_it_can_power_itself_off(
     machines, keys, lasts, keeps_disk, after
 ):
     spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
@@ -132,7 +132,7 @@ def test_renting_for_a_job_that_may_finish_unattended_requires_a_time_limit_or_a
     [([None], HOUR + 1 + 300, 300), ([100.5], 100, 100), ([None, 0], 59, 59), ([2.5, 0], 2, 2)],
     ids=["no budget", "a small one", "one that is spent without notice", "one that runs out"],
 )
-def test_the_initial_shutdown_deadline_fits_the_remaining_budget(
+def test_a_newly_rented_machine_is_set_to_shut_down_before_the_budget_runs_out(
     paused_clock, budgets, most, least
 ):
     settings = link.Settings("python3", None, None, 120, HOUR, ())
@@ -147,7 +147,9 @@ def test_the_initial_shutdown_deadline_fits_the_remaining_budget(
 
 
 @pytest.mark.server
-def test_timer_renewal_works_on_a_full_disk_until_the_reconciler_is_killed(cloud, start, tmp_path):
+def test_a_machine_with_a_full_disk_destroys_itself_only_after_its_reconciler_is_killed(
+    cloud, start, tmp_path
+):
     cluster = start(shape(), unattended=HOUR)
     cluster.wait_converged(DEADLINE_S)
     (box,) = cloud.boxes

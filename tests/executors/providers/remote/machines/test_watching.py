@@ -120,7 +120,9 @@ def test_machines_that_boot_together_get_their_addresses_together(paused_clock):
         assert cloud.calls["address"] == 40
 
 
-def test_find_lease_does_not_rely_on_a_listing_that_began_before_the_call(paused_clock):
+def test_looking_up_a_machine_waits_for_a_fresh_machine_list_instead_of_one_requested_earlier(
+    paused_clock,
+):
     cloud, entered, goes_on = Cloud(), threading.Event(), threading.Event()
     with providing(cloud) as other, providing(cloud) as provider:
 
@@ -144,7 +146,9 @@ def test_find_lease_does_not_rely_on_a_listing_that_began_before_the_call(paused
 
 
 @pytest.mark.parametrize("kind", [Cloud, Seller])
-def test_a_hanging_listing_blocks_neither_endpoint_lookup_nor_destroy(kind, monkeypatch):
+def test_a_hanging_call_to_list_machines_blocks_neither_an_address_lookup_nor_destroying_a_machine(
+    kind, monkeypatch
+):
     monkeypatch.setattr(listing, "SOON_S", 0.05)
     cloud, ends = kind(), threading.Event()
     cloud.boots, cloud.settle_time = True, 60
@@ -231,7 +235,7 @@ def test_a_login_refused_only_during_boot_does_not_replace_the_machine(tmp_path)
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_listed", [True, False])
-def test_a_dropped_connection_triggers_a_listing_that_explains_the_machines_loss(
+def test_the_provider_is_asked_why_a_machine_was_lost_as_soon_as_its_connection_drops(
     tmp_path, is_listed
 ):
     cloud = Cuttable(tmp_path)
@@ -326,7 +330,7 @@ def test_a_job_that_ends_while_its_machine_is_offline_succeeds_when_the_machine_
 @pytest.mark.parametrize(
     "terms", [{"price": 1.0}, {"price": 0.0, "gang": 2}, {"price": 0.0, "kept": 1000}], ids=str
 )
-def test_an_offline_machine_that_cannot_be_kept_for_its_outputs_is_destroyed_after_a_timeout(
+def test_an_offline_machine_is_destroyed_once_the_time_allowed_for_it_to_return_has_passed(
     clock, tmp_path, hasty, terms
 ):
     with offline_job(tmp_path, **terms) as (cloud, _):
@@ -340,7 +344,7 @@ def test_an_offline_machine_that_cannot_be_kept_for_its_outputs_is_destroyed_aft
 
 
 @pytest.mark.process
-def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(
+def test_a_powered_off_machine_that_cannot_be_restarted_is_kept_until_the_fetch_timeout_expires(
     monkeypatch, tmp_path, hasty
 ):
     cloud, clock = Cuttable(tmp_path), SteppedClock()
@@ -362,7 +366,9 @@ def test_a_stopped_machine_that_cannot_be_started_is_kept_for_fetch_timeout(
 
 
 @pytest.mark.process
-def test_losing_all_machines_at_once_replaces_them_without_waiting_for_the_lease_check(tmp_path):
+def test_machines_that_all_vanish_at_once_are_replaced_without_waiting_for_the_next_periodic_check(
+    tmp_path,
+):
     cloud = Cuttable(tmp_path)
     with running(cloud, workers(3), lease_check=600) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -376,7 +382,7 @@ def test_losing_all_machines_at_once_replaces_them_without_waiting_for_the_lease
 
 
 @pytest.mark.process
-def test_an_empty_listing_replaces_no_disconnected_machine_while_another_is_reachable(
+def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_still_reachable(
     tmp_path, hasty
 ):
     cloud = Cuttable(tmp_path)
@@ -394,7 +400,7 @@ def test_an_empty_listing_replaces_no_disconnected_machine_while_another_is_reac
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
-def test_if_all_booting_machines_vanish_from_the_listing_only_the_first_counts_as_gone(
+def test_only_one_booting_machine_is_treated_as_gone_if_the_provider_suddenly_lists_no_machines(
     paused_clock, monkeypatch
 ):
     monkeypatch.setattr(listing, "AGE_S", 0)
@@ -419,7 +425,7 @@ def test_if_all_booting_machines_vanish_from_the_listing_only_the_first_counts_a
 
 
 @pytest.mark.process
-def test_machines_lost_while_unattended_are_all_replaced_within_a_single_settle_time(
+def test_a_new_reconciler_replaces_all_vanished_machines_after_a_single_shared_grace_period(
     clock, monkeypatch, tmp_path
 ):
     cloud, store = Cuttable(tmp_path), tmp_path / "store.json"
@@ -444,7 +450,7 @@ def test_machines_lost_while_unattended_are_all_replaced_within_a_single_settle_
         cluster.wait_converged(DEADLINE_S)
 
 
-def test_if_all_nodes_vanish_from_the_listing_only_a_single_node_is_replaced_at_a_time():
+def test_nodes_are_replaced_one_at_a_time_if_the_provider_suddenly_lists_none_of_their_machines():
     missing, nodes = MissingLeases(timedelta(0)), [attempt(n) for n in range(20)]
 
     def told(second, known, listed=()):

@@ -154,7 +154,7 @@ def test_the_trust_first_key_setting_returns_the_host_key_without_changing_known
 
 
 @pytest.mark.server
-def test_a_cluster_does_not_start_on_a_revoked_host(site, start):
+def test_a_cluster_does_not_start_on_a_host_whose_ssh_host_key_is_revoked(site, start):
     config = configured(site, "RevokedHostKeys {}/list", KNOWN)
 
     with pytest.raises(
