@@ -1,6 +1,6 @@
 """A night with `unattended = "finish"` at both clouds' stand-ins, through the command line.
 
-With `lost_after = "2s"` a machine stops 5 s after its job, in place of five minutes.
+The machines' shutdown timers fire only when a test advances them.
 """
 
 import json
@@ -9,13 +9,18 @@ import re
 import signal
 import time
 from contextlib import contextmanager, suppress
+from datetime import datetime
 
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.node.keeper import timer
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
+from cluster_reconciler.executors.providers.remote.machines.timers import RELEASE_S
+from cluster_reconciler.executors.providers.remote.transport.channel import PING_S, PINGS_MAX
+from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.ec2_kit import project_at_ec2
-from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers
+from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers, seconds_left
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
@@ -24,12 +29,16 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 ON_VAST = pytest.mark.parametrize("cloud", ["vast", *proofs("ec2")], indirect=True)
 ON_EC2 = pytest.mark.parametrize("cloud", ["ec2", *proofs("vast")], indirect=True)
 """Both clouds run the same timer, so CI checks most cases on one, and the other is a proof."""
-STATED_S = 5
+STATED_S = 300
+"""The seconds for which a machine stays on after its job."""
+STOP_S = 120
+SOON_LOST = "lost_after = '2s'"
+"""The provider's setting for tests in which a machine must be kept although that time has passed."""
 BUDGET = "budget = { total = 5.00 }"
 JOB = (
     "command = '''trap 'echo saved >>model; exit 1' TERM; echo ran >>model; echo began\n"
     "until test -s /run/code; do sleep 0.1; done; echo ended; exit $(cat /run/code)'''\n"
-    "stop_time = '2s'\n"
+    f"stop_time = {STOP_S}\n"
 )
 SECOND = "test $CLUSTER_RECONCILER_INDEX = 1 && exit; until"
 OUTPUTS = "outputs = ['model']\n"
@@ -39,9 +48,13 @@ RETRIES = f"restart = 'on-failure'\n{OUTPUTS}"
 class Vast:
     def __init__(self, project):
         self.project, self.fake = project, project.fake
+        self._settings = ""
+
+    def configure(self, line):
+        self._settings += f"\n{line}"
 
     def write(self, top, keys):
-        self.project.write(f"image = 'pytorch/pytorch'\n{keys}", top, "lost_after = '2s'")
+        self.project.write(f"image = 'pytorch/pytorch'\n{keys}", top, self._settings)
 
     def machines(self):
         return [*self.fake.rentals.values()]
@@ -66,7 +79,9 @@ class Vast:
 class Ec2:
     def __init__(self, project):
         self.project, self.fake = project, project.cloud
-        project.settings += "\nlost_after = '2s'"
+
+    def configure(self, line):
+        self.project.settings += f"\n{line}"
 
     def write(self, top, keys):
         self.project.write(f"name = 'train'\n{top}\n[groups.worker]\n{keys}")
@@ -94,18 +109,23 @@ class Ec2:
 def cloud(request, tmp_path):
     if request.param == "ec2":
         with project_at_ec2(tmp_path) as project:
+            project.cloud.rack.pauses_uptime = True
             yield Ec2(project)
             end_reconciler(project)
     else:
         with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
+            project.fake.rack.pauses_uptime = True
             yield Vast(project)
             end_reconciler(project)
 
 
 @pytest.fixture
-def paused_timers(cloud):
-    """Let the machines' shutdown timers fire only when the test advances them."""
-    cloud.fake.rack.pauses_uptime = True
+def clock(cloud, tmp_path, monkeypatch):
+    """The clock of the reconciler, the machines and the ledger.  A cent lasts for `CENT_S`."""
+    clock = CloudClock(tmp_path / "clock", cloud.fake, monkeypatch)
+    monkeypatch.setitem(getattr(cloud.project, "env", os.environ), "PYTHONPATH", str(clock.folder))
+    cloud.set_price(PRICE)
+    return clock
 
 
 def end_reconciler(project):
@@ -130,13 +150,16 @@ def leave(cloud, how):
         cloud.project.process.wait()
 
 
-def end_and_stop(cloud, box, code=0):
+def await_job_end(box):
+    search = f"""grep -rhs '"cause"' --include {LIFE_FILE} ~ /home"""
+    until(lambda: box.run(search, check=False), "the keeper records the job's end")
+
+
+def end_and_stop(cloud, box, code=0, clock=None):
     """Let the job exit with `code`, and wait until its machine has stopped itself."""
     box.run(f"echo {code} >/run/code")
-    if box.paused_uptime is None:
-        until(cloud.is_stopped, "the machine stops")
-    else:
-        expire_timers([box], cloud.is_stopped, within=STATED_S)
+    await_job_end(box)
+    expire_timers([box], cloud.is_stopped, within=STATED_S, clock=clock)
 
 
 def morning(cloud, how):
@@ -175,10 +198,9 @@ def slow_link(box):
     ],
     indirect=["cloud"],
 )
-@pytest.mark.usefixtures("paused_timers")
 def test_an_unattended_job_runs_once_and_its_result_is_fetched_from_the_stopped_machine(cloud, how):
     box = start(cloud)
-    assert "5s later its machine stops, and keeps the results" in cloud.project.said()
+    assert "5m later its machine stops, and keeps the results" in cloud.project.said()
     leave(cloud, "frozen" if how == "frozen" else "killed")
 
     end_and_stop(cloud, box)
@@ -200,7 +222,6 @@ def freeze_keeper(box):
 
 
 @ON_VAST
-@pytest.mark.usefixtures("paused_timers")
 def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}")
     leave(cloud, "killed")
@@ -217,7 +238,6 @@ def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
 
 
 @ON_EC2
-@pytest.mark.usefixtures("paused_timers")
 def test_a_machine_with_a_frozen_keeper_stops_at_the_jobs_time_limit(cloud):
     began_at = time.time()
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}time_limit = '{NEVER_S:g}s'")
@@ -230,22 +250,20 @@ def test_a_machine_with_a_frozen_keeper_stops_at_the_jobs_time_limit(cloud):
     await_timer_check(box)
     assert box.is_on and not cloud.stops()
 
-    box.advance(used_s + 2 * STATED_S)
+    box.advance(used_s + STOP_S + 8)
     until(cloud.is_stopped, "the time limit is reached")
 
 
 @ON_VAST
-def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cloud):
-    cloud.set_price(36.0)  # A cent a second.
+def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cloud, clock):
     box, project = start(cloud), cloud.project
     leave(cloud, "killed")
-    left_at = time.time()
-    until(lambda: time.time() > left_at + 3 * STATED_S, "the job outlasts its timer")
-    end_and_stop(cloud, box)
+    clock.advance_with_renewals(box, 15 * CENT_S)
+    end_and_stop(cloud, box, clock=clock)
 
     shown = [project.run(verb)[1] for verb in ("ps", "status")]
     project.run("gc", "cluster.toml", "--yes")
-    until(lambda: time.time() > cloud.stops()[0] + 30, "the night is over")
+    clock.advance(30 * CENT_S)
     code, said = project.run("up")
 
     assert all(re.search(r"its disk costs \$0\.\d+ a day", " ".join(x.split())) for x in shown)
@@ -259,15 +277,13 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
     ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
 )
 def test_time_that_a_machine_spends_powered_off_does_not_use_up_the_budget_of_a_queued_job(
-    cloud, how
+    cloud, clock, how
 ):
-    cloud.set_price(36.0)
-    top = "budget = { total = 0.80, margin = '5s' }"
+    top = f"budget = {{ total = 0.80, margin = {5 * CENT_S} }}"
     box = start(cloud, f"{RETRIES}count = 2\nparallel = 1", top, JOB.replace("until", SECOND))
     leave(cloud, "frozen" if how == "frozen" else "killed")
-    left_at = time.time()
-    end_and_stop(cloud, box)
-    until(lambda: time.time() > left_at + 85, "the total would be spent")
+    end_and_stop(cloud, box, clock=clock)
+    clock.advance(85 * CENT_S)  # A running machine would have spent the total.
 
     code, said = morning(cloud, how)
 
@@ -277,9 +293,11 @@ def test_time_that_a_machine_spends_powered_off_does_not_use_up_the_budget_of_a_
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("is_away", [*proofs(False), True], ids=["watched", "takeover"])
-@pytest.mark.usefixtures("paused_timers")
 def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is_away):
-    box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
+    cloud.configure(SOON_LOST)
+    # `down` waits out `stop_time` for an offline machine, and this job is never asked to stop.
+    job = JOB.replace(f"stop_time = {STOP_S}", "stop_time = 2")
+    box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'", job=job), cloud.project
     (rental,) = cloud.machines()
     if is_away:
         leave(cloud, "killed")
@@ -302,7 +320,6 @@ def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is
 
 @pytest.mark.parametrize("cloud", ["ec2"], indirect=True)
 @pytest.mark.parametrize("top", [*proofs(""), "unattended = 'finish'"], ids=["default", "finish"])
-@pytest.mark.usefixtures("paused_timers")
 def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
     cloud.fake.allowed.discard("ec2:StopInstances")
     cloud.write(f"{top}\n{BUDGET}", f"command = 'echo ran >model'\n{RETRIES}")
@@ -314,7 +331,6 @@ def test_a_job_runs_without_the_iam_permission_to_stop_instances(cloud, top):
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-@pytest.mark.usefixtures("paused_timers")
 def test_apply_command_refuses_to_remove_the_only_cost_limit_of_an_unattended_job(cloud):
     box, project = start(cloud), cloud.project
     cloud.write("unattended = 'finish'", JOB + RETRIES)
@@ -329,7 +345,6 @@ def test_apply_command_refuses_to_remove_the_only_cost_limit_of_an_unattended_jo
 
 @ON_EC2
 @pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
-@pytest.mark.usefixtures("paused_timers")
 def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outputs):
     box = start(cloud, f"restart = 'never'\ntime_limit = '1h'\n{outputs}", top="")
     leave(cloud, "killed")
@@ -343,12 +358,15 @@ def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outp
 
 
 @ON_EC2
-def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cloud):
-    cloud.set_price(36.0)
-    start(cloud, top="budget = { total = 0.30 }")
+def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cloud, clock):
+    box = start(cloud, top="budget = { total = 0.30 }")
     leave(cloud, "killed")
+    paid_s = int(box.read(timer.ORDERS).split()[1]) - box.paused_uptime
+    assert 27 * CENT_S < paid_s <= 30 * CENT_S
 
-    until(cloud.is_stopped, "the machine stops")
+    clock.advance_with_renewals(box, paid_s - STOP_S)
+    await_job_end(box)
+    expire_timers([box], cloud.is_stopped, within=STOP_S, clock=clock)
     assert cloud.cost() < 0.30 + 0.03
     code, said = cloud.project.run("up")
 
@@ -358,8 +376,8 @@ def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cl
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("cause", ["taken", *proofs("broken")])
-@pytest.mark.usefixtures("paused_timers")
 def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(cloud, cause):
+    cloud.configure(SOON_LOST)
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
     leave(cloud, "killed")
@@ -383,7 +401,6 @@ def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(clou
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
-@pytest.mark.usefixtures("paused_timers")
 def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, outputs):
     box = start(cloud, f"restart = 'on-failure'\n{outputs}")
     leave(cloud, "killed")
@@ -397,6 +414,7 @@ def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, o
 
 LARGE_JOB = JOB.replace("trap", "head -c 60000000 /dev/urandom >weights; trap")
 LARGE_OUTPUTS = "restart = 'on-failure'\noutputs = ['model', 'weights']\n"
+PATIENT_FETCH = f"{LARGE_OUTPUTS}fetch_timeout = '24h'"
 
 
 def arrived(cloud):
@@ -405,17 +423,24 @@ def arrived(cloud):
     return sum(one.stat().st_blocks * 512 for one in files if one.is_file())
 
 
+def await_fetch(cloud):
+    cloud.project.until(lambda: arrived(cloud) > 10**6, "the fetch has begun")
+
+
 @ON_VAST
-def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies(cloud):
-    box, project = start(cloud, LARGE_OUTPUTS, job=LARGE_JOB), cloud.project
+def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies(cloud, clock):
+    clock.stay_awake()
+    box, project = start(cloud, PATIENT_FETCH, f"{BUDGET}\n{PATIENT}", LARGE_JOB), cloud.project
     leave(cloud, "killed")
     with slow_link(box):
-        end_and_stop(cloud, box)
+        end_and_stop(cloud, box, clock=clock)
         project.up()
-        project.until(lambda: arrived(cloud) > 2 * STATED_S * 10**6, "the fetch outlasts the timer")
+        await_fetch(cloud)
+        clock.advance_with_renewals(box, 2 * STATED_S)
+        await_timer_check(box)
         assert len(cloud.stops()) == 1
         leave(cloud, "killed")
-        until(cloud.is_stopped, "the machine stops again")
+        expire_timers([box], cloud.is_stopped, within=STATED_S, clock=clock)
 
     code, said = project.run("up")
 
@@ -425,20 +450,21 @@ def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_timeout(cloud):
+def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_timeout(cloud, clock):
     project = cloud.project
-    top = "unattended = '1h'\nretry.operation_timeout = '15s'"
-    cloud.write(top, f"{LARGE_JOB}{LARGE_OUTPUTS}fetch_timeout = '20s'")
+    top = "unattended = '1h'\nretry.operation_timeout = '15m'"
+    cloud.write(top, f"{LARGE_JOB}{LARGE_OUTPUTS}fetch_timeout = '20m'")
     project.up()
     project.until(lambda: "| began" in project.said(), "the job runs")
     box = cloud.machines()[0].box
 
     with slow_link(box):
         box.run("echo 0 >/run/code")
-        project.until(lambda: arrived(cloud) > 10**6, "the fetch has begun")
+        await_fetch(cloud)
         leave(cloud, "frozen")
         frozen_at = time.time()
-        until(lambda: time.time() > frozen_at + 30, "fetch_timeout is over")
+        clock.advance(30 * 60)
+        until(lambda: time.time() > frozen_at + PING_S * (PINGS_MAX + 1), "the pings time out")
     code, said = morning(cloud, "frozen")
 
     assert code == 0, said
@@ -447,13 +473,17 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 @ON_VAST
 def test_down_command_fetches_outputs_from_a_machine_powered_off_mid_download_by_the_budget_limit(
-    cloud,
+    cloud, clock
 ):
-    cloud.set_price(36.0)
-    top = "budget = { total = 0.30, margin = '10s' }"
-    box, project = start(cloud, LARGE_OUTPUTS, top, LARGE_JOB), cloud.project
+    clock.stay_awake()
+    top = f"budget = {{ total = 0.30, margin = {10 * CENT_S} }}\n{PATIENT}"
+    box, project = start(cloud, PATIENT_FETCH, top, LARGE_JOB), cloud.project
 
     with slow_link(box):
+        clock.advance_with_renewals(box, 20 * CENT_S)
+        await_fetch(cloud)
+        # The reconciler acts only seconds before the machine's own timer would.
+        clock.advance(10 * CENT_S, machines=False)
         project.until(lambda: "budget.total is reached" in project.said(), "the fetch is paused")
         until(cloud.is_stopped, "the machine stops")
         assert cloud.cost() < 0.30 + 0.05
@@ -465,13 +495,17 @@ def test_down_command_fetches_outputs_from_a_machine_powered_off_mid_download_by
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(cloud):
-    cloud.set_price(36.0)
-    cloud.write("budget = { total = 0.25, margin = '10s' }", LARGE_JOB + LARGE_OUTPUTS)
+def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(cloud, clock):
+    clock.stay_awake()
+    top = f"budget = {{ total = 0.25, margin = {10 * CENT_S} }}\n{PATIENT}"
+    cloud.write(top, LARGE_JOB + PATIENT_FETCH)
     cloud.project.up()
     cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
 
-    with slow_link(cloud.machines()[0].box):
+    with slow_link(box := cloud.machines()[0].box):
+        clock.advance_with_renewals(box, 15 * CENT_S)
+        await_fetch(cloud)
+        clock.advance_with_renewals(box, 9 * CENT_S)
         assert cloud.project.process.wait(DEADLINE_S) == 6
 
     kept = cloud.project.folder / "outputs/incomplete/worker-0"
@@ -480,8 +514,8 @@ def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(
 
 
 @ON_EC2
-@pytest.mark.usefixtures("paused_timers")
 def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops(cloud):
+    cloud.configure(SOON_LOST)
     box, project = start(cloud), cloud.project
     box.run("kill -STOP $(pidof sshd sshd-session)")
     project.until(lambda: "its job may still run" in project.run("status")[1], "it is silent")
@@ -495,22 +529,24 @@ def test_an_unreachable_machine_is_kept_and_its_result_is_fetched_after_it_stops
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("how", ["up", *proofs("frozen")])
 def test_a_rented_machine_without_a_reconciler_destroys_itself_after_the_unattended_timeout(
-    cloud, how
+    cloud, clock, how
 ):
     project = cloud.project
-    cloud.write("unattended = '3s'", f"{JOB}restart = 'never'\ntime_limit = '8h'\n{OUTPUTS}")
+    cloud.write("unattended = '8m'", f"{JOB}restart = 'never'\ntime_limit = '8h'\n{OUTPUTS}")
     said = project.run("up", "-d")[1]
     pid = json.loads(project.run("status", "--json")[1])["run"]["pid"]
     os.kill(pid, signal.SIGSTOP if how == "frozen" else signal.SIGKILL)
     try:
-        cloud.machines()[0].box.run("echo 0 >/run/code")
-        until(lambda: not cloud.left(), "it destroys itself")
+        box = cloud.machines()[0].box
+        box.run("echo 0 >/run/code")
+        await_job_end(box)
+        expire_timers([box], lambda: not cloud.left(), within=10 * 60 + 1, clock=clock)
     finally:
         if how == "frozen":
             os.kill(pid, signal.SIGCONT)
     told = project.run("wait" if how == "frozen" else "up", seconds=200)[1]
 
-    assert "runs to its end; 5s later its machine destroys itself, with all outputs" in said
+    assert "runs to its end; 10m later its machine destroys itself, with all outputs" in said
     assert 'set unattended = "finish"' in said
     assert "its timer has probably destroyed it" in told
 
@@ -518,24 +554,33 @@ def test_a_rented_machine_without_a_reconciler_destroys_itself_after_the_unatten
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("unattended", ["finish", *proofs("1h")])
 def test_a_machine_destroys_itself_and_stops_adding_cost_after_the_api_key_expires(
-    cloud, unattended
+    cloud, clock, unattended
 ):
-    cloud.set_price(36.0)
+    clock.stay_awake()
     project = cloud.project
-    cloud.write(f"unattended = '{unattended}'\n{BUDGET}", JOB + RETRIES)
+    cloud.write(f"unattended = '{unattended}'\n{BUDGET}\n{PATIENT}", JOB + RETRIES)
     project.up()
     project.until(lambda: "| began" in project.said(), "the job runs")
+    box = cloud.machines()[0].box
+    clock.advance_with_renewals(box, 5 * CENT_S)
     cloud.fake.key = "another"
 
-    cloud.machines()[0].box.run("echo 0 >/run/code")
-    until(lambda: not cloud.left(), "it destroys itself")
+    box.run("echo 0 >/run/code")
+    until(lambda: seconds_left(box) <= RELEASE_S, "the machine is released")
+    expire_timers([box], lambda: not cloud.left(), within=RELEASE_S, clock=clock)
 
     def estimate():
-        return json.loads(project.run("status", "--json")[1])["run"]["spend"]["total"]
+        status = json.loads(project.run("status", "--json")[1])
+        return status["run"]["spend"]["total"], datetime.fromisoformat(status["at"]).timestamp()
 
-    until(lambda: abs(estimate() - estimate()) < 0.0005, "at most the disk still counts")
+    def hourly_rate():
+        (first, began), (second, ended) = estimate(), estimate()
+        return 3600 * (second - first) / (ended - began)
+
+    until(lambda: hourly_rate() < PRICE / 10, "at most the disk still counts")
+    clock.advance(30 * CENT_S)
     assert (model(cloud), cloud.machines()[0].destroyed_by) == (["ran"], "itself")
-    assert estimate() == pytest.approx(cloud.cost(), abs=0.1)
+    assert estimate()[0] == pytest.approx(cloud.cost(), abs=0.04)
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)

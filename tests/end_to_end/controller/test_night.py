@@ -3,11 +3,13 @@
 import json
 import signal
 import subprocess
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
 
 from cluster_reconciler.executors.node.machine import descendants, read
+from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.ssh.controller import laptop_in
@@ -141,7 +143,8 @@ class TestSweepThatEndedWithoutTheLaptop:
 RENTED = """
 name = "train"
 controller = "h0"
-budget = {{ total = 0.30, margin = "10s" }}
+budget = {{ total = 0.30, margin = {margin} }}
+{retry}
 notify = ["env:HOOK", "sh tell.sh"]
 
 [providers.vast]
@@ -149,27 +152,54 @@ notify = ["env:HOOK", "sh tell.sh"]
 [groups.job]
 provider = "vast"
 image = "pytorch/pytorch"
-command = "trap 'echo saved > model; exit 1' TERM; while :; do sleep 0.1; done"
-stop_time = "2s"
+command = "trap 'echo saved > model; exit 1' TERM; echo 1 >/run/began; while :; do sleep 0.1; done"
+stop_time = "2m"
 restart = "on-failure"
 outputs = ["model"]
 """
 
 
+@contextmanager
+def controller_using(clock, laptop):
+    """Make the runs that start in this block use the clock.  The program must be installed."""
+    sites = laptop.there.glob("controller/releases/*/lib/*/site-packages")
+    startup_files = [site / "clock.pth" for site in sites]
+    for file in startup_files:
+        file.write_text(f"import sys; exec({clock.source!r}, {{}})\n")
+    try:
+        yield
+    finally:
+        for file in startup_files:
+            file.unlink()
+
+
 @pytest.mark.timeout(300)
-def test_the_controller_stops_a_rented_job_at_its_budget_and_sends_notifications(laptop, tmp_path):
+def test_the_controller_stops_a_rented_job_at_its_budget_and_sends_notifications(
+    laptop, tmp_path, monkeypatch
+):
     (folder := tmp_path / "cloud").mkdir()
     with project_at_vast(folder, speed=20, load=0.1, lag=0.1) as project, webhook() as hook:
-        # given a job that never ends, at a cent for each second
+        # given a job that never ends
         for offer in (fake := project.fake).offers:
-            offer["dph_base"] = 36.0
-        laptop.write("cluster.toml", RENTED.format(table=fake.table()))
+            offer["dph_base"] = PRICE
+        clock = CloudClock(tmp_path / "clock", fake, monkeypatch)
+        clock.stay_awake()
+        laptop.write(
+            "cluster.toml", RENTED.format(table=fake.table(), margin=10 * CENT_S, retry=PATIENT)
+        )
         laptop.write("tell.sh", f"echo $CLUSTER_RECONCILER_EVENT >> {tmp_path}/told")
+        laptop("offers", VAST_API_KEY=KEY, HOOK=hook.url)  # This installs the program there.
 
         # when no process of the laptop is left
-        laptop("up", "-d", "-y", VAST_API_KEY=KEY, HOOK=hook.url)
+        with controller_using(clock, laptop):
+            laptop("up", "-d", "-y", VAST_API_KEY=KEY, HOOK=hook.url)
         assert fake.existing() and files_with(laptop, KEY, hook.url) == []
         lines = b"".join(read(pid, "cmdline") for pid in laptop.host.processes())
+        [rental] = fake.existing()
+        until(lambda: rental.box and rental.box.read("/run/began"), "the job runs")
+        clock.advance_with_renewals(rental.box, 15 * CENT_S)
+        until(lambda: hook.events == ["budget_low"], lambda: hook.events)
+        clock.advance_with_renewals(rental.box, 5 * CENT_S)
         until(lambda: not fake.existing() and "budget_spent" in hook.events, lambda: hook.events)
         until(lambda: any(laptop.there.glob("ended-runs/*")))
 

@@ -24,7 +24,7 @@ from cluster_reconciler.executors.conformance.paid_run import (
 )
 from tests.kits.cli.cli_kit import insist
 from tests.kits.cli.timeouts import command_line_after
-from tests.kits.clouds import vast_kit
+from tests.kits.clouds import ec2_kit, vast_kit
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_vast import KEY
 from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
@@ -41,6 +41,20 @@ def until(trial, look, otherwise, limit=None, until=Trial.until):
 Trial.until = until
 """
 """Takes `DEADLINE_S` off the wait for an endpoint.  Renting and destroying keep their timeout."""
+TIME_OUT_AT_CONSOLE = """
+from cluster_reconciler.executors.conformance.paid_trial import CollectedNotices, Trial
+seen = []
+def waits(notices, identity, wait, waits=CollectedNotices.waits):
+    waits(notices, identity, wait)
+    seen.append(wait)
+def until(trial, look, otherwise, limit=None, until=Trial.until):
+    if "gives no endpoint" in otherwise:
+        until(trial, lambda: look() or "console" in str(seen), otherwise)
+        limit = 0
+    return until(trial, look, otherwise, limit)
+CollectedNotices.waits, Trial.until = waits, until
+"""
+"""Lets the wait for an endpoint time out once the provider waits for the machine's console."""
 
 
 @pytest.fixture
@@ -280,12 +294,14 @@ def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_tim
 
 
 @pytest.mark.proof
-def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path):
+def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path, monkeypatch):
+    program = sys.executable, *command_line_after(TIME_OUT_AT_CONSOLE)
+    monkeypatch.setattr(ec2_kit, "PROGRAM", program)
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
         project.cloud.console_delay = 600
 
-        code, said = project.run(*KIT, "1", "--timeout=9s", *only("a_new_machine_accepts_a_login"))
+        code, said = project.run(*KIT, "1", *only("a_new_machine_accepts_a_login"))
 
         assert code == 1 and "its console does not show its host key" in report_in(said), said
         assert not project.cloud.billing()

@@ -45,6 +45,9 @@ case "${0##*/} $*" in
 esac
 """
 
+FIRST_UPTIME = 1000
+"""The seconds at which a paused uptime starts."""
+
 SSHD_CONFIG = f"""HostKey /etc/ssh/ssh_host_ed25519_key
 PidFile none
 PasswordAuthentication no
@@ -100,6 +103,8 @@ class Rack(ExitStack):
         self.folder, self.boxes = Path(folder).resolve(), []
         self.pauses_uptime = False
         """Whether the uptime of new boxes, which their timers read, moves only by `advance`."""
+        self.programs = {}
+        """The scripts that new boxes get in /usr/local/bin, by name."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self._free, self._lock, self._is_closed = deque(range(2, 255)), threading.Lock(), False
         with ExitStack() as stack:
@@ -174,7 +179,7 @@ class Box:
         if self._rack.pauses_uptime:
             (self._disk / "uptime").touch()
             self.paused_uptime = 0
-            self.advance(1000)
+            self.advance(FIRST_UPTIME)
 
     def advance(self, seconds):
         """Move the paused uptime forward by whole seconds."""
@@ -209,6 +214,8 @@ class Box:
             for folder in {os.path.realpath(one) for one in PATH.split(":")}:
                 self._write(f"{folder[1:]}/{name}", STAND_IN, 0o755)
         self._write("usr/local/bin/python3", f'#!/bin/sh\nexec {box_python()} "$@"\n', 0o755)
+        for name, text in self._rack.programs.items():
+            self._write(f"usr/local/bin/{name}", text, 0o755)
         users = "root:*:0:0::/root:/bin/sh\nsshd:*:100:65534::/run/sshd:/bin/false\n"
         if self.user != "root":
             users += f"{self.user}:*:1000:1000::/{self._home}:/bin/sh\n"

@@ -23,10 +23,11 @@ def await_timer_check(*boxes):
     until(have_checked, "the timers check their deadlines")
 
 
-def expire_timers(boxes, condition, *, within):
+def expire_timers(boxes, condition, *, within, clock=None):
     """Advance the boxes past their deadlines, at most `within` seconds away, until `condition()`.
 
     Each box first rests just before its deadline, so a timer that is still renewed does not fire.
+    Pass a `CloudClock` with a single box to advance the reconciler and the ledger too.
     """
 
     def step():
@@ -34,7 +35,7 @@ def expire_timers(boxes, condition, *, within):
         for box in boxes:
             if (left := seconds_left(box)) is not None:
                 assert left <= within
-                box.advance(max(left - 1, 1))
+                (clock or box).advance(max(left - 1, 1))
                 if left > 1:
                     resting.append(box)
         await_timer_check(*resting)

@@ -24,9 +24,9 @@ class SlowLine:
         lab.configure_first(f"Host {host.name}\n ProxyCommand {words}")
 
     @contextmanager
-    def trickling_after(self, size):
-        """Slow each connection to `TRICKLE_RATE` once it has sent `size` bytes to the host."""
-        limit = self._counts.with_suffix(".sent-limit")
+    def trickling_after(self, size, *, from_host=False):
+        """Slow each connection to `TRICKLE_RATE` after `size` bytes to the host, or from it."""
+        limit = self._counts.with_suffix(".sent-back-limit" if from_host else ".sent-limit")
         limit.touch()
         os.truncate(limit, size)
         try:
