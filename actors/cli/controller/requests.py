@@ -47,7 +47,7 @@ class Secrets(_Request, frozen=True):
     variables: dict[str, str]
     files: dict[str, bytes]
     written: dict[str, str]
-    """How the shape file spells each secret file's path, such as `{"/home/ann/key": "~/key"}`.
+    """How the shape file spells each secret file's path, such as `{"/users/me/key": "~/key"}`.
 
     The controller needs the spelling because its `~` may be another folder.  The value is empty for
     a relative path.

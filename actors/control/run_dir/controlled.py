@@ -58,7 +58,7 @@ class Controlled(Struct, frozen=True):
     secret_files: dict[str, str] = {}
     """The secret files to send to the controller host.
 
-    Each full path maps to its spelling in the shape file, as in `{"/home/me/key": "~/key"}`.  A
+    Each full path maps to its spelling in the shape file, as in `{"/users/me/key": "~/key"}`.  A
     relative spelling is stored as "".
     """
     extras: tuple[str, ...] = ("dashboard", "metrics")
