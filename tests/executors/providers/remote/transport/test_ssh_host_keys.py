@@ -12,7 +12,7 @@ from tests.kits.ssh.logins import PASSES, refusal, said_by
 from tests.kits.ssh.ssh_kit import workers
 from tests.kits.waiting import DEADLINE_S
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.server
 
 
 KNOWN, CA, BOTH = "* {host_key}", "@cert-authority * {ca}", "* {rsa}* {host_key}"
@@ -56,7 +56,6 @@ def ssh_logs_in(host, config):
     )
 
 
-@pytest.mark.server
 @pytest.mark.parametrize(
     ("host", "settings", "known", "cause"),
     [
@@ -113,7 +112,6 @@ def test_host_keys_are_accepted_or_refused_exactly_as_by_openssh(
     assert target.logins() - logins == ssh_logs_in(host, config) == (not cause)
 
 
-@pytest.mark.server
 @pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "HostKeyAlgorithms rsa-*"])
 def test_ssh_config_restrictions_also_apply_to_host_keys_trusted_by_a_plug_in(site, setting):
     config = configured(site, setting, "")
@@ -153,7 +151,6 @@ def test_the_trust_first_key_setting_returns_the_host_key_without_changing_known
     assert site.known_hosts.read_text() == ""
 
 
-@pytest.mark.server
 def test_a_cluster_does_not_start_on_a_host_whose_ssh_host_key_is_revoked(site, start):
     config = configured(site, "RevokedHostKeys {}/list", KNOWN)
 
