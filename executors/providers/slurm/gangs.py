@@ -269,6 +269,24 @@ class Gangs:
         """
         return [record for record in self._records.held() if shared_job(record.machine) == job]
 
+    def is_left_to_others(self, machine: str) -> bool:
+        """Return whether destroying this member's machine must not cancel the shared Slurm job.
+
+        Other members may still use the job.  Or this member's part has already ended, and another
+        member is exiting by itself.  Cancelling then would hide the job's result from `sacct`.
+        """
+        job = shared_job(machine)
+        if self.holders(job):
+            return True
+        records = self._records.copy().values()
+        members = {
+            record.machine: record for record in records if shared_job(record.machine) == job
+        }
+        leaving = members.pop(machine, None)
+        if leaving is None or leaving.listed is None or leaving.listed.alive:
+            return False
+        return any(member.exits for member in members.values())
+
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
         """Prepare to remove a node from a shared Slurm job, and return the node's `QueueRecord`.
         The job's other nodes are made to leave too.

@@ -311,20 +311,20 @@ class SlurmMachines:
         Slurm reuses ids, so only a job that is recognised as ours is cancelled.
         """
         shared = allocations.shared_job(machine)
-        machine = shared or machine
+        job_id = shared or machine
         with self._asking:
             # List the jobs once if the id was not submitted here, as it may be an earlier
             # process's.
-            if self._listed_at is None and machine not in self._submitted:
+            if self._listed_at is None and job_id not in self._submitted:
                 self._jobs()
         with self._lock:
-            job = self._listed.get(machine)
-            if job.is_over if job else machine not in self._submitted:
+            job = self._listed.get(job_id)
+            if job.is_over if job else job_id not in self._submitted:
                 return True
-        if shared and self.gangs and self.gangs.holders(shared):
+        if shared and self.gangs and self.gangs.is_left_to_others(machine):
             return False
         if not (job and job.state == "COMPLETING" and job.restarts == "0"):
-            self._clients.output("scancel", "--quiet", machine)
+            self._clients.output("scancel", "--quiet", job_id)
         return False
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
@@ -425,4 +425,4 @@ class SlurmProvider(MachinesProvider):
             return super().destroy_lease(identity, handle)
         finally:
             if was_held and self._gangs.needs_cancel(record, job):
-                self._machines.destroy(handle.lease_id)
+                self._machines.destroy(job)
