@@ -285,6 +285,8 @@ class Gangs:
         leaving = members.pop(machine, None)
         if leaving is None or leaving.listed is None or leaving.listed.alive:
             return False
+        if leaving.exits:  # Such a member is destroyed only after its time to exit has passed.
+            return False
         return any(member.exits for member in members.values())
 
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:

@@ -143,7 +143,7 @@ def test_a_new_reconciler_restarts_no_member_of_a_running_or_partly_finished_slu
 
     # when
     up = alice.up()
-    until(lambda: alice.nodes()[1]["state"] == "running", "it is attached")
+    until(lambda: [node["state"] for node in alice.nodes()[1:]] == ["running"], "it is attached")
     (alice.cluster.home / "go").touch()
 
     # then

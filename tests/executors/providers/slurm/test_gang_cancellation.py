@@ -18,6 +18,11 @@ CASES = {
     "the other is exiting": (member("7-0", alive=False), member("7-1", exits=True), True),
     "the other will not exit": (member("7-0", alive=False), member("7-1"), False),
     "both have failed to exit": (member("7-0", exits=True), member("7-1", exits=True), False),
+    "the job outlives both": (
+        member("7-0", alive=False, exits=True),
+        member("7-1", alive=False, exits=True),
+        False,
+    ),
     "another job is exiting": (member("7-0", alive=False), member("8-1", exits=True), False),
 }
 
