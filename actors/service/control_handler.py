@@ -477,4 +477,11 @@ def _during_drain(results: RunStatus, status: RunStatus) -> RunStatus:
     going = {node.node: node for node in status.nodes if node.state != "stopped"}
     nodes = tuple(n if n.state == n.result else going.get(n.node, n) for n in results.nodes)
     run = with_counts(status.run, nodes)
-    return replace(results, run=run, at=status.at, nodes=nodes, warnings=status.warnings)
+    return replace(
+        results,
+        run=run,
+        at=status.at,
+        nodes=nodes,
+        warnings=status.warnings,
+        silent_hosts=status.silent_hosts,
+    )
