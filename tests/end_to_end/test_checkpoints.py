@@ -104,11 +104,14 @@ def copies(project):
 
 @pytest.mark.server
 def test_checkpoint_copies_share_unchanged_files_by_hard_link_even_after_a_reconciler_restart(
-    project,
+    project, tmp_path
 ):
     start_saving(project, steps=3)
     project.until(lambda: saved_step(project) == 1, "it is saved")
-    inode = (copies(project)[-1] / "ckpt/base").stat().st_ino
+    first_copy = copies(project)[-1]
+    inode = (first_copy / "ckpt/base").stat().st_ino
+    [store] = tmp_path.glob("*/cluster-reconciler/runs/*/store.json")
+    project.until(lambda: first_copy.name in store.read_text(), "the copy is in the stored state")
 
     project.kill()
     project.up()

@@ -359,8 +359,9 @@ class FakeEc2(ExitStack):
                 name = ElementTree.fromstring(text).findtext(".//instanceId")
                 one = self.instances[name] = Instance(name, request, zone, price)
                 self._tokens[token] = one, text
-                self._boots.append(threading.Thread(target=self._boot, args=(one,), daemon=True))
-                self._boots[-1].start()
+                boot = threading.Thread(target=self._boot, args=(one,), daemon=True)
+                boot.start()
+                self._boots.append(boot)
                 return self._as_it_is(text, is_new=True)
             one, text = self._tokens[token]
             if one.request != request:

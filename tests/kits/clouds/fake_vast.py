@@ -240,8 +240,9 @@ class FakeVast(ExitStack):
     # -- machines ---------------------------------------------------------------------------------
 
     def _work(self, function, *arguments):
-        self._workers.append(threading.Thread(target=function, args=arguments, daemon=True))
-        self._workers[-1].start()
+        worker = threading.Thread(target=function, args=arguments, daemon=True)
+        worker.start()
+        self._workers.append(worker)  # Only a thread that has started can be joined.
 
     def _boot(self, rental):
         image, began = rental.request["image"], time.monotonic()

@@ -255,8 +255,9 @@ class Box:
             ))  # fmt: skip
             said = init.stdout.readline()
             init.stdout.close()
-            self._watchers.append(threading.Thread(target=self._watch, args=(init,), daemon=True))
-            self._watchers[-1].start()
+            watcher = threading.Thread(target=self._watch, args=(init,), daemon=True)
+            watcher.start()
+            self._watchers.append(watcher)
             assert said == b"up\n", "the box did not boot"
             self.plug(True)
 

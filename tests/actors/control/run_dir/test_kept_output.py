@@ -161,10 +161,11 @@ def test_a_redrawn_progress_bar_is_stored_as_a_single_log_line(user):
     user("up -d")
     assert logs("30000") == [["30000"]]
 
+    run = connect()
     go.touch()
-
-    assert logs("bye") == [["ready", "bye"]]
     user("wait")
+
+    assert [line.text for line in run.logs("w-0")] == ["ready", "bye"]
 
 
 def test_an_oversized_job_log_keeps_its_first_and_last_lines(tmp_path, monkeypatch):
