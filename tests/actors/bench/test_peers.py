@@ -5,7 +5,6 @@ The peers themselves are measured only where they are installed.
 
 import logging
 import signal
-import threading
 from contextlib import closing, nullcontext
 from importlib import metadata
 
@@ -22,6 +21,7 @@ from cluster_reconciler.actors.bench.peers import (
 )
 from cluster_reconciler.actors.bench.peers_dask import DaskCluster
 from cluster_reconciler.actors.bench.report import Compared, Missing
+from tests.kits.baseline import Baseline
 
 THERE = "msgspec"
 """A package that is always installed."""
@@ -163,8 +163,8 @@ def test_ctrl_c_at_any_point_of_the_dask_benchmark_closes_its_event_loop(after):
 @pytest.mark.parametrize("peer", PEERS, ids=lambda peer: peer.name)
 def test_benchmarking_another_library_leaves_the_thread_count_and_its_log_level_unchanged(peer):
     pytest.importorskip(peer.name)
-    before = threading.active_count(), logging.getLogger(peer.name).level
+    baseline, level = Baseline(), logging.getLogger(peer.name).level
     found = measure_peer(peer, 20, lambda _text: None)
     assert isinstance(found, Compared), found
     assert min(found.converge_seconds, found.steady_seconds) > 0
-    assert (threading.active_count(), logging.getLogger(peer.name).level) == before
+    assert (baseline.new_threads(), logging.getLogger(peer.name).level) == ([], level)

@@ -1,6 +1,5 @@
 """A driver that fails itself: whoever waits for the cluster gets an answer or an error."""
 
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -11,6 +10,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import Trigger
+from tests.kits.baseline import Baseline
 from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.usefixtures("quiet_log")
@@ -58,6 +58,7 @@ def test_the_driver_continues_after_an_exception_while_handling_a_message():
 @pytest.mark.usefixtures("poisoned")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_the_death_of_the_driver_ends_every_wait_with_an_error():
+    baseline = Baseline()
     # given callers that wait for convergence and for events
     provider = MemoryProvider()
     provider.script.create("g-1").refuse("sold out", times=None)
@@ -86,7 +87,7 @@ def test_the_death_of_the_driver_ends_every_wait_with_an_error():
             ask()
     cluster.close(drain=False)
     assert [line for line in cluster.story("g-0") if line.endswith("     running")]
-    assert [t.name for t in threading.enumerate() if "driver" in t.name] == []
+    assert baseline.new_threads("driver") == []
 
 
 def test_a_reconcile_pass_that_raises_is_retried_at_each_periodic_check_until_the_cluster_converges(

@@ -16,16 +16,17 @@ from cluster_reconciler import (
 )
 from cluster_reconciler.actors.runtime.arguments import StartOptions
 from cluster_reconciler.executors.providers.memory import MemoryProvider
-from tests.kits.runtime.cluster_kit import nodes, wait_for_threads
+from tests.kits.baseline import Baseline
+from tests.kits.runtime.cluster_kit import nodes
 from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.fixture
 def provider():
     """Afterwards no thread may be left."""
-    threads = threading.active_count()
+    baseline = Baseline()
     yield MemoryProvider()
-    wait_for_threads(threads)
+    baseline.wait_for_new_threads_to_end()
 
 
 async def cancelled_at(hang, task):

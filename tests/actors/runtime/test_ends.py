@@ -23,10 +23,11 @@ from cluster_reconciler.actors.trace.reader import read_trace
 from cluster_reconciler.executors.provider import ListedLease
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity, LeaseFacts, ShapeRefused
+from tests.kits.baseline import Baseline
 from tests.kits.clocks import SteppedClock
 from tests.kits.hangs import releasing
 from tests.kits.log_kit import logged
-from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started, wait_for_threads
+from tests.kits.runtime.cluster_kit import QUICK, first, nodes, start, started
 from tests.kits.trace.replay_kit import proved
 from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
@@ -123,7 +124,7 @@ def test_close_leaves_no_machine_despite_concurrent_shape_updates():
 
 
 def test_closing_during_startup_closes_the_provider_and_stops_all_threads():
-    threads = threading.active_count()
+    baseline = Baseline()
     for number in range(20):
         provider = MemoryProvider()
         cluster = start(provider, count=100)
@@ -131,7 +132,7 @@ def test_closing_during_startup_closes_the_provider_and_stops_all_threads():
             pass
         cluster.close(drain=False)
         assert provider.closed
-    wait_for_threads(threads)
+    baseline.wait_for_new_threads_to_end()
 
 
 @pytest.mark.parametrize("began", [False, True], ids=["not begun", "begun"])
@@ -180,7 +181,7 @@ def test_a_cluster_that_fails_to_start_leaves_no_lock_or_listener_or_thread_behi
             self.closed = True
             super().close(timeout)
 
-    provider, swarm, threads = LockedMemory(), Swarm(), threading.active_count()
+    provider, swarm, baseline = LockedMemory(), Swarm(), Baseline()
     for options, says in (
         ({"trace": tmp_path / "nowhere" / "trace.jsonl"}, "nowhere"),
         ({"trace": tmp_path / "trace.jsonl", "swarm": swarm}, "no route"),
@@ -188,7 +189,7 @@ def test_a_cluster_that_fails_to_start_leaves_no_lock_or_listener_or_thread_behi
         with pytest.raises(OSError, match=says):
             start(provider, **options)
         assert (provider.locked, provider.closed) == (False, False)
-        assert threading.active_count() == threads
+        assert baseline.new_threads() == []
     assert swarm.closed
     started(provider).close()
 
@@ -216,11 +217,11 @@ def test_starting_a_cluster_fails_when_a_provider_cannot_list_its_machines(answe
                 raise answer
             return answer
 
-    provider, threads = Provider(), threading.active_count()
+    provider, baseline = Provider(), Baseline()
     with pytest.raises(StartFailed) as raised:
         start(provider)
     assert str(raised.value) == f"provider memory could not list its machines: {why}"
-    assert (provider.locked, threading.active_count()) == (False, threads)
+    assert (provider.locked, baseline.new_threads()) == (False, [])
 
 
 # -- trace, seed and events ------------------------------------------------------------------------

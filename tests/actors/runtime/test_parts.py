@@ -1,7 +1,6 @@
 """The arguments of a start: what can't work is refused before anything is started."""
 
 import math
-import threading
 from datetime import timedelta
 
 import pytest
@@ -14,6 +13,7 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.executors.providers.process import ProcessProvider
 from cluster_reconciler.messages import ShapeError
+from tests.kits.baseline import Baseline
 from tests.kits.runtime.cluster_kit import nodes, start, started
 from tests.kits.waiting import DEADLINE_S
 
@@ -139,11 +139,11 @@ HALF_SWARM = ": expected a SwarmSource, found HalfSwarm, which has no start, ret
     ],
 )
 def test_cluster_start_refuses_invalid_arguments_before_any_side_effect(name, wrong, says):
-    threads = threading.active_count()
+    baseline = Baseline()
     with pytest.raises((ValueError, ShapeError)) as raised:
         start(MEMORY, **{name: wrong})
     assert str(raised.value).removeprefix(name) == says
-    assert (MEMORY.world.calls(), threading.active_count()) == ((), threads)
+    assert (MEMORY.world.calls(), baseline.new_threads()) == ((), [])
 
 
 def test_providers_may_come_from_an_iterator_and_keep_their_order():

@@ -2,7 +2,6 @@
 
 import re
 import sys
-import threading
 from datetime import timedelta
 
 import pytest
@@ -27,6 +26,7 @@ from cluster_reconciler.messages import (
     ShapeError,
     ShapeRefused,
 )
+from tests.kits.baseline import Baseline
 from tests.kits.hangs import releasing
 from tests.kits.runtime.cluster_kit import (
     QUICK,
@@ -35,7 +35,6 @@ from tests.kits.runtime.cluster_kit import (
     nodes,
     start,
     started,
-    wait_for_threads,
 )
 from tests.kits.waiting import DEADLINE_S, NEVER, until
 
@@ -43,14 +42,14 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
 def test_a_cluster_converges_scales_and_drains():
-    provider, threads = MemoryProvider(), threading.active_count()
+    provider, baseline = MemoryProvider(), Baseline()
     with start(provider, count=20) as cluster:
         assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 20
         cluster.update_desired(nodes(1, generation=2))
         assert [node.node for node in cluster.wait_converged(timeout=DEADLINE_S).nodes] == ["g-0"]
         assert len(provider.world.leases) == 1
     assert (provider.world.leases, provider.closed) == ((), True)
-    wait_for_threads(threads)
+    baseline.wait_for_new_threads_to_end()
 
 
 def test_a_lost_node_is_replaced_before_the_cluster_is_converged_again():

@@ -1,7 +1,5 @@
 """Clusters of a Python program: from a file, and reached by the command line."""
 
-import threading
-
 import pytest
 
 from cluster_reconciler import (
@@ -13,7 +11,8 @@ from cluster_reconciler import (
     list_runs,
     load_shape,
 )
-from tests.kits.runtime.cluster_kit import nodes, start, started, wait_for_threads
+from tests.kits.baseline import Baseline
+from tests.kits.runtime.cluster_kit import nodes, start, started
 from tests.kits.waiting import DEADLINE_S, until
 
 
@@ -34,7 +33,7 @@ def test_from_file_uses_the_files_providers_and_raises_the_same_errors_as_valida
 
 @pytest.mark.process
 def test_a_cluster_served_from_python_is_visible_to_the_cli_and_leaves_no_thread_after_close(user):
-    threads, shape = threading.active_count(), load_shape("cluster.toml").shape
+    baseline, shape = Baseline(), load_shape("cluster.toml").shape
 
     with Cluster.start(shape, providers=[ProcessProvider()], serve="mine"):
         assert "run mine: 2 of 2" in user("wait")
@@ -45,7 +44,7 @@ def test_a_cluster_served_from_python_is_visible_to_the_cli_and_leaves_no_thread
             start(shape=shape, provider=ProcessProvider(), serve="mine")
 
     assert (list_runs(), user.commands(0), user("logs w-0")) == ((), set(), "up a\n")
-    wait_for_threads(threads)
+    baseline.wait_for_new_threads_to_end()
 
 
 @pytest.mark.process

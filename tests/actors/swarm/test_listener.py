@@ -1,6 +1,5 @@
 """The listener on real sockets: members, connections without a valid hello, delays, and its end."""
 
-import os
 import random
 import socket
 import threading
@@ -11,7 +10,7 @@ import pytest
 from cluster_reconciler.actors.swarm.frames import KEEPERS_HEARTBEAT, Heartbeat, encode
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmListenError
 from cluster_reconciler.actors.system.clock import ManualClock
-from cluster_reconciler.executors.log import logger
+from tests.kits.baseline import Baseline
 from tests.kits.clocks import SteppedClock
 from tests.kits.log_kit import logged
 from tests.kits.swarm_kit import JOINED, NEVER, NODE, WELCOME, World, receive, send
@@ -32,15 +31,14 @@ def is_closed(connected):
 
 @pytest.fixture
 def world():
-    before = threading.active_count()
+    baseline = Baseline()
     world = World()
     yield world
     if world.listener is not None:
         world.listener.close(DEADLINE)
     for connected in world.sockets:
         connected.close()
-    logger.complete()
-    assert threading.active_count() == before
+    assert baseline.new_threads() == []
 
 
 # -- members --------------------------------------------------------------------------------------
@@ -272,7 +270,7 @@ def test_closing_the_heartbeat_listener_does_not_wait_for_a_callback_that_hangs(
 
 @pytest.mark.parametrize("started", [False, True])
 def test_closing_the_heartbeat_listener_frees_its_port_and_all_its_file_descriptors(started):
-    before = os.listdir("/proc/self/fd")
+    baseline = Baseline()
     listener = SwarmListener()
     if started:
         listener.start(lambda *_joined: None, lambda *_lost: None)
@@ -283,4 +281,4 @@ def test_closing_the_heartbeat_listener_frees_its_port_and_all_its_file_descript
         assert probe.connect_ex(("127.0.0.1", port)) != 0
     listener.process_dead(NODE, "late")
     listener.retire(NODE)
-    assert len(os.listdir("/proc/self/fd")) == len(before)
+    assert baseline.new_files() == []

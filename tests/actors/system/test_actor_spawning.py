@@ -16,7 +16,7 @@ from cluster_reconciler.actors.system.spawning import (
     SteppingSpawner,
     ThreadSpawner,
 )
-from cluster_reconciler.executors.log import logger
+from tests.kits.baseline import Baseline
 from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER_S, until
 
 
@@ -106,7 +106,7 @@ def test_short_lived_actors_leak_no_threads_and_their_messages_are_numbered_in_o
         receive(actor, message)
 
     monkeypatch.setattr(BehaviourActor, "on_receive", noting)
-    spawner, before = ThreadSpawner(system), threading.active_count()
+    spawner, baseline = ThreadSpawner(system), Baseline()
     for number in range(100):
         notes = Notes("a", [])
         handle = spawner.spawn(f"a{number % 4}", notes, nobody)
@@ -116,8 +116,7 @@ def test_short_lived_actors_leak_no_threads_and_their_messages_are_numbered_in_o
         if number % 4 == 3:  # Up to four at a time.
             assert notes.done.wait(DEADLINE_S)
     assert system.stop(DEADLINE) == ()
-    logger.complete()
-    assert threading.active_count() == before
+    assert baseline.new_threads() == []
     by_actor = {}
     for entry in deliveries:
         by_actor.setdefault(entry.actor, []).append(entry.sequence)

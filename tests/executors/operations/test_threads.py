@@ -10,6 +10,7 @@ from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.executors import SubmissionRefused
 from cluster_reconciler.messages import Disposition, EffectError, LeaseCreated
+from tests.kits.baseline import Baseline
 from tests.kits.executors_kit import Rig
 from tests.kits.executors_kit import create as create_on
 from tests.kits.waiting import DEADLINE, DEADLINE_S, NEVER, until
@@ -36,13 +37,13 @@ def create(sequence, attempt=1):
 
 @pytest.fixture
 def threads():
-    before = threading.active_count()
+    baseline = Baseline()
     rig = Threads()
     yield rig
     rig.provider.close()
     assert rig.executors.close(DEADLINE) == ()
     assert rig.system.stop(DEADLINE) == ()
-    until(lambda: threading.active_count() <= before, "the end of all threads")
+    baseline.wait_for_new_threads_to_end()
 
 
 def test_operations_of_different_attempts_run_concurrently(threads):
@@ -96,13 +97,13 @@ def test_a_killed_executor_thread_fails_only_its_own_operation(threads):
 
 
 def test_executor_threads_exit_when_their_attempts_finish(threads):
-    before = threading.active_count()
+    baseline = Baseline()
     for attempt in range(1, 101):
         threads.executors.submit(create(1, attempt))
     for attempt in range(1, 101):
         threads.answer_to(create(1, attempt))
         threads.executors.retire(attempt)
-    until(lambda: threading.active_count() <= before, "the end of all actors")
+    baseline.wait_for_new_threads_to_end()
     until(lambda: threads.executors.attempts == 0, "no attempts")
 
 

@@ -1,13 +1,12 @@
 """Clusters on real threads, whose machines are in memory."""
 
-import threading
 from datetime import timedelta
 
 from cluster_reconciler.actors import Cluster, RetryPolicy
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from cluster_reconciler.messages import AttemptIdentity
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S
 
 QUICK = RetryPolicy(initial_delay=timedelta(milliseconds=20), jitter=0.0)
 
@@ -37,7 +36,3 @@ def started(provider=None, count=1, **options):
 
 def first(events, kind):
     return next(event for event in events if event.kind is kind)
-
-
-def wait_for_threads(most):
-    until(lambda: threading.active_count() <= most, f"at most {most} threads")

@@ -6,27 +6,24 @@ With thousands of attempts: `python -m tests.proofs.checks crashes`.
 import os
 import signal
 import stat
-import threading
 from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper import logs
 from cluster_reconciler.executors.node.keeper.streams import LINE_BYTES_MAX
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import Containment, ProcessProvider
 from cluster_reconciler.executors.providers.process.processes import processes_of_lease
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from tests.kits.baseline import Baseline
 from tests.kits.process.fixtures import ANY_CONTAINMENT
 from tests.kits.process.process_kit import Ground
 from tests.kits.waiting import NEVER, until
 
 
-def level():
-    logger.complete()
-    children = Path(f"/proc/self/task/{os.getpid()}/children").read_text()
-    return len(os.listdir("/proc/self/fd")), threading.active_count(), len(children.split())
+def added_since(baseline):
+    return baseline.new_files() + baseline.new_threads() + baseline.new_children()
 
 
 @pytest.mark.process
@@ -37,14 +34,14 @@ def test_process_provider_leaks_no_descriptors_threads_or_children_across_attemp
         node.wait_lost()
         assert ground.destroy(node)
         if attempt == 3:
-            settled = level()
-    until(lambda: level() == settled, f"the level after three attempts: {settled}")
+            settled = Baseline()
+    until(lambda: not added_since(settled), lambda: added_since(settled))
     assert not list(ground.state_dir.glob("run-*/*"))
 
 
 @pytest.mark.process
 def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
-    before = level()
+    baseline = Baseline()
     ground = Ground(tmp_path / "state", Containment.SUBREAPER)
     node = ground.start()
     node.wait_joined()
@@ -52,7 +49,7 @@ def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
     ground.close()
 
     assert node.processes() == []
-    until(lambda: level() == before, f"the level before: {before}")
+    until(lambda: not added_since(baseline), lambda: added_since(baseline))
     ground.provider.close()
     assert [lease.state for lease in ground.provider.list_leases(7)] == [LeaseState.DEAD]
     for call in (ground.create, lambda: ground.bootstrap(node)):
@@ -61,7 +58,7 @@ def test_a_closed_provider_leaves_no_thread_no_file_and_no_node(tmp_path):
     ground.provider.cancel_bootstrap(node.identity, node.session_id)
     assert ground.destroy(node)
     ProcessProvider(tmp_path / "never used").close()
-    assert level() == before
+    assert added_since(baseline) == []
 
 
 @pytest.mark.process
