@@ -90,7 +90,9 @@ class _World:
                 self.running += 1
 
     def do_as_asked(self) -> None:
-        """Create the requested instances, and let the installed ones join the cluster."""
+        """Advance the simulated cloud by one step: create the instances that Ray has requested, and
+        add the instances that awaited installation to the cluster.
+        """
         worker = self._ray.instance.NodeKind.WORKER
         for request_id, count in self._requested:
             for _ in range(count):

@@ -65,9 +65,10 @@ def trace_cost(nodes: int, *, pairs: int, repairs: int) -> dict[str, float]:
 
 
 def of_a_message(runs: Sequence[Sequence[Stretch]]) -> float:
-    """Return the average CPU nanoseconds per message.
+    """Return the average CPU nanoseconds that the driver took to handle one message.
 
-    All runs time the same batches of messages, and the fastest time of each batch is used.
+    Each item of `runs` is one repetition of a benchmark, with a time for each batch of messages.
+    For each batch, only the fastest repetition counts.
     """
     stretches = list(zip(*runs, strict=True))
     least: int = sum(min(stretch.spent for stretch in same) for same in stretches)

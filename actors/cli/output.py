@@ -63,7 +63,9 @@ class Output:
                     self.inform(f"stdout takes no more data: {error.strerror}")
 
     def inform(self, text: str, end: str = "\n", *, fit: bool = True) -> None:
-        """Print a message on stderr.  If that fails, the message is lost without an error."""
+        """Print a message on stderr, ignoring write errors.  `fit` wraps it to the terminal's
+        width.
+        """
         with suppress(OSError, ValueError):
             write_all(sys.stderr, (fitted(text, sys.stderr) if fit else text) + end)
 
@@ -79,9 +81,9 @@ class Output:
         self.inform_escaped(*text.split("\n"))
 
     def look_for_reader(self) -> None:
-        """Check whether stdout's pipe has been closed, as by `head`, and if so set `failure`.
+        """Set `self.failure` if the program that reads stdout, such as `head`, has closed the pipe.
 
-        Nothing is written.
+        The check writes nothing to stdout.
         """
         if not hasattr(select, "poll"):  # Some builds for macOS.  The next write finds it out.
             return

@@ -33,7 +33,10 @@ _COLUMNS = ("NODE", "STATE", "EXIT CODE", "DURATION", "OUTPUTS")
 
 
 def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
-    """Yield the lines of a table of the jobs, with the cause below each failed job."""
+    """Yield the lines of a table of the jobs, with the cause below each failed job.
+
+    With `condensed`, similar jobs share a row if there are more than `ROWS_MAX` jobs.
+    """
     jobs = jobs_of(status)
     rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
     cells = [[*map(printable, _cells(row))] for row in rows]

@@ -146,8 +146,10 @@ def _shape(options: Options, name: str, here: Path) -> dict[str, object]:
 
 
 def _tasks(options: Options, words: list[str]) -> dict[str, object]:
-    """Return the shape file's group settings for the command `words`, with its `count` or
-    `matrix`.
+    """Build the group settings that say what the `run` subcommand executes, and how many times.
+
+    `words` is the user's command and its arguments.  The result has the shape file keys `command`
+    and `matrix` if `--matrix` was given, or else `command`, `args` and `count`.
     """
     if not options.matrix:
         return {

@@ -41,8 +41,8 @@ class OutOfBudget(RunFailed):
 
 
 class BudgetUsedUp(RequestRefused):
-    """Raised to refuse a start because the previous run has already spent the same
-    `budget.total`.
+    """Raised when a start is refused because the previous run used up its spending limit,
+    `budget.total`, and the limit has not been raised.
     """
 
 

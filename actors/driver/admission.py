@@ -124,10 +124,10 @@ def why_refused(
     attempt: NodeAttemptId,
     observation: NodeObservation,
 ) -> str | None:
-    """Return the reason why the observation does not apply to the node, or None if it applies.
+    """Return why a report about a node (`observation`) must be ignored, or None if it is valid.
 
-    If the observation is a successful result with an id, such as that of a new machine, the reason
-    includes this id.
+    For example, the report may concern an earlier attempt.  If an ignored report says that
+    something was created, such as a machine, the reason includes the id of what was created.
     """
     if node is None:
         reason: str | None = f"stale: there is no node {node_id}"

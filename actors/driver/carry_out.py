@@ -62,10 +62,11 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
 def _ask_executors(
     output: Submit | Withdraw | Expire | Retire, host: DriverHost
 ) -> Answered | None:
-    """Ask the executors to start or cancel a provider call, or to forget a finished attempt.
+    """Pass one instruction from the driver to the executors, which make the provider calls.
 
-    Return an `Answered` if the executors raise an exception.  Also return one for a cancellation,
-    to say whether the call was prevented from running.  Otherwise return None.
+    Return an `Answered` for the driver in two cases.  After an exception, it holds the error.
+    After a cancellation (`Withdraw` or `Expire`), it says whether the call was stopped before it
+    began.  Otherwise return None.
     """
     result = None
     try:

@@ -288,7 +288,9 @@ class Driver:
     def drain(self, wait: timedelta | None = None, status: ClusterStatus | None = None) -> int:
         """Begin to remove all nodes, by switching to an empty shape and refusing all later shapes.
 
-        Return the generation of the empty shape.  `status` is saved in `before_drain`.
+        Return the generation (version number) of the empty shape.  `wait` limits how long a node
+        waits for other nodes to stop first.  `status` is the cluster's current status, which is
+        saved in `before_drain` for the final report.
         """
         if wait is not None:
             self.state = with_wait_limit(self.state, wait, self._now)
@@ -507,7 +509,10 @@ class Driver:
                     self._outputs.append(Tell(NodeObserved(node_id, node.attempt, NO_MONEY)))
 
     def _apply(self, action: NodeAction, now: datetime) -> datetime | None:
-        """Apply a valid action, and return the deadline of the operation that it starts, if any."""
+        """Apply one planned action to a node's state.  The action must already be validated.
+
+        If the action starts a provider call, return that call's deadline.  Otherwise return None.
+        """
         node_id = action.node
         old = self.state.nodes.get(node_id)
         node = transitions.apply(old, action, now, self._retry)

@@ -31,7 +31,9 @@ class Gangs:
         """
 
     def accept(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """Update the tracked gangs for a new shape."""
+        """Update the tracked gangs (groups whose nodes must start together) after the desired shape
+        has changed.
+        """
         if gatherings := state.gatherings:
             kept = after_change(gatherings, self._desired.shape, desired.shape)
             gatherings.clear()

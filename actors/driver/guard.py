@@ -54,7 +54,9 @@ class InvariantGuard:
         self._must_hold(check_plan, state, desired, now, plan)
 
     def differs(self, text: str) -> None:
-        """Raise InvariantBroken because the incremental plan differed from the full plan."""
+        """Raise InvariantBroken with `text`, which describes how a plan made from only the changed
+        nodes differs from a plan made from all nodes.
+        """
         raise InvariantBroken(text)
 
     def dispatch(self, state: ClusterState, effect: PlannedEffect) -> None:

@@ -32,10 +32,10 @@ class _Avoided(Struct, frozen=True):
 
 
 class Hosts:
-    """Tracks the hosts on which a group's jobs keep failing, so that later jobs avoid them.
+    """Tracks the hosts on which a group's jobs keep failing, so that later jobs avoid those hosts.
 
-    Each reconcile pass examines only the jobs that have changed, or whose host has become more or
-    less suspect.
+    To save time, a job is examined again only when its state changes, or when other jobs' results
+    change whether its host seems faulty.
     """
 
     def __init__(self, *, obeys_zero_retries: bool) -> None:
@@ -62,9 +62,10 @@ class Hosts:
         self._changed.add(group)
 
     def judge(self, state: ClusterState, desired: ExpandedShape) -> Iterator[tuple[EventKind, str]]:
-        """Update which hosts each group avoids, and yield the resulting events.
+        """Decide which hosts each group avoids because its jobs fail there, and yield an event, as
+        (kind, text), for each change to report.
 
-        Call this before each plan, followed by `revisions`.
+        Before planning each reconcile pass, call this method and then `revisions`.
         """
         if desired is not self._desired:
             self._begin_anew(state, desired)
@@ -179,9 +180,10 @@ class Hosts:
 
 
 def _evidence(node: ManagedNode) -> Life:
-    """Return the state of the node's command, as evidence of whether its host is faulty.
+    """Return the state of the node's command, for counting successes and failures on its host.
 
-    For a pool machine, the result of the setup command is treated like the result of a job.
+    A node that only provides a shared machine runs no job itself, so its setup command counts as
+    its job.
     """
     life = node.life or Life()
     return replace(life, is_setup=False) if is_pool(node.record.desired) else life
@@ -190,10 +192,11 @@ def _evidence(node: ManagedNode) -> Life:
 def _leaving(
     pool: Collection[LogicalNodeId], avoided: dict[str, _Avoided], state: ClusterState
 ) -> Iterator[tuple[ManagedNode, str]]:
-    """Yield the pool's shared machines that must be released because their host is avoided.
+    """Yield the shared machines in `pool` that must be released because jobs keep failing on their
+    host.
 
-    Each item is the machine's new node state and the reason.  A task that is already running on the
-    machine may finish.
+    Each item is (new node state, reason).  A task that is already running on such a machine is
+    allowed to finish.
     """
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)

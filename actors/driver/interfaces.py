@@ -93,7 +93,9 @@ class Asked(Struct, frozen=True):
 
 
 class BeforeDrain(Struct, frozen=True):
-    """The shape and nodes from just before a drain, kept for reporting the run's results."""
+    """A snapshot of the shape and nodes from just before the cluster began to shut down, kept for
+    reporting the run's results.
+    """
 
     desired: ExpandedShape
     nodes: Mapping[LogicalNodeId, ManagedNode]

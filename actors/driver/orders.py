@@ -52,10 +52,11 @@ def ordered(
 def begun_anew(
     order: OrderNodes, state: ClusterState
 ) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """Return the changes that prepare nodes for running the jobs again, as (node id, new state).
+    """Return the state changes needed to rerun jobs, as (node id, new state) pairs.
 
-    A live node listed in `order.stale` gets a state in which it repeats its `setup`.  If all jobs
-    start afresh, a destroyed node gets None, which means that its record is to be deleted.
+    Each live node in `order.stale` is marked as needing its `setup` command again.  If the request
+    is to rerun all jobs from scratch, each node whose machine is destroyed is paired with None,
+    which means "delete this node's record".
     """
     changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():
@@ -149,9 +150,9 @@ def _with_order(
 def _failed_machines(
     tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> set[LogicalNodeId]:
-    """Return the failed nodes in the machine pools of these tasks.
+    """Return the ids of the shared machines (pool nodes) for these tasks that could not be set up.
 
-    A pool node has failed when its setup command has used up all its tries.
+    These are the nodes whose setup command has failed and has no retries left.
     """
     pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
     nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
@@ -170,7 +171,8 @@ def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
 def _with_moves(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
-    """Make the nodes named in `order` the only ones that are to move to another machine.
+    """Mark the nodes named in `order` to move to other machines, and cancel all other pending
+    moves.
 
     Return the updated shape and a message that describes the change.
     """
@@ -194,8 +196,9 @@ def _with_evictions(
 ) -> tuple[ExpandedShape, str]:
     """Mark the nodes named in `order` to be taken off their machines at once.
 
-    Return the updated shape and a message that describes the change.  Unlike a restart, this does
-    not mark the other members of a node's gang.
+    Return the updated shape and a message that describes the change.  Only the named nodes are
+    marked, even in a gang (a group whose nodes start and fail together).  A restart request would
+    mark the whole gang.
     """
     nodes = (state.nodes.get(LogicalNodeId(name)) for name in order.names)
     going = {node.record.logical_node_id: node.attempt for node in nodes if node}

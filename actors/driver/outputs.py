@@ -32,7 +32,10 @@ class Submit(Struct, frozen=True, gc=False):
 
 @final
 class Withdraw(Struct, frozen=True, gc=False):
-    """An instruction to cancel a deleted node's operation, unless it has begun."""
+    """An instruction to cancel a pending provider call because its node is being stopped.
+
+    A call that has already begun is not cancelled.
+    """
 
     node: LogicalNodeId
     operation: OperationId
@@ -48,7 +51,9 @@ class Expire(Struct, frozen=True, gc=False):
 
 @final
 class Retire(Struct, frozen=True, gc=False):
-    """An instruction to forget an attempt whose machine is destroyed."""
+    """An instruction to discard the bookkeeping for an attempt (a node's time on one machine),
+    because that machine has been destroyed.
+    """
 
     identity: AttemptIdentity
 
@@ -90,8 +95,10 @@ class Reply(Struct, frozen=True):
 
 @final
 class Defect(Struct, frozen=True):
-    """An instruction to raise an exception that a bug in the driver has caused.  It comes last, so
-    that the driver's other instructions are still carried out.
+    """An instruction to raise `error`, an unexpected exception that the driver caught in its own
+    code.
+
+    This is always the last of the driver's instructions, so that the others are carried out first.
     """
 
     error: Exception
@@ -123,11 +130,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """Return a warning if cancelling a provider call or forgetting an attempt raised an
-        exception, and otherwise None.
+        """Return a warning, as (text, node, attempt), if the instruction raised an exception.
 
-        The warning is (text, node, attempt).  A failure to submit a call is reported by the
-        `failure` property instead.
+        Return None if it succeeded.  Also return None for a `Submit` instruction, whose errors the
+        `failure` property reports.
         """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
@@ -141,8 +147,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def failure(self) -> NodeObserved | None:
-        """Return a message that marks the operation as failed, if the executors refused it or it
-        was withdrawn before it began.  Otherwise return None.
+        """Return a message that tells the driver that its provider call has failed.
+
+        That is the case if submitting the call raised an exception, or if a `Withdraw` cancelled
+        the call before it began.  Otherwise return None.
         """
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:
@@ -159,10 +167,11 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
-    """Return the cleanup instructions for a node that has just begun to stop, or been destroyed.
+    """Return the cleanup instructions that follow from `action`.  `node` is the state after it.
 
-    A stopping node's pending provider call is cancelled.  A destroyed node's attempt is forgotten
-    by the executors.  Any other `action` needs no cleanup.  `node` is the state after `action`.
+    If the action begins to stop the node, a `Withdraw` cancels any pending provider call.  If it
+    marks the node as destroyed, a `Retire` discards the executors' data about the node's attempt.
+    Other actions need no cleanup.
     """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
         # It must not begin now: it could make a machine, or start a command, only to end it.

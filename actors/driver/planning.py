@@ -76,8 +76,11 @@ class Planning(IncrementalReconciler):
         return (_WARNING,)
 
     def named(self) -> ReconcilePlan | None:
-        """Return the latest plan, with `held_back` filled in: the nodes that must wait because of a
-        limit, such as that on concurrent provider calls.
+        """Return the latest plan with its `held_back` field filled in, or None before the first
+        plan.
+
+        That field lists the nodes that are delayed by a limit, such as the maximum number of
+        concurrent provider calls.
         """
         return None if self.latest is None else self._with_names(self.latest)
 
@@ -107,8 +110,10 @@ class Planning(IncrementalReconciler):
         return plan
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """Return a summary by group of the nodes that have a lifecycle, such as which of them have
-        a machine, have succeeded or have failed.
+        """Return a summary of each group's nodes, such as which have a machine, have succeeded or
+        have failed.
+
+        Only jobs and other nodes with `Lifecycle` settings are included.
         """
         return (super().groups if self._trusted else Groups.of)(observed, desired, now)
 

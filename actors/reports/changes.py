@@ -100,9 +100,10 @@ def _stall(
 def _trouble(
     first: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 ) -> tuple[LogicalNodeId, str] | None:
-    """Return the failing or stopped node that blocks `first`, with the cause, or None.
+    """Find out which node keeps the node `first` from running.
 
-    That node is either `first` itself or a node that it waits for.
+    Return (blocking node, cause), or None if nothing blocks it.  The blocking node is failing or
+    stopped, and is either `first` itself or a node whose address `first` is waiting for.
     """
     way = [first]
     for node_id in way:
@@ -130,7 +131,11 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 
 
 class ChangeWarnings:
-    """Reports each stalled update once, and again only after the update has made progress."""
+    """Produces warnings about stuck rolling updates, without repeating them in every reconcile
+    pass.
+
+    An update is reported a second time only if it makes progress and then gets stuck again.
+    """
 
     def __init__(self) -> None:
         self._desired: ExpandedShape | None = None
@@ -144,8 +149,9 @@ class ChangeWarnings:
         state: ClusterState,
         desired: ExpandedShape,
     ) -> list[str]:
-        """Return the not yet reported warnings about stalled rolling updates, and about stopped
-        nodes that others depend on.  Call this after each reconcile pass.
+        """Return any new warnings after a reconcile pass.  Call this after every pass.
+
+        There are two kinds: a rolling update is stuck, or other nodes depend on a stopped node.
         """
         news = []
         if desired is not self._desired:

@@ -109,7 +109,7 @@ class ClusterEvent(Struct, frozen=True, gc=False):
 
     @property
     def summary(self) -> str:
-        """Return the event's text, without the failed command and output that a failure appends."""
+        """Return the event's text without its details, such as a failed command and its output."""
         return self.text[: len(self.text) - len(self.details)]
 
 
@@ -270,10 +270,11 @@ class NodeHistory:
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
-    """Return the exit code of the node's command if its exit has just failed the node, or None.
+    """Return the command's exit code for a node that has just failed, or None if no exit caused the
+    failure.
 
-    The code normally comes from the observation `cause`.  If the command exited before its start
-    was confirmed, the code comes from the failure report saved in `old`.
+    The code is normally in `cause`.  But if the command exited before its start was confirmed, the
+    report of that exit arrived earlier, and is read from `old.kept`.
     """
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code

@@ -94,8 +94,10 @@ def _way_out(group: RunNodeGroupSpec) -> str:
 
 
 def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str) -> Wait:
-    """Return what a node is waiting for after it has released its machine because other members of
-    its gang, named in `lacking`, got none.
+    """Describe, for the status, what a gang member is waiting for after giving up its machine.
+
+    A gang's nodes must start together, so they release their machines if some members cannot get
+    one.  `lacking` names those members.
     """
     if has_given_up(gathering):
         return Wait(f"`restart {group.group_id}`: its gang has rented machines in vain too often")

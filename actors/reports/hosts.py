@@ -12,9 +12,10 @@ from cluster_reconciler.decider.lives.hosts import Standing
 def why_avoided(
     host: str, group: str, standing: Standing, jobs: Collection[str]
 ) -> tuple[EventKind, str]:
-    """Return the kind and text of the event that explains why a group avoids a host.
+    """Return the kind and text of an event that says why a host gets no more of a group's jobs.
 
-    The event is a warning only if the failed jobs have succeeded elsewhere.
+    `jobs` names the jobs that failed on the host.  If they then succeeded on another host, the
+    event is a warning.  Otherwise the host is only suspected, and it is a progress event.
     """
     names, way = _names(jobs), _way_back(host)
     if standing is Standing.BAD:
@@ -38,10 +39,11 @@ def _way_back(host: str) -> str:
 
 
 def why_leaving(was: Life, now: Life, host: str) -> str:
-    """Return a message that explains why a job moves to another host.
+    """Return a message that explains why a job moves from `host` to another host.
 
-    `was` and `now` are the job's state before and after that decision.  `host` is the job's current
-    host.  The message names it if the job leaves without having run there.
+    `was` and `now` are the job's state before and after that decision.  The message says either
+    that the job gets extra tries elsewhere after failing, or that it leaves `host` without having
+    run there.
     """
     if not (more := now.returned - was.returned):
         return f"gives its machine back unused, because host {host} is avoided"

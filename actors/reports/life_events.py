@@ -43,8 +43,9 @@ def removal_text(node: ManagedNode) -> str:
 def life_events(
     node: ManagedNode, was: Life, now: Life, at: datetime, restarts: int
 ) -> Iterator[News]:
-    """Yield the events about a node's setup, command, result and output files that describe the
-    change of its state from `was` to `now`.
+    """Yield the events that describe a node's change of state from `was` to `now`.
+
+    They cover the node's setup, command, result and output files.
     """
     if now.runs and not was.runs:
         if now.is_setup:
@@ -81,10 +82,10 @@ def _turn_news(slot: Place) -> News:
 
 
 def _is_reported(was: Ending | None, now: Ending) -> bool:
-    """Return whether the user has already been told why this command ended.
+    """Return whether a new report of a command's exit repeats what the user was already told.
 
-    That is so if the new report, `now`, has the same cause as the earlier report, `was`, and only
-    adds that the machine cannot be used again.
+    `was` is the earlier report, and `now` is the new one.  A repeat gives the same cause, and adds
+    only that the machine cannot be used again.
     """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 

@@ -44,8 +44,10 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled, served_by
 
 
 class Lives:
-    """Computes the phase, result and reason for waiting that the status shows for jobs and other
-    nodes that have a lifecycle.
+    """Computes what the status shows about a job: its phase, its result, and what it is waiting
+    for.
+
+    Services with `Lifecycle` settings, such as `setup` or `outputs`, are covered too.
     """
 
     def __init__(
@@ -75,7 +77,9 @@ class Lives:
         self._named: dict[tuple[NodeGroupId, Condition], str] = {}
 
     def fields(self, node_id: LogicalNodeId, group: NodeGroupId) -> dict[str, Any]:
-        """Return the values of the node's lifecycle fields in `NodeStatus`, such as `result`."""
+        """Return the `NodeStatus` fields that describe the progress of the node's command, such as
+        `phase`, `result` and `outputs`, as a dict by field name.
+        """
         node, spec = self._state.nodes.get(node_id), self._desired.lives.get(group)
         lifecycle = lifecycle_of(node) if node and node.life else spec and spec.boot.lifecycle
         life = node.life if node and node.life else Life()
@@ -134,10 +138,11 @@ class Lives:
         return "setup" if life.is_setup and life.runs else None
 
     def wait(self, node_id: LogicalNodeId, group: NodeGroupId) -> Wait | None:
-        """Return what a job or other node with a lifecycle is waiting for, such as an earlier job,
-        its setup or the download of its outputs.
+        """Return what the node is waiting for, such as an earlier job, its setup or the fetch of
+        its outputs.
 
-        Return None if nothing of that kind applies, so that the caller keeps its own description.
+        Only waits that result from `Lifecycle` settings are covered.  None means that there is no
+        such wait, and that the caller should show the node's general reason for waiting.
         """
         node = self._state.nodes.get(node_id)
         conditions = self.groups.members[group].get(node_id, frozenset())

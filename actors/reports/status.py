@@ -358,8 +358,10 @@ def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[L
 
 
 def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
-    """Return whether a node for a shared machine is unused, so that the status can omit it: it has
-    no machine and no failure to report.
+    """Return whether the status can omit this pool node, because it has neither a machine nor a
+    failure to report.
+
+    A pool node stands for a machine on which several tasks run in turn.
     """
     if node is None or node.record.stage is not NodeStage.DESTROYED:
         return node is None

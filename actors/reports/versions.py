@@ -21,10 +21,10 @@ class Versions:
         """
 
     def fields(self, node: ManagedNode) -> dict[str, Any]:
-        """Return the `NodeStatus` fields that identify the code and command that the node ran, and
-        that say whether its group now has newer ones.
+        """Return the `NodeStatus` fields that identify which code and command the node ran.
 
-        Nothing counts as outdated while the cluster shuts down.
+        `has_old_code` and `has_old_command` say whether the node's group has been updated since.
+        Those two fields are left out while the cluster shuts down.
         """
         if (life := node.life) is None or is_pool(node.record.desired):
             return {}

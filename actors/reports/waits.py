@@ -86,10 +86,11 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return the time at which a node will have waited for `limit`, such as its `stop_time`.
+    """Return when a node's wait of length `limit`, such as its `stop_time`, runs out.
 
-    The start of the wait is not stored, so it is computed as `deadline - timeout - more`.  Return
-    None if the result has already passed, or is later than `deadline`.
+    Only the overall `deadline` is stored.  It was set to the start of the wait plus `timeout` plus
+    the extra allowance `more`, so the start is computed from those.  Return None if the wait has
+    already run out, or would do so after `deadline`.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

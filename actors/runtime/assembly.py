@@ -106,7 +106,8 @@ class Settings(Struct, frozen=True):
 def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
     """Return the machines that an earlier reconciler left behind and that are no longer running.
 
-    Machines of nodes with a lifecycle are excluded, because they may hold outputs and a result.
+    The machines of jobs, and of other nodes with `Lifecycle` settings, are excluded because they
+    may still hold output files and a result.
     """
     earlier = takeover.resumed.first.attempts if takeover.resumed else ()
     in_use = {attempt.identity for attempt in earlier if attempt.node.life is not None}
@@ -322,10 +323,10 @@ class Assembly:
         return [folder for check in self._lease_checks.values() for folder in check.kept]
 
     def list_once_more(self, seconds: float) -> None:
-        """Ask all providers for their machines a last time, to find any that a shutdown has missed.
+        """Ask every provider to list its machines, to find any that the shutdown has missed.
 
-        A short run may have had no periodic listing.  Wait up to about `seconds` for the answers,
-        which update `unknown_leases`.
+        Providers are also asked periodically, but a short run may end before that happens.  Wait up
+        to about `seconds` for the answers.  The machines found appear in `unknown_leases`.
         """
         for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
             wait()
@@ -342,7 +343,10 @@ class Assembly:
     # -- messages from other threads --------------------------------------------------------------
 
     def _handled(self, message: object) -> None:
-        """Update the trace, the store and the monitors after a message, in the driver's thread."""
+        """Update the trace, the state file and the monitors after the driver has handled a message.
+
+        This runs in the driver's thread.
+        """
         self.host.handled(message)
         if self._writer is not None:  # The executors' answers may have changed more nodes.
             self._writer.look(self.driver.touched)
@@ -419,8 +423,10 @@ class Assembly:
         self._observed(identity, NodeMissing(reason))
 
     def _retire(self, attempts: list[AttemptIdentity]) -> None:
-        """Clean up after attempts that have ended: clear what the status shows them waiting for,
-        and refuse any later connection from them.
+        """Clean up after these ended attempts (an attempt is a node's time on one machine).
+
+        Their "waiting for" notes are removed from the status, and later connections from them are
+        refused.
         """
         for identity in attempts:
             self.notices.waits(identity, None)
@@ -461,9 +467,10 @@ class Assembly:
     # -- the end ----------------------------------------------------------------------------------
 
     def end(self, *, close_providers: bool = True) -> None:
-        """Stop the cluster's components within about CLOSE_TIMEOUT, message senders first.
+        """Stop the cluster's components, taking at most about CLOSE_TIMEOUT in total.
 
-        `close_providers` is false after a failed start, since the caller may reuse the providers.
+        Components that send messages are stopped before those that receive them.  Pass
+        `close_providers=False` after a failed start, since the caller may reuse the providers.
         """
         deadline = monotonic() + CLOSE_TIMEOUT.total_seconds()
 

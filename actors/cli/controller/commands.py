@@ -106,11 +106,11 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the local shape file `file`, which the controller host says that the run now uses.
+    """Load the run's current shape file from the local path that the controller host has reported.
 
-    A controller must not be able to request arbitrary files.  So a file that the user never applied
-    from this machine is not loaded: `apply` then raises RequestRefused, and other subcommands get
-    None.
+    The user must have applied `file` from this machine before, so that a controller cannot obtain
+    arbitrary files.  For any other file, return None, or raise RequestRefused if the subcommand is
+    `apply`.
     """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
@@ -120,9 +120,11 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
 def _without_record(
     link: Link, run: Controlled, name: str | None, options: Options
 ) -> tuple[Controlled, str]:
-    """Rebuild a run's missing local record from the shape file and the controller's answer.
+    """Rebuild this machine's missing record of a run, by reading the shape file and asking the
+    controller host.
 
-    Returns the record, and the reason why the outputs cannot be downloaded (empty if they can).
+    Return (record, error).  The error says why the run's outputs cannot be downloaded, and is empty
+    if they can.
     """
     try:
         chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
@@ -161,7 +163,11 @@ def _to_change(file: str, run: Controlled, options: Options) -> "Project | None"
 
 
 def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
-    """Run `exec`, `cp`, `port-forward` or `dashboard` locally, connected via the controller."""
+    """Carry out `exec`, `cp`, `port-forward` or `dashboard` for a run on a controller host, and
+    return the exit code.
+
+    The subcommand runs in this process, and its connections are tunnelled through that host.
+    """
     from cluster_reconciler.actors.cli.controller.sessions import HostedDashboard, HostedRun
     from cluster_reconciler.actors.cli.exec.common import CONNECT_TO_RUN
 
@@ -374,9 +380,10 @@ def _download_outputs(
 ) -> int:
     """Download the runs' outputs from the controller host, and return the subcommand's exit code.
 
-    `code` is the exit code so far.  If it is nonzero, a failed download does not change it.
-    `lacks` is an earlier error message, which is printed with any download errors.  An ended run is
-    marked as closed on this machine once all its outputs have arrived.
+    `code` is the exit code so far; if nonzero, it takes precedence over a download failure.
+    `lacks` is an error message from an earlier step, to print along with any download errors.
+
+    Once all outputs of an ended run have arrived, its local record is marked as finished.
     """
     from cluster_reconciler.actors.cli.controller.outputs import download_outputs, is_over
     from cluster_reconciler.actors.cli.log import logging_to
@@ -444,8 +451,10 @@ def ps(runs: list[Controlled], options: Options, output: Output) -> int:
 
 
 def forget(runs: list[Controlled], options: Options, output: Output) -> int:
-    """Carry out `gc --forget HOST...`, after deleting this machine's records of the runs that use
-    one of those hosts as their controller.
+    """Carry out `gc --forget HOST...`, and return the exit code.
+
+    First delete the local record of each run whose controller is one of those hosts.  Then run the
+    ordinary `gc` subcommand.
     """
     from cluster_reconciler.actors.cli.running.gc import gc
     from cluster_reconciler.executors.providers.common import abandoned

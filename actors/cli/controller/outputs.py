@@ -94,11 +94,11 @@ def _is_hidden(name: str) -> bool:
 def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
     """Keep an upload from overwriting or deleting job results that are stored on the controller.
 
-    `tree` lists the files to upload.  Files inside a result folder are removed from that list,
-    because they may be outdated copies.
+    `tree` lists the files to upload into the folder `work`.  Files that would land in a result
+    folder are removed from `tree`, because they may be outdated copies.
 
-    `is_data` means that the upload is input data rather than code.  A data file that differs from
-    the stored result raises OSError, as does a disk error.
+    If the upload is input data rather than code (`is_data`), such a file must match the
+    controller's copy.  Raises OSError if it differs, or on a disk error.
     """
 
     @cache
@@ -147,10 +147,10 @@ def key_of(folder: str) -> str:
 
 
 def look(link: Link, run: Controlled) -> Found:
-    """Ask the controller whether the run is up, and which output folders it has.
+    """Ask the controller host whether the run is active, and which output folders it has.
 
-    Folders that were only uploaded from this machine are left out.  Such a folder exists locally
-    too, and has no record of a job that produced it.  Raises ControlError and Broken.
+    Folders that this machine uploaded are left out, because no job produced them.  They are
+    recognized by existing locally and having no `origin` record.  Raises ControlError and Broken.
     """
     remote = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
     results = [
@@ -168,9 +168,11 @@ def is_over(link: Link, run: Controlled) -> bool:
 def awaits_fetch(link: Link, run: Controlled) -> bool:
     """Return whether the run has ended with successful jobs whose results are not downloaded yet.
 
-    Starting the run again would silently repeat those jobs.  The local record cannot distinguish
-    this case from an interrupted start, so the controller is asked.  The controller forgets a run
-    after a week but keeps the output folders, so those folders are checked too.
+    Check this before starting the run again, which would silently repeat those jobs.
+
+    The controller host has to be asked, because locally such a run looks the same as an interrupted
+    start.  That host's output folders are checked too, since it deletes its record of a run after a
+    week.
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):
@@ -186,10 +188,11 @@ def _is_success(result: Result) -> bool:
 
 
 def _download_marker(result: Result) -> Path:
-    """Return the path of the marker file which records that this result was downloaded.
+    """Return the path of the marker file which records that this output folder was downloaded.
 
-    The name is a hash of the result's key and fetch time.  The key alone is not unique: a partial
-    copy and a rescued copy of the same outputs share it.
+    The file name is a hash of `result.key` and the time at which the outputs were fetched from the
+    node.  The time is needed because the same outputs may be fetched twice under one key: first in
+    part, and again when they are recovered later.
     """
     text = ascii((result.key, result.origin and result.origin["fetched_at"]))
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
@@ -198,10 +201,10 @@ def _download_marker(result: Result) -> Path:
 def download_outputs(
     link: Link, run: Controlled, inform: Callable[[str], None], *, again: bool
 ) -> dict[str, str]:
-    """Download the run's new output folders, and map each to its error (empty on success).
+    """Download the run's new output folders from the controller host.
 
-    With `again`, also download folders that were downloaded before and have since been deleted.
-    Raises ControlError and Broken.
+    Return a dict from each folder to its error message, which is empty on success.  With `again`,
+    also restore earlier downloads that were deleted locally.  Raises ControlError and Broken.
     """
     results = look(link, run).results
     wanted = [
@@ -232,10 +235,11 @@ def download_outputs(
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:
-    """Delete a job's older local checkpoints, if the downloaded `result` is a newer checkpoint or
-    the job's successful output.
+    """Delete the local checkpoints of a job that the newly downloaded folder `result` supersedes.
 
-    Checkpoints whose keys are in `kept` stay, because the controller still has them.
+    A checkpoint is superseded by a newer checkpoint, or by the outputs of the job's success.
+    `kept` has the keys of the folders that the controller host still stores; those are never
+    deleted.
     """
     above, name = os.path.split(result.folder)
     home = above if _CHECKPOINT.search(result.folder) else f"{above}/{CHECKPOINTS}/{name}"
@@ -258,8 +262,8 @@ def _is_gone(result: Result) -> bool:
 
 
 class _Sender(Struct):
-    """Represents the controller during a download, so that the receiver can ask for file
-    checksums.
+    """A local proxy for the controller host during a download.  The receiving code uses it to
+    request the checksums of remote files.
     """
 
     stream: Stream

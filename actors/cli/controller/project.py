@@ -85,8 +85,9 @@ class Project(Struct, frozen=True):
     def _code_in(self, top: str) -> list[str]:
         """List the files to upload from the source folder `top`, without data, outputs and secrets.
 
-        Data, outputs, secrets and nested source folders are handled separately.  Symbolic links on
-        the way to them are skipped, so that the controller never writes through a link.
+        Those paths and nested source folders are handled separately.  If such a path or one of its
+        parents is a symbolic link, the link is left out, so that the controller host never writes
+        through a link.
         """
         others = {*self.data, *self.run.outputs, *self.run.secret_files}
         below = [os.path.relpath(path, top) for path in others if path.startswith(f"{top}/")]

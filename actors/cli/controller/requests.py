@@ -57,10 +57,11 @@ class Secrets(_Request, frozen=True):
 
 
 class Hold(_Request, frozen=True):
-    """Asks the controller to lock its copies of these project paths against other commands.
+    """Asks the controller host to lock its copies of these project paths, so that two commands do
+    not change them at the same time.
 
-    The controller replies with each path that it has to wait for, and with an empty string once it
-    holds all locks.
+    There may be several replies.  Each names a path whose lock another command still holds.  The
+    last reply is an empty string, which means that all locks are acquired.
     """
 
     paths: list[str]
@@ -106,10 +107,11 @@ class Runs(_Request, frozen=True):
 
 
 class Look(_Request, frozen=True):
-    """Asks the controller whether a run is up and which output folders exist.
+    """Asks the controller host whether a run is active, and which output folders exist.
 
-    A run matches if it has one of the `names`, or if `file` is its shape file.  If `names` is not
-    empty, a run whose name and file cannot be read yet matches too.  The reply is a `Found`.
+    The run is identified by its shape file, `file`, or by any of `names`.  A run whose record
+    cannot be read yet might have any name, so it matches whenever `names` is given.  The reply is a
+    `Found`.
     """
 
     file: str

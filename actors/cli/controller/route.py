@@ -96,9 +96,10 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Return True if this machine has no record of abandoned nodes on the given SSH hosts.
+    """Return whether these SSH hosts are free of abandoned nodes, according to this machine's
+    records.
 
-    Return False if it has such a record, or if no hosts are given.
+    A node is abandoned when a run gave up trying to remove it.  Return False for an empty list.
     """
     from cluster_reconciler.executors.providers.common.abandoned import given_up
 
@@ -139,10 +140,11 @@ def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
 
 
 def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
-    """Return the shape file's `controller`, `controller_python` and `name`.
+    """Return the values of the shape file's keys `controller`, `controller_python` and `name`.
 
-    Missing and invalid values are empty; the loader reports errors later.  Unless `reads_all` is
-    set, a file without the word "controller" is not parsed.
+    A missing or invalid value is returned as "", since the file is validated later.  For speed, a
+    file that lacks the word "controller" gives three empty strings without being parsed.
+    `reads_all=True` turns that shortcut off.
     """
     with suppress(OSError, ValueError):
         if os.path.isfile(file) and (reads_all or b"controller" in Path(file).read_bytes()):
@@ -163,10 +165,10 @@ def whereabouts() -> tuple[Path | None, Path | None]:
 
 
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
-    """Return the runs on a controller host that the command line may refer to.
+    """Select the remote runs that the command line may refer to.
 
-    All returned runs are on the same controller, which picks one of them.  An empty list means that
-    the subcommand runs locally.
+    Return an empty list if the subcommand should run on this machine.  Otherwise all returned runs
+    are on one controller host, and that host makes the final choice among them.
     """
     words = options.names if options.verb not in {"cp", "dashboard"} else []
     name = options.run or next((w for w in words[:1] if any(r.is_called(w) for r in runs)), None)
@@ -192,8 +194,9 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
 
 
 def _is_of_local_group(word: str, options: Options) -> bool:
-    """Return whether the argument `word`, which matches the name of a run on a controller, should
-    instead be read as the name of a node or group.
+    """Return whether an ambiguous command-line argument means a node or group, rather than a run.
+
+    The caller has already found that `word` is the name of a run on a controller host.
     """
     if options.verb in {"exec", "port-forward"} and not options.names[1:]:
         return True
@@ -231,7 +234,12 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
 
 
 def _is_local(first: str, name: str | None, remote: list[Controlled], project: Path | None) -> bool:
-    """Return whether a local run takes precedence over the matching runs on a controller."""
+    """Return whether the subcommand should act on a run on this machine, although the runs in
+    `remote`, on a controller host, also match the command line.
+
+    `name` is the run name that the user gave, if any.  `first` is that name, or else the first
+    positional argument.  Raises RequestRefused if the choice is ambiguous.
+    """
     run = remote[0]
     folders = run.directory, os.path.dirname(run.file)
     is_stray = not (name or project) and os.getcwd() not in folders

@@ -51,7 +51,10 @@ class HostedRun(Connection):
 
 
 class HostedDashboard:
-    """Forwards a local port to the controller's dashboard, in place of `web.server.Dashboard`."""
+    """Makes the dashboard that runs on a controller host available on a local port.
+
+    The `dashboard` subcommand uses this class instead of `web.server.Dashboard` for remote runs.
+    """
 
     def __init__(self, link: Link, port: int, run: str | None) -> None:
         """Listen on the local port, and start the dashboard on the controller.

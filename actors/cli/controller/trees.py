@@ -43,8 +43,9 @@ def receive_tree(
 ) -> None:
     """Receive a file tree, and make the folder `work` match it once all files have arrived.
 
-    `records` is a bookkeeping folder for this tree alone.  `before` and `after` are called around
-    the change, and an OSError from them is reported to the sender.  Raises BadStream.
+    `records` is a folder for the transfer's cache and file lists; each tree needs its own.  The
+    callbacks `before` and `after` run just before and after `work` is changed.  An OSError from
+    either is reported to the sender.  Raises BadStream.
     """
     entries = unpacked(reader.section())
     error = ""

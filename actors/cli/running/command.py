@@ -407,11 +407,11 @@ def _run_and_words(
 ) -> tuple[Run, list[str]]:
     """Return the run that the command line selects, and the remaining positional arguments.
 
-    For example, `restart demo worker-1` gives the run `demo` and `["worker-1"]`.  Between `least`
-    and `most` arguments must remain.
+    For example, `restart demo worker-1` gives the run `demo` and `["worker-1"]`.  Raises
+    RequestRefused unless between `least` and `most` arguments remain.
 
-    The first argument names the run if there would otherwise be too many.  It also does so if a run
-    has that name and no node or group of the current project does.
+    Without `--run`, the first argument is read as the run's name in two cases: there are more than
+    `most` arguments, or it matches a run but no node or group of the current project.
 
     `ended` and `results` are passed to `find_run`.
     """

@@ -143,11 +143,11 @@ def _outcome(host: HostView, folder: RunFolder | None) -> str:
 
 
 def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[str]:
-    """Yield a warning after a host's state was changed, if the run has no reconciler or if some
-    services now have no host with free capacity.
+    """Yield any warning to print after the `hosts` subcommand has changed a host's state.
 
-    The capacity warning is skipped after `hosts resume`, because the waiting nodes have not tried
-    that host yet.
+    The warning says either that the run has no reconciler, or that no host has room for some
+    services.  The latter is skipped after `hosts resume`, because those services have not tried the
+    resumed host yet.
     """
     run = Connection(folder, None)
     if run.has_ended():
@@ -183,8 +183,9 @@ def host_lines(views: Sequence[HostView]) -> Iterator[str]:
 
 
 def _slots(host: HostView) -> str:
-    """Format a host's slots as `used/total`, adding `+N on GPUs` for nodes that hold GPUs but no
-    slot.
+    """Format how many of a host's slots (places for nodes) are in use, such as `2/4`.
+
+    Nodes that reserve GPUs instead of a slot are counted separately: `2/4 +1 on GPUs`.
     """
     if host.cause:
         return f"?/{host.slots}"

@@ -162,7 +162,7 @@ def _print_queued(status: RunStatus, output: Output) -> None:
 
 
 def print_success(status: RunStatus, options: Options, output: Output) -> int:
-    """Print the results of a run whose jobs have all succeeded."""
+    """Print the results of a run whose jobs have all succeeded, and return the exit code."""
     output.inform_escaped(*status.unfetched, *remains_of(status))
     if options.json:
         output.data(as_json(status))

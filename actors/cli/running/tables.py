@@ -87,7 +87,9 @@ def history_table(runs: Sequence[RunInfo]) -> str:
 
 
 def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
-    """Yield the warnings of `ps` about machines that still bill, and outdated job counts."""
+    """Yield the warnings that `ps` prints with its table: that leftover or unmanaged machines still
+    cost money, or that a run's job counts may be out of date.
+    """
     for run in runs:
         if run.succeeded + run.failed < run.jobs:
             yield from behind_lines(run, "count of jobs")
@@ -98,8 +100,9 @@ def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
 
 
 def behind_lines(run: RunInfo, subject: str) -> Iterator[str]:
-    """Yield a warning that the run's `subject`, such as "log", may be out of date because its jobs
-    are running without a reconciler.  Yield nothing in other cases.
+    """Yield a warning about outdated information if the run's jobs continue without a reconciler.
+
+    `subject` names the information in the warning, such as "log" or "count of jobs".
     """
     if run.state == "unattended" and run.finishes_jobs and run.file:
         folder = RunFolder(Path(run.folder))
@@ -283,10 +286,10 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
 
 
 def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[str]:
-    """Yield a node's recent output, with a heading for each time that its command was started.
+    """Yield a node's recent output, in one section for each time that its command was started.
 
-    Consecutive starts with identical output are shown once.  The oldest start may have lost its
-    first lines, so its output is compared only with the last lines of the next start.
+    Consecutive sections with identical lines are shown once.  `output` may begin in the middle of
+    the oldest section, so that section only has to match the end of the next.
     """
     by_start = groupby(output, lambda line: (line.attempt, line.life))
     starts = [(start, [line.text for line in lines]) for start, lines in by_start]

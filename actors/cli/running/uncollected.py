@@ -40,6 +40,8 @@ class RunWithEnds(Run):
 
 
 def uncollected(status: RunStatus) -> list[NodeView]:
-    """Return the jobs that ended without a reconciler, and whose results are not collected yet."""
+    """Return the jobs that ended while no reconciler was running, and therefore have no recorded
+    result yet.
+    """
     nodes = status.nodes if status.run.state == "unattended" else ()
     return [node for node in nodes if not node.result and node.state in {"finishing", "failed"}]

@@ -89,7 +89,9 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
     changes: tuple[Change, ...] = ()
 
     def __str__(self) -> str:
-        """Return a line for the message, and a line for each other node that changed."""
+        """Format this trace entry: one line for the handled message and its effect on its own node,
+        then one line for each other node that it changed.
+        """
         description = super().__str__() if self.message != "DeadlineDue" else ""
         if any(change.reason for change in self.changes):
             description = uncoded.without_reason(description)  # The change gives the reason.

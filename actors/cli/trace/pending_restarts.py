@@ -41,7 +41,10 @@ def with_waiting(report: PlanReport, log: Path) -> PlanReport:
 
 
 def _found(error: Exception) -> str:
-    """Describe an error as the end of the message "expected a trace, found ..."."""
+    """Return a short phrase for why a trace file is unusable, such as "a file that is no trace".
+
+    The phrase completes the error message "expected a trace, found ...".
+    """
     if isinstance(error, NoTrace):
         return "a file that is no trace"
     if isinstance(error, OSError):

@@ -164,7 +164,7 @@ class UpSession:
         return _CODES[ending]
 
     def _print_report(self, code: int) -> bool:
-        """Print the final report, and return whether the reader of stdout has received it."""
+        """Print the final report, and return whether all of stdout could be written in time."""
         report = replace(self._supervisor.report(), exit_code=code)
         return self._screen.end(report, self._supervisor.way_out())
 

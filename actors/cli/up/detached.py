@@ -109,10 +109,11 @@ def launch(
 
 
 def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
-    """Start a new reconciler for a run that has none, so that `wait` can collect the jobs' results.
+    """Start a reconciler for a run that has none, so that the `wait` subcommand can get job
+    results.
 
-    Nothing is started if the shape file was edited, because the new reconciler could then replace
-    the jobs.  Raises ControlError.
+    Nothing is started if the shape file was edited since the run began, because applying the edits
+    could restart the jobs.  Raises ControlError.
     """
     record = folder.record()
     if record is None or not record.file:
@@ -159,8 +160,10 @@ def _arguments(options: Options) -> list[str]:
 
 
 class _Caller:
-    """Implements the `DetachedCaller` callbacks for `up -d`, by printing progress and asking the
-    user.
+    """Handles the terminal while `up -d` starts a background run: prints progress, and asks the
+    user to confirm the price.
+
+    It implements the `DetachedCaller` protocol.
     """
 
     def __init__(self, loaded: LoadedShape, options: Options, output: Output) -> None:
@@ -175,9 +178,10 @@ class _Caller:
     def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
         """Reuse or shut down the shape file's previous run, before a new run starts.
 
-        If the previous run has kept idle machines, rerun the jobs on them.  If the machines cannot
-        be reused, shut that run down.  Return the previous run's results if the user has not seen
-        them yet, or else None.
+        If the previous run has idle machines that can be reused, rerun the jobs on them and set
+        `has_repeated`.  If its idle machines cannot be reused, shut it down.
+
+        Return the previous run's results if they still have to be shown to the user, or else None.
         """
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):

@@ -40,11 +40,13 @@ def print_address(
 def serve_metrics(
     address: MetricsAddress, screen: RunListener, cleanup: ExitStack, *, is_ending: bool
 ) -> MetricsCollector | None:
-    """Start the metrics server, and return its collector.
+    """Start the metrics server, and return its collector.  Raises ClusterError if it cannot start.
 
-    Call it only while holding the run's lock, so that no earlier reconciler still has the port.  If
-    the server cannot start, raise ClusterError; with `is_ending`, warn and return None instead, so
-    that the machines are still removed.
+    Set `is_ending` if the run is being shut down.  A failure then only prints a warning and returns
+    None, so that the machines are still removed.
+
+    The caller must hold the run's lock, which ensures that no earlier reconciler still uses the
+    port.
     """
     from cluster_reconciler.actors.metrics.server import MetricsServer  # noqa: PLC0415
 

@@ -127,8 +127,9 @@ class UpScreen(RunListener):
         self._prose = self._new_prose()
 
     def flush(self) -> None:
-        """Wait until pending messages are printed, as before a prompt.  Call it only before
-        `follow`.
+        """Wait until pending messages are printed, for example before asking the user a question.
+
+        Do not call this after `follow` has been called.
         """
         before, self._prose = self._prose, self._new_prose()
         before.end(1.0)

@@ -33,11 +33,12 @@ def view_of(spend: Spend | None) -> SpendView | None:
 
 
 def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | None:
-    """Estimate a run's spending from its state file, when it has had no reconciler for `alone`
-    seconds.
+    """Estimate the spending of a run that has no reconciler, from its state file `store`.
 
-    `lasts` is how many seconds its machines keep running without a reconciler.  Return None if the
-    file cannot be read or records no costs.
+    `alone` is the number of seconds since a reconciler last managed the run.  `lasts` is how many
+    seconds the machines keep running without a reconciler, or None if there is no limit.
+
+    Return None if the file cannot be read or records no costs.
     """
     from cluster_reconciler.actors.store import file  # noqa: PLC0415  # slow
 

@@ -43,5 +43,7 @@ class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
     """The hosts that the request drained, resumed or declared gone."""
 
     def of_marked(self) -> list[HostView]:
-        """Return the hosts that the request drained, resumed or declared gone."""
+        """Return the hosts named in `marked`: those that the user has just drained, resumed or
+        declared gone.
+        """
         return [host for host in self.hosts if host.name in self.marked]

@@ -37,8 +37,10 @@ def _is_spare(node: NodeView) -> bool:
 
 
 def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
-    """Return the shape with its `matrix` rows renumbered to match `status`, so that each existing
-    combination of values keeps its node name.
+    """Return the shape with its `matrix` rows ordered as in the run that `status` describes.
+
+    A row's position determines its node's name.  So if `train-2` has `lr=0.1` in the run, it has
+    that value in the returned shape too.
     """
     known: dict[NodeGroupId, dict[int, Row]] = {}
     for task in (node for node in (*status.removed, *status.nodes) if node.values):
@@ -62,8 +64,10 @@ def ends_for_lack_of_jobs(status: RunStatus) -> bool:
 
 
 def is_of_jobs(results: RunStatus) -> bool:
-    """Return whether this ended run has an outcome for `status` and `wait` to report: it was a run
-    of jobs, or it was stopped for lack of money or machines.
+    """Return whether the `status` and `wait` subcommands have an outcome to report for this ended
+    run.
+
+    They do if the run had job groups, or was stopped for lack of money or machines.
     """
     return bool(results.run.jobs) or ends_for_lack_of_jobs(results) or is_cut_short(results)
 
@@ -112,9 +116,11 @@ def awaited_at_start(
 ) -> list[NodeView]:
     """Return the nodes that must still start before the run counts as started.
 
-    Every service must be running, but a job group needs only one job that has begun, because the
-    others may wait for hours.  `unwanted` names the nodes that are being removed, and `launched`
-    those whose command is being started; only the reconciler can supply these.
+    Every service must be running.  In a group of jobs, one started job is enough, because the
+    others may be queued for hours.
+
+    `unwanted` names the nodes that are being removed.  `launched` names the nodes whose command is
+    being started.  Only the reconciler knows these two sets, so clients omit them.
     """
     jobs = [node for node in nodes if node.is_job and node.node not in unwanted]
     is_crowded = any(job.machine and job.wait_kind != WaitKind.QUEUE for job in jobs)
@@ -172,11 +178,10 @@ class FetchProgress:
         self._last_shown: dict[str | None, datetime] = {}
 
     def is_too_soon(self, node: str | None, step: Step, at: datetime) -> bool:
-        """Return whether to hide this event, to limit how often a node's download progress is
-        printed.
+        """Return whether to hide this event because it reports a fetch's progress too soon.
 
-        Progress is also hidden for the first `PROGRESS_EVERY` of a download, so a quick one shows
-        only its result.
+        A node's progress is shown at most once per `PROGRESS_EVERY`, and not during the first such
+        interval.  A quick fetch therefore shows only its result.
         """
         if step is not Step.FETCHING:
             self._last_shown.pop(node, None)

@@ -54,7 +54,11 @@ class Plan(_Message, frozen=True):
 
 
 class Apply(_Message, frozen=True):
-    """Asks to apply a shape file.  It is refused if `token` belongs to an outdated plan."""
+    """Asks to change the run to match a shape file.
+
+    `token`, if given, comes from the answer to an earlier `Plan` request.  This request is refused
+    if the file or the run has changed since that plan.
+    """
 
     file: str
     token: str | None = None
@@ -151,9 +155,10 @@ class Hosts(_Message, frozen=True):
 
 
 class MarkHosts(_Message, frozen=True):
-    """Asks to mark these hosts as drained or gone, or to clear the mark if `mark` is None.
+    """Asks to take these hosts out of use, or to put them back into use if `mark` is None.
 
-    With `force`, their nodes leave at once.
+    `mark` says whether they are drained (to be emptied) or gone (known to be off).  With `force`,
+    all nodes leave these hosts at once.
     """
 
     hosts: tuple[str, ...]

@@ -264,7 +264,9 @@ class NodeView(Struct, frozen=True, gc=False):
             force_setattr(self, "wait_kind", wait_kind_of(self.waits_for))
 
     def at_rest(self, state: str) -> "NodeView":
-        """Return a copy in this state, with the live data (waits and usage) cleared."""
+        """Return a copy with the given `state`, and without the fields that apply only to an active
+        node: what it is waiting for, and its resource usage.
+        """
         return replace(
             self, state=state, waits_for=None, wait_kind=None, until=None, usage=None, is_idle=False
         )

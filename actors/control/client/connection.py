@@ -46,12 +46,13 @@ class Connection:
     def __init__(
         self, folder: RunFolder, progress: Callable[[RunEvent], None] | None, *, polls: bool = False
     ) -> None:
-        """Prepare to talk to the run's reconciler, and share this process's ssh-agent with it.
+        """Prepare to send requests to the run's reconciler.
 
-        On a controller host, also pass on the secrets received from the user's machine.
+        This also lets the reconciler use this process's ssh-agent.  On a controller host, it sends
+        the reconciler the secrets received from the user's machine.
 
-        Set `polls` for a client that connects repeatedly.  Such a client shares no ssh-agent,
-        because each connection would replace the agent that the user's shell has shared.
+        `polls=True` skips the ssh-agent.  Use it for a client that connects repeatedly, which would
+        otherwise keep replacing the agent from the user's shell.
         """
         self.folder, self._polls = folder, polls
         self.name = self.readable().info().name
@@ -156,9 +157,10 @@ class Connection:
         return answer
 
     def _try(self, request: protocol.Request) -> protocol.Answer | socket.socket | None:
-        """Send the request once.
+        """Send the request once, and return the answer.
 
-        Return the answer, or None if there is none and a retry is safe.
+        If no answer comes, return None if the request can safely be sent again, and otherwise raise
+        NoAnswer.
         """
         is_sent = False
         try:
@@ -224,7 +226,12 @@ class Connection:
         return "; ".join(filter(None, parts))
 
     def _queued(self, ended: Container[str], *, may_be_behind: bool) -> str:
-        """Describe what happens to the nodes that were queued when the reconciler exited."""
+        """Return a message that says which queued nodes will start although the reconciler has
+        exited, and which will not.
+
+        Nodes named in `ended` are left out.  With `may_be_behind`, add that queued jobs may have
+        ended already.
+        """
         stored = () if self.folder.is_ending() else self.folder.queued_nodes()
         nodes = [node for node in stored if node.node not in ended]
         parts = []

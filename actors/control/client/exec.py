@@ -154,10 +154,11 @@ class ExecSessions:
         take: Callable[[bool, bytes], object],
         during: Callable[[Visit], AbstractContextManager[object]] = nullcontext,
     ) -> ExecResult:
-        """Run a command on the node, with `source` as its input.
+        """Run a command on the node, with `source` as its standard input.
 
-        Output is passed to `take(is_stderr, data)`.  A timeout is reported in the result, not
-        raised.
+        Each chunk of output is passed to `take(is_stderr, data)`.  The context manager
+        `during(session)` is active while the command runs.  A timeout is reported in the result,
+        not raised.
         """
         faults: list[Exception] = []
         try:
@@ -305,8 +306,9 @@ def _encoded(text: str) -> bytes:
 def _limited(
     session: Visit, node: str, request: object, timeout: timedelta | None, spent: float
 ) -> Iterator[None]:
-    """End the session and raise TimeIsUp if the block takes longer than `timeout` minus `spent`
-    seconds.
+    """Limit how long the block may take: on a timeout, end the session and raise TimeIsUp.
+
+    `spent` is the number of seconds of `timeout` that earlier tries have already used.
     """
     if timeout is None:
         yield

@@ -39,7 +39,8 @@ _START_S = waiting.WAIT.total_seconds()
 def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostList:
     """Send a request about hosts to the reconciler, and return the list of hosts.
 
-    Without a reconciler, run the `hosts` subcommand instead, which can create the run's providers.
+    If no reconciler is running, use the `hosts` subcommand in a subprocess, which loads the run's
+    providers and asks them directly.
     """
     if run.folder.pid() is not None:
         try:

@@ -75,9 +75,10 @@ def connect(
 ) -> "Run":
     """Return the run with this name, or by default the run that belongs to the current directory.
 
-    `progress` receives events while a call waits.  With `ended`, an ended run is accepted too, for
-    its `logs` and `events`.  An ended run with jobs is always accepted, for its results.  Raises
-    RequestRefused.
+    `progress` is called with each event while a method of the returned `Run` waits.
+
+    A run that has ended is found only if it has job results to report.  Pass `ended=True` to find
+    any ended run, for example to read its logs.  Raises RequestRefused.
     """
     project = str(current_project())
     for run in (record for record in controlled_runs() if record.is_open):
@@ -306,7 +307,10 @@ class Run:
         return self._run.ask(protocol.Plan(os.path.abspath(file)), RunPlan)
 
     def quote(self, counts: Mapping[str, int]) -> Quote | None:
-        """Return what `scale` would cost now, or None if it rents nothing that has a price."""
+        """Return a price estimate for `scale(counts)`, without changing the run.
+
+        Return None if scaling would rent no machine with a known price.
+        """
         try:
             answer = self._run.answer_to(protocol.Price(dict(counts)))
         except RequestRefused as refused:
@@ -522,12 +526,13 @@ class Run:
     def wait(self, timeout: Span | None = None) -> RunStatus:
         """Wait until all jobs have ended or, in a run without jobs, until all nodes are running.
 
-        With jobs, there is no default timeout, and a run that ends with its jobs is awaited until
-        it has shut down.  Raises RunFailed unless all jobs succeeded, and OutOfBudget if the budget
-        stops the run.
+        For a run with jobs, there is no default timeout.  If the run shuts down after its last job,
+        this waits for the shutdown too.  Raises RunFailed unless all jobs succeeded, and
+        OutOfBudget if the budget stops the run.
 
-        Without jobs, raises NotReady at the timeout.  If none is given, the wait lasts ten minutes,
-        and ends early if a change stalls or a node fails five times in the same way.
+        For a run without jobs, raises NotReady after `timeout`.  If `timeout` is None, that happens
+        after ten minutes, or as soon as a rolling update is stuck or a node fails five times in the
+        same way.
         """
         return waiting.wait(self._run, timeout)
 
@@ -546,7 +551,11 @@ class Run:
     def wait_after(
         self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = waiting.WAIT
     ) -> RunStatus:
-        """Wait until all nodes run and jobs have begun, reporting the events from `news`."""
+        """Wait until all services are running and the jobs have begun, and return the status.
+
+        Meanwhile, events read from `news` go to the progress callback.  `default` is the time limit
+        if `timeout` is None.
+        """
         MIRROR_LOCKS.close()
         return waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
 

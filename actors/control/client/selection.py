@@ -186,10 +186,11 @@ def may_have_started_here() -> bool:
 
 
 def _has_unknown_directory(run: Origin) -> bool:
-    """Return whether the run's start directory was never stored, as in version 0.2.0.
+    """Return whether the run's record is too old (release 0.2.0) to say in which directory the run
+    was started.
 
-    Return False if the directory was cleared on purpose, when the run was moved to another shape
-    file.
+    The directory is also empty after a run was switched to another shape file, but that is
+    deliberate and gives False.
     """
     return not run.directory and run.own_file == run.first_file
 
@@ -204,9 +205,11 @@ def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
     """Return the folder of the named run, or of the current directory's run.
 
-    An active run is preferred.  With `ended=True`, fall back to the latest ended run.  With
-    `results=True`, fall back to that run only if it had jobs or `name` is its unique id.  Raises
-    RequestRefused if no run matches, or if several active runs do.
+    By default, only active runs match.  If there is none, two flags allow the latest ended run
+    instead.  `ended=True` always allows it.  `results=True` allows it if it had jobs, or if `name`
+    is its unique id.
+
+    Raises RequestRefused if no run matches, or if several active runs do.
     """
     folders = run_folders()
     matches = candidates(folders, name)
@@ -268,10 +271,10 @@ def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
 
 
 def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
-    """Return advice on how to start the project.
+    """Return advice on how to start a run from the shape file `project`.
 
-    If the project was moved or copied, a plain `up -d` would be refused, so the advice explains the
-    conflict with the existing run.
+    Normally the advice is `up -d`.  If a run in `folders` already has the same name, as after the
+    project was moved or copied, explain that conflict instead.
     """
     file = project.name if project.parent == current_directory() else str(project)
     name = declared_name(project)
@@ -286,7 +289,9 @@ def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
 
 
 def belongs_elsewhere(folder: RunFolder, file: str) -> str:
-    """Return the error message for a shape file that would take over another file's run."""
+    """Return the error message saying that the shape file `file` cannot use the existing run in
+    `folder`, because that run belongs to a different shape file.
+    """
     run = folder.info()
     origin = folder.origin()
     move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)

@@ -64,8 +64,9 @@ def _beating(session: Visit) -> Iterator[None]:
 class NodeCopy:
     """Copies files to or from one node, sending only what the target lacks.
 
-    Starting over is therefore cheap.  The copy does so if the connection breaks, if a source file
-    changes, or if it is large enough to need its own connection.
+    The transfer restarts if the connection breaks, if a source file changes, or if the data proves
+    large enough to need a dedicated connection.  A restart is cheap, since files that have arrived
+    are skipped.
     """
 
     def __init__(

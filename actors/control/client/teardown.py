@@ -38,8 +38,8 @@ def down(
 ) -> DownReport:
     """End the run and wait for the teardown, as `Run.down` describes.
 
-    With `replaces`, a reconciler that keeps failing to remove machines is restarted with this
-    process's environment, which may hold the credentials that it lacks.
+    If the reconciler keeps failing to remove machines, it may lack credentials.  It is therefore
+    restarted with this process's environment variables, unless `replaces` is false.
     """
     folder = run.folder
     record = run.folder.record()
@@ -73,12 +73,12 @@ def _await_end(
     grows: bool,
     is_next: bool,
 ) -> DownReport:
-    """Wait until the run has ended.  If no reconciler is running, start one for the teardown.
+    """Wait until the run has ended.  If no reconciler is running, start one to remove the machines.
 
-    With `grows`, the time limit is extended while outputs arrive or machines are removed.
+    If `grows` is true, `limit` is extended as long as outputs arrive or machines are removed.
 
-    Set `is_next` if this process has asked the old reconciler to exit.  This process then starts
-    the replacement, while any other `down` command only waits.
+    Several `down` commands may wait at once.  `is_next` is true for the command that asked the old
+    reconciler to exit: that command starts the new reconciler, and the others only wait.
     """
     folder = run.folder
     record = run.folder.record()

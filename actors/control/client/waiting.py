@@ -106,8 +106,8 @@ def _wait_for_jobs(
 ) -> RunStatus | None:
     """Wait until the jobs have finished or the run has ended, and return the status.
 
-    Return None if the run has only services, since those never finish.  If such a run is shutting
-    down for lack of money or machines, wait for its end instead.
+    A run with only services never finishes, so return None for it without waiting.  The exception
+    is a run that is shutting down for lack of money or machines: that shutdown is awaited.
     """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
     last_warning = ""
@@ -163,9 +163,13 @@ def wait_after(
     *,
     leaves_queues: bool = False,
 ) -> RunStatus:
-    """Wait until all nodes run and jobs have begun, reporting the events from `news`.
+    """Wait until all services are running and the jobs have begun, and return the status.
 
-    With `leaves_queues` and no timeout, also return when only a scheduler's queue holds the run up.
+    Meanwhile, events read from `news` go to the progress callback.  `default` is the time limit if
+    `timeout` is None.
+
+    If `leaves_queues` is true and `timeout` is None, do not wait for nodes that are queued at a
+    scheduler such as Slurm.
     """
     from cluster_reconciler.actors.control.client.repeated_failures import Failures  # noqa: PLC0415 - slow
 
@@ -229,7 +233,7 @@ def _waits_only_for_queues(status: RunStatus) -> bool:
 def _waits_for_cordoned_hosts(status: RunStatus) -> set[str]:
     """Return a warning for each group that cannot start because its hosts were taken out of use.
 
-    The user may have forgotten about draining those hosts, and can resume them.
+    The warning is a reminder for a user who ran `hosts drain` and forgot `hosts resume`.
     """
     first = {n.group: n.waits_for for n in reversed(status.nodes) if n.wait_kind in CORDONED}
     return {f"group {group} waits for {reason}" for group, reason in first.items()}

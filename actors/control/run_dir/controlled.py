@@ -92,7 +92,11 @@ class Controlled(Struct, frozen=True):
         return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
 
     def is_of(self, file: str) -> bool:
-        """Return whether the run belongs to this shape file, even if it was moved and reapplied."""
+        """Return whether `file` is this run's shape file.
+
+        If the original file no longer exists, as after a move, any file that was applied to the run
+        counts too.
+        """
         return file == self.file or (file in self.applied and not os.path.exists(self.file))
 
     def save(self) -> None:
@@ -122,11 +126,10 @@ class Controlled(Struct, frozen=True):
             yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
-        """Reload this run's record from disk, and mark it finished if `is_over` returns true for
-        it.
+        """Mark this run as finished if `is_over(record)` is true for its current record on disk.
 
-        Nothing happens while another command is starting the run, and no start can begin during the
-        check.
+        A lock keeps other commands from starting the run during the check.  If another command
+        already holds that lock, do nothing.
         """
         lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
@@ -161,8 +164,8 @@ def controlled_runs() -> list[Controlled]:
 def is_kept_elsewhere(run_id: int) -> bool:
     """Return whether another machine may be managing a run with this id.
 
-    The user's machine checks the runs that it has started on controllers.  A controller checks the
-    runs on the connected user's machine.
+    On the user's machine, this looks among the runs that were started on controller hosts.  On a
+    controller host, it looks among the run ids that the user's machine has sent.
     """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open
@@ -170,9 +173,10 @@ def is_kept_elsewhere(run_id: int) -> bool:
 
 
 def why_not_at(host: str, file: str, name: str) -> str | None:
-    """Return an error message if this run is already on another controller than `host`.
+    """Check whether the run with this shape file or name may be started on `host`.
 
-    An empty `host` means this machine.  `file` must come from `full_name`.
+    Return an error message if the run is active on a different controller host, or else None.  An
+    empty `host` means this machine.  `file` must be a path returned by `full_name`.
     """
     from shlex import quote  # noqa: PLC0415
 

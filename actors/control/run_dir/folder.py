@@ -160,12 +160,13 @@ class RunRecord(Struct, frozen=True):
 
 
 def _with_placeholder(record: RunRecord) -> dict[str, object]:
-    """Nest the run's record inside a dummy record of format version 1, so that release 0.2.0 leaves
-    the run alone.
+    """Wrap the run's record in a dummy record that protects the run from release 0.2.0.
 
-    That release cannot read newer formats: it would overwrite the record, discard the run's state,
-    and destroy machines with unfetched outputs.  The dummy describes a background run with another
-    name and no shape file, which its `up`, `down` and `gc` ignore.
+    That release reads only format version 1.  Given a newer record, it would overwrite the record,
+    discard the run's state, and destroy machines with unfetched outputs.
+
+    The dummy has version 1, and describes a background run with another name and no shape file.
+    The old `up`, `down` and `gc` subcommands ignore such a run.
     """
     cover = RunRecord(
         1,
@@ -212,8 +213,10 @@ class Origin(Struct, frozen=True):
 
     @property
     def files(self) -> set[Path]:
-        """Return the shape files that refer to this run (none if a Python program made the
-        shape).
+        """Return the paths of the shape files that identify this run.
+
+        The set is empty if a Python program built the shape, or if another project has replaced the
+        run's directory.
         """
         if self.is_displaced:
             return set()
@@ -396,7 +399,9 @@ class RunFolder:
             self._unlink("hurry")
 
     def mark_handed_over(self) -> None:
-        """Record that the reconciler exits so that a `down` command can start its replacement."""
+        """Write a marker file which says that the reconciler is exiting on request, and that a
+        `down` command is about to start a new reconciler.
+        """
         self._touch("handed-over")
 
     def is_handed_over(self) -> bool:
@@ -589,7 +594,10 @@ class RunFolder:
             os.utime(self.lock)
 
     def write(self, name: str, data: bytes, *, durable: bool = False) -> None:
-        """Replace a file atomically.  Raises OSError."""
+        """Replace the named file in the run's folder atomically.  Raises OSError.
+
+        With `durable`, the data is synced to disk first.
+        """
         with open(new := self.path / f".{name}", "wb", opener=private) as file:
             file.write(data)
             if durable:
@@ -667,5 +675,8 @@ def run_folders() -> list[RunFolder]:
 
 
 def folders_with_id(run_id: int) -> list[RunFolder]:
-    """Return the folders of all runs with this id, which runs at different providers may share."""
+    """Return the folders of all runs with this id.
+
+    There can be several, because runs that use different providers may have the same id.
+    """
     return [folder for folder in run_folders() if folder.path.name.startswith(f"{run_id}-")]

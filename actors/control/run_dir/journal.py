@@ -139,7 +139,10 @@ def _writable(text: str) -> str:
 
 
 class _Block(Struct):
-    """Consecutive output lines that are not written yet, numbered as the provider sent them."""
+    """A buffer of consecutive lines from a node's stdout or stderr that are not on disk yet.
+
+    `first` is the line number that the provider gave to the first line.
+    """
 
     at: datetime
     is_error: bool
@@ -198,7 +201,10 @@ class _Position(Struct):
     """The offsets to add to the provider's line numbers after its numbering has restarted."""
 
     def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_OutputRecord]:
-        """Yield records for the lines that are not stored yet, and advance the position."""
+        """Yield log records for a node's buffered output, skipping lines that are already on disk.
+
+        This object's line counts are advanced past the yielded lines.
+        """
         if unwritten.is_renumbered:
             self.added = self.numbers
         for block in unwritten.blocks:
@@ -228,10 +234,10 @@ class Journal:
         catch_up: Callable[[], None] = lambda: None,
         is_job: Callable[[str], bool] = lambda _node: False,
     ) -> None:
-        """Create a journal that writes to the run's `folder`.
+        """Create a journal that writes events and node output to the run's `folder`.
 
-        `catch_up` is called on each flush, and must `add` any events that have happened but are not
-        added yet.
+        `catch_up` is called on each flush, so that the caller can pass any pending events to `add`.
+        `is_job` says whether the named node is a job.
         """
         self._is_job = is_job
         self.fault: str | None = None

@@ -31,7 +31,10 @@ def current_outputs_folder(
 
 
 def with_moves(status: RunStatus) -> RunStatus:
-    """Return the status with the current paths of moved outputs.  Deleted ones keep their path."""
+    """Return the status with each node's `outputs` path updated if that folder has been moved.
+
+    The path of a deleted folder is left unchanged.
+    """
     listed = cache(origins.names_in)
 
     def moved(view: NodeView) -> NodeView:

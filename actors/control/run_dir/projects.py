@@ -41,10 +41,10 @@ def project_of(directory: Path | None) -> Path | None:
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Return whether applying a new shape file moves the run to another project.
+    """Return whether applying a new shape file transfers the run to another project.
 
-    `owner` is the run's current shape file, and `file` is the new one.  A file that belongs to no
-    project never moves a run out of its project.
+    `owner` is the run's current shape file, and `file` is the new one.  If `owner` is in a project
+    and `file` is outside any project, the run stays in its project.
     """
     old = project_of(owner.parent)
     new = project_of(file.parent)
