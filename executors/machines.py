@@ -283,8 +283,8 @@ class Throttled(ProviderError):
     """Raise this, with `retry_after`, if the service has refused a call because of its rate limit.
     The call is repeated later, and does not count as a failure.
 
-    A scheduler (`Traits.lists_ends`) also raises it from `create` if a quota is full, which delays
-    only that node's group.
+    A plug-in for a scheduler (one that sets `Traits.lists_ends`) also raises this from `create` if
+    a quota is used up.  Only the group that asked for the machine is then delayed.
     """
 
 
@@ -377,7 +377,9 @@ class StartsAlone(Protocol):
         hosts: Collection[str],
         starter: Starter,
     ) -> str:
-        """Create a machine that runs `starter`, avoiding any `hosts`, and return its id."""
+        """Create a machine that starts its job by itself with the script in `starter`, and return
+        the machine's id.  Avoid placing the machine on any of `hosts`.
+        """
 
 
 class Resumes(Protocol):

@@ -147,11 +147,12 @@ def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
-    """Return the current path of outputs that were downloaded to `folder`, or None if they are
-    gone.  A later run may have moved them.
+    """Return the current path of outputs that were fetched to `folder`, or None if they are gone.
+    A later run may have moved them.
 
-    `fetch` is the id of the download, with which its folder was labelled.  If no folder has that
-    label and `folder` has no label at all, return `folder`: the user may have created or copied it.
+    Output folders are labelled with the id of their fetch, and `fetch` is the id to search for.  As
+    a fallback, `folder` itself is returned if it has no label, because the user may have created or
+    copied it.
     """
     for candidate in versions_of(folder, listed):
         if (origin := read(candidate)) and fetch in origin.ids:
@@ -194,10 +195,10 @@ class Stamp:
         self._placed.add(os.path.abspath(folder))
 
     def put(self, folder: str) -> None:
-        """Record which job produced the downloaded `folder`, by attaching a label to the folder.
+        """Label the fetched output `folder` with a record of the job that produced it.
 
-        Do nothing if `Stamp.placing` has already labelled the download, because another run's
-        outputs may be at that path by now.
+        Do nothing if `Stamp.placing` has already written the label.  Another run may have replaced
+        the folder since, and a second write would mislabel that run's outputs.
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()

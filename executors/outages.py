@@ -110,14 +110,14 @@ class HasOutages(Protocol):
         """
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
-        """Ask the hosts for their folders with unfetched outputs, and return those by host.
+        """Return, for each host, the folders in which it keeps unfetched outputs.
 
-        The hosts first remove the nodes that were given up.
+        First remove the nodes that were abandoned while their host was unreachable.
         """
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether a node that was abandoned on an unreachable host has the same owner as
-        this provider.  The method `unchecked` reports such nodes.
+        """Return whether this provider's user owns `directory`, which a node left on an unreachable
+        host.  If so, `HasOutages.unchecked` reports that node.
         """
 
     def tries(self, login: Login) -> bool:

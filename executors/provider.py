@@ -150,12 +150,14 @@ GAP_NUMBER = -1
 
 
 class BootstrapContext(Struct, frozen=True):
-    """The secrets and callbacks that `start_bootstrap` gets together with the session's spec.
+    """The secrets and callbacks that a provider's `start_bootstrap` gets for starting a node.
 
-    `report`, `lost` and `output` may be called from any thread.  They never block and never raise.
+    The callbacks `report`, `lost` and `output` may be called from any thread.  They never block and
+    never raise.
 
-    There are two ways for a node to join: it connects to the swarm with `ticket`, or you call
-    `report(SwactorJoined(session_id, swactor_id))` for it.
+    A node counts as alive once it has joined the cluster.  Either the node connects by itself with
+    the address and token in `ticket`, or the provider calls `report(SwactorJoined(session_id,
+    swactor_id))` for it.
     """
 
     identity: AttemptIdentity
@@ -438,9 +440,10 @@ class LendsMachines(Protocol):
     """
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Assign the existing reusable machine in `place` to the task `identity`.  Do not block.
+        """Assign the existing machine that `place` names to the task `identity`.  Do not block.
 
-        A new reconciler that takes over the run calls this again, instead of `expect`.
+        A new reconciler that takes over the run registers the task by calling this again.  It does
+        not call `KeepsNodes.expect` for the task.
         """
 
 

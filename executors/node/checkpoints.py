@@ -101,9 +101,9 @@ class CheckpointScan:
     def has_save_since(self, folder: str, begun: float) -> bool:
         """Return whether the command that started at time `begun` has saved a checkpoint.
 
-        A restarted command may find incomplete checkpoints from its previous start.  In that case
-        its writes in the first `START_S` seconds are ignored, because they may be only
-        configuration files.
+        If an earlier start has left checkpoint files, writes in the first `START_S` seconds do not
+        count.  The command may have written only configuration files beside an old, incomplete
+        checkpoint.
         """
         with suppress(FileNotFoundError):
             first = _time_of(folder, BEGUN)
@@ -142,7 +142,9 @@ def _time_of(folder: str, name: str) -> float:
 
 
 def runs(folder: str, number: int) -> bool:
-    """Return whether the node's command is recorded as running under this start number (`life`)."""
+    """Return whether, according to the record in `folder`, the `number`-th start of the node's
+    command is still running.
+    """
     life = read_life(folder)
     return life is not None and life["number"] == number and life["end"] is None
 
@@ -150,8 +152,8 @@ def runs(folder: str, number: int) -> bool:
 def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     """Return a fingerprint of the checkpoint files, and record whether any is open for writing.
 
-    The result is empty unless the command is running under the start number `number` and has saved
-    a checkpoint.
+    Return "" if the `number`-th start of the node's command is not running, or has not saved a
+    checkpoint yet.
     """
     if not runs(folder, number):
         return ""
@@ -206,10 +208,11 @@ def at_rest(
 
 
 def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
-    """Return whether the checkpoints of a command that has ended may be incomplete.  Checkpoints
-    from before the command's start count as possibly incomplete.
+    """Return whether a command that has ended may have left a half-written checkpoint.  Return None
+    if no checkpoint paths are recorded for it.
 
-    Returns None if the command has no checkpoints.
+    If the command saved nothing, the result is True, because an earlier start may have been
+    interrupted while saving.
     """
     if not (record := read_record(folder, RECORD_FILE)):
         return None

@@ -183,10 +183,11 @@ class NodeDirectories:
         return entry["slot"] if entry else None
 
     def _free_slot(self, slots: int | None, earlier: str) -> int | None:
-        """Choose a free slot number for a node on this host, or return None if the host is full.
+        """Choose a free slot number for a node, or return None if the host has reached its limit of
+        `slots` nodes.
 
-        `earlier` is the node's previous directory.  Its slot is preferred, even if runs with a
-        higher `slots` limit have filled the host since.
+        `earlier` names the node's previous directory.  The node gets that directory's slot again if
+        possible, even if other runs with a higher limit have filled the host meanwhile.
         """
         entries = self._listing()
         before = entries.pop(earlier, None)
@@ -218,8 +219,8 @@ class NodeDirectories:
             _remove_tree(self.folder(name))
 
     def leave(self, seconds: float) -> None:
-        """Keep the node directories that this process has locked reserved for another `seconds`,
-        even after it exits.
+        """Reserve this process's node directories for the next `seconds`, so that they still count
+        as in use after it exits.
         """
         if not seconds:
             return
@@ -273,9 +274,10 @@ class NodeDirectories:
     def remove(self, name: str, *, keep: bool = True) -> dict[str, Any]:
         """Remove the directory of a stopped node.  If the node failed, its logs are kept.
 
-        With `keep`, a working folder with unfetched outputs is kept too, and the result has its new
-        path as `kept`.  Otherwise `lost` lists some of the deleted files that the command had
-        created.
+        With `keep`, a working folder with unfetched outputs is moved aside instead of deleted.
+
+        In the returned dict, `kept` is the new path of that folder, if it was moved.  `lost` lists
+        some of the files that the command had created and that are now deleted.
         """
         folder, user = self.folder(name), self.user_of(name)
         answer: dict[str, Any] = {}
@@ -447,15 +449,17 @@ def next_of(name: str) -> str:
 
 
 def awaits_takeover(folder: str) -> bool:
-    """Return whether the node in `folder` still has its room on the host reserved, so that a new
-    reconciler can continue the run.
+    """Return whether the host still reserves a place for the node in `folder`, in case a new
+    reconciler continues the run.
     """
     root, name = os.path.split(folder)
     return _lingers(folder) or _lingers(os.path.join(root, next_of(name)))
 
 
 def _lingers(folder: str) -> bool:
-    """Return whether the node directory has a timed reservation that has not yet expired."""
+    """Return whether this node directory is still reserved, according to the expiry time that is
+    stored in it.
+    """
     until = read_record(folder, UNTIL_FILE).get("at")
     return isinstance(until, float) and time.time() < until
 
@@ -482,7 +486,8 @@ def _lock(path: str, how: int) -> int:
 
 
 def _signal(keeper: socket.socket, number: int) -> None:
-    """Send a signal to the keeper at the other end of the socket.
+    """Send signal `number` to the node's supervisor, the process at the other end of the socket
+    `keeper`.
 
     The pid comes from the kernel's record of the peer, so it cannot be stale.
     """

@@ -338,10 +338,10 @@ def outputs_to_fetch(
     paths: Sequence[str],
     left_out: Callable[[str], object] = lambda _path: False,
 ) -> Outputs:
-    """List the node's output files for a download, and record that they are not fetched yet.
+    """List the node's output files for a fetch, and record that they are not fetched yet.
 
-    The list is empty if no command has started.  Any matching files are then uploaded copies of a
-    checkpoint, perhaps incomplete, and fetching them would overwrite the original.
+    If no command has started, nothing is listed.  Matching files could only come from an uploaded
+    checkpoint.  That upload may be incomplete, and fetching it would overwrite the original.
     """
     if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
         return Outputs(
@@ -358,10 +358,10 @@ def own_outputs(
     paths: Sequence[str],
     left_out: Callable[[str], object] = lambda _path: False,
 ) -> Outputs:
-    """List the node's files that match the output patterns.
+    """List the node's files that match the output patterns in `paths`.
 
-    In a `workdir`, only files written since the node started count, so that an old result is not
-    mistaken for a new one.
+    If the node runs in the user's existing folder (the setting `workdir`), only files written since
+    the node started are listed.  An old result could otherwise be mistaken for a new one.
     """
     if not (workdir := folder and workdir_of(folder)):
         return list_outputs(work, paths, left_out)
@@ -457,9 +457,10 @@ def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
 
 
 def note_amended(folder: str, outputs: Sequence[str]) -> bool:
-    """Update the declared outputs of a command that has started.
+    """Record a changed `outputs` setting for a node whose command has already started, and return
+    True.
 
-    Returns False, and changes nothing, if no command has started or its outputs were fetched.
+    Do nothing and return False if no command has started, or if the outputs are already fetched.
     """
     record = _declared(folder)
     is_open = os.path.exists(os.path.join(folder, BEGUN)) and not record["fetched"]
@@ -546,8 +547,8 @@ def _declares_nothing(folder: str) -> bool:
     """Return whether the node is a job that has succeeded and has no `outputs` setting.  Any of its
     files may then be a result.
 
-    Such a job may still have one path to fetch: its summary file.  That file counts as an output
-    only if `outputs` listed it when the job started.
+    A job's summary file is fetched even without `outputs`.  So that file is ignored here, unless
+    `outputs` listed it when the job started.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):
@@ -611,10 +612,11 @@ def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
 
 
 def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
-    """Return `paths` with the special pattern `ALL_MADE` expanded to the files that the command
-    created outside its declared outputs, newest first.
+    """Return the output patterns `paths`, with the placeholder `ALL_MADE` replaced by file paths.
 
-    Files restored from an earlier attempt count too, since they may be checkpoints.
+    The placeholder stands for the files that the command created but did not declare as outputs,
+    newest first.  Files restored from the job's previous machine count too, since they may be
+    checkpoints.
     """
     outputs = [path for path in paths if not path.startswith(ALL_MADE)]
     others = []

@@ -88,7 +88,10 @@ def _facts(alias: str) -> Facts:
 
 
 def _agreement(record: Facts, facts: Facts) -> int:
-    """Rate how likely the record describes this host, from 0 (another host) to `_SAME_BOOT`."""
+    """Rate how well a stored description of a host (`record`) matches this host (`facts`).
+
+    The score ranges from 0 (another host) to `_SAME_BOOT` (this host, not rebooted since).
+    """
     same = {key for key in facts if record.get(key) == facts[key]}
     has_other_hardware = facts["hardware"] and record.get("hardware") and "hardware" not in same
     # The kernel gives the number of a network namespace that has ended to the next.

@@ -38,8 +38,9 @@ class Beat:
     def __init__(
         self, descriptor: int, data: bytes, seconds: float, send: Callable[[bytes], None]
     ) -> None:
-        """Define a heartbeat that is due every `seconds`.  `send` handles bytes that cannot be
-        written at once.
+        """Define a heartbeat that writes `data` to `descriptor` every `seconds`.
+
+        Bytes that cannot be written without blocking are passed to the callback `send`.
         """
         self.descriptor, self.data, self.send = descriptor, data, send
         self.step, self.at = seconds / _MOMENTS, 0.0

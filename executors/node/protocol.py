@@ -81,7 +81,8 @@ class Setup(TypedDict):
 
 
 class GiveBack(TypedDict):
-    """The settings for freeing a Slurm job or pod whose command has ended, without a reconciler.
+    """The settings with which a Slurm job or pod exits by itself if its command has ended and no
+    reconciler is connected.
 
     They apply only if the node's folder is on a shared disk, where the results outlast the machine.
     See `keeper/presence.py`.

@@ -177,7 +177,9 @@ def _signature(info: os.stat_result) -> list[int]:
 
 
 def _is_as(entry: Entry, info: os.stat_result, work: str) -> bool:
-    """Return whether the file is unchanged since it was delivered as `entry`."""
+    """Return whether an uploaded file in the folder `work` is unchanged.  `entry` describes the
+    file as it was uploaded, and `info` as it is now.
+    """
     if stat.S_IFMT(entry.mode) != stat.S_IFMT(info.st_mode):
         return False
     if stat.S_ISLNK(entry.mode):

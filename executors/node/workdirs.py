@@ -27,8 +27,10 @@ so that even the longest list of files fits into one request.
 
 
 def mark_of(path: str) -> str:
-    """Return a short hash of the path.  Such hashes tell a node which files its job wrote on
-    earlier machines.
+    """Return a short hash of the path.
+
+    When a job restarts on another machine, it gets a list of such hashes to identify the files that
+    it wrote before.
     """
     from hashlib import sha256  # noqa: PLC0415 - each agent would load it
 

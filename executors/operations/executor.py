@@ -121,12 +121,12 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Stop trusting the node's cached machine if the driver found that it belongs to another
-        node.  Call this just before the provider call `effect`.
+        """Invalidate the node's cached machine if the driver has rejected it as belonging to
+        another node.  Call this just before making the provider call `effect`.
 
-        The driver does not report that finding.  It shows when `effect` searches for a machine
-        although the previous call returned one in time.  The search must then ask the provider,
-        which may have another machine for this node.
+        A rejection is not announced, so it is inferred: the previous call returned a machine in
+        time, yet `effect` searches for a machine again.  That search must bypass the cache, because
+        the provider may have a different machine for this node.
         """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:
@@ -172,7 +172,7 @@ class Worker(Struct, eq=False):
             raise
 
     def stop(self) -> None:
-        """Let the actor end."""
+        """Ask this worker's actor to stop, if it has been started."""
         if self.actor is not None:
             self.actor.stop()
 
@@ -274,10 +274,10 @@ class Executors:
             return attempt is not None and attempt.withdraw(operation)
 
     def expire(self, operation: OperationId) -> bool:
-        """Record that a provider call has timed out.
+        """Record that a provider call has timed out, and return whether it could be cancelled.
 
-        If it has not begun, cancel it and return True.  Otherwise return False; the next call for
-        the same machine may then queue behind it.
+        Only a call that has not begun can be cancelled.  A running call continues, but one more
+        call for the same machine may now be queued behind it.
         """
         with self._changed:
             if (attempt := self._attempts.get(operation.attempt)) is None:
@@ -342,18 +342,17 @@ class Executors:
 
     @property
     def running(self) -> tuple[RunningOperation, ...]:
-        """Return the operations that are running now."""
+        """Return the provider calls that are running now."""
         with self._changed:
             return self._running()
 
     # -- under the lock ---------------------------------------------------------------------------
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
-        """Return the record of the attempt that this provider call belongs to, creating it if
-        needed.
+        """Return the record of the attempt (a node's time on one machine) for the provider call
+        `effect`.  Create the record if there is none.
 
-        Raise SubmissionRefused after `close`, or if that attempt is over or belongs to another
-        node.
+        Raise SubmissionRefused after `close`, or if the attempt is over or belongs to another node.
         """
         identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:
@@ -439,7 +438,9 @@ class Executors:
             actor.tell(waiting.effect)
 
     def run(self, worker: Worker, effect: PlannedEffect) -> None:
-        """Run the waiting operation and send its result, in the actor's thread."""
+        """Make the queued provider call `effect` and report its result, unless the call was
+        cancelled.  This runs in the worker's thread.
+        """
         attempt = worker.attempt
         with self._changed:
             record = attempt.waiting
@@ -477,10 +478,11 @@ class Executors:
         self._changed.notify_all()
 
     def worker_died(self, worker: Worker, reason: str) -> None:
-        """Fail the operations of a worker whose actor has died.
+        """Report a machine's pending provider calls as failed, because the worker that makes them
+        has died.
 
-        The running operation's outcome is unknown, and a waiting one counts as not begun.  The
-        attempt gets a new actor with its next operation.
+        A running call is reported with an unknown outcome, and a waiting call as not begun.  The
+        next call for that machine starts a new worker.
         """
         attempt = worker.attempt
         results: list[ExecutorResult] = []

@@ -56,7 +56,7 @@ class OperationState(Enum):
 
 
 class RecordedOperation(Struct):
-    """A submitted operation, with its state and its result."""
+    """The record of one submitted provider call, with its state and its result."""
 
     effect: PlannedEffect
     state: OperationState = OperationState.WAITING
@@ -67,8 +67,9 @@ class RecordedOperation(Struct):
     """The operation's result, which is set once it is answered or withdrawn."""
 
     def never_ran(self, reason: str) -> ExecutorResult:
-        """Mark the operation as withdrawn, and return an error result that the driver
-        will retry."""
+        """Record that this provider call was cancelled before it began.  Return an error result
+        that makes the reconciler retry the call.
+        """
         effect = self.effect
         error = EffectError(reason, Disposition.DEFINITE, not_run=True)
         self.state = OperationState.WITHDRAWN
@@ -106,7 +107,7 @@ class OperationLedger:
         return len(self._records)
 
     def get(self, operation: OperationId) -> RecordedOperation | None:
-        """Return the operation with this id."""
+        """Return the record of the provider call with this id, or None if there is none."""
         return self._records.get(operation.sequence)
 
     def repeated(self, effect: PlannedEffect) -> RecordedOperation | None:
@@ -131,7 +132,9 @@ class OperationLedger:
         return record
 
     def enter(self, effect: PlannedEffect) -> RecordedOperation:
-        """Record a new operation, and forget the oldest answered ones beyond the limit."""
+        """Record a new provider call and return its record.  If there are too many records, forget
+        the oldest finished calls.
+        """
         record = RecordedOperation(effect)
         self._records[effect.operation.sequence] = record
         for sequence in list(self._records)[: max(0, len(self._records) - self._kept)]:

@@ -102,7 +102,9 @@ class Holding(Struct, Generic[T], frozen=True):
         return Holding()
 
     def interrupted(self, at: datetime) -> "Holding[T]":
-        """Return the state after a create call has ended without a certain answer."""
+        """Return the state after a call that may or may not have created the resource.  `at` is the
+        time at which the call ended.
+        """
         if not self.unresolved or self.call_ended_at is not None:
             return self
         return replace(self, call_ended_at=at)
@@ -136,7 +138,7 @@ class Holding(Struct, Generic[T], frozen=True):
         return Holding(gone=self.known is not None), True
 
     def ended(self) -> "Holding[T]":
-        """Return the state in which the resource has certainly ended."""
+        """Return the state in which the machine or startup session is known to be gone."""
         return Holding(gone=True)
 
 
@@ -171,20 +173,21 @@ class Provisioner(Struct, eq=False):
     __repr__ = object.__repr__  # Without the secrets.
 
     def inherit(self, lease: LeaseFacts | None) -> None:
-        """Record the machine that an earlier reconciler process has created for this node.  None
-        means that it is unknown whether it created one.
+        """Record `lease` as the machine that an earlier reconciler process created for this node.
+
+        Pass None if it is unknown whether such a machine exists.
         """
         self.lease = Holding(unresolved=True) if lease is None else Holding(LeaseCreated(lease))
 
     def carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
-        """Run the command at the provider, and return its outcome.
+        """Make the provider calls for `command`, such as creating a machine, and return the
+        outcome.
 
-        A command may succeed after its timeout, and the driver then sends it again.  The repeated
-        command gets the cached outcome.  Without the cache, a provider that always exceeds the
-        timeout would be called for ever.
+        The reconciler repeats a command that has timed out.  If the first try has succeeded
+        meanwhile, its cached outcome is returned.  Without the cache, a provider that is always too
+        slow would be called for ever.
 
-        A failure raises CallFailed, whose disposition says whether the command as a whole may have
-        had an effect.
+        A failure raises CallFailed, which says whether any of the calls may have had an effect.
         """
         if (done := self._done.get(type(command))) and done[0] == command:
             return done[1]
@@ -234,7 +237,9 @@ class Provisioner(Struct, eq=False):
         return CommandStopped(over.end)
 
     def interrupted(self) -> None:
-        """Record that the thread has died during a call, whose outcome is therefore unknown."""
+        """Record that the worker thread died during a provider call, so that the call may or may
+        not have created something.
+        """
         now = self.now()
         self.lease = self.lease.interrupted(now)
         self.session = self.session.interrupted(now)
@@ -415,7 +420,9 @@ class Provisioner(Struct, eq=False):
 
 
 def _is_final(outcome: OperationOutcome) -> bool:
-    """Return whether the outcome is a success that can be reused if its command is repeated."""
+    """Return whether this outcome of a provider call is a final success, which can be cached and
+    returned again if the call is repeated.
+    """
     match outcome:
         case LeaseDestroyed():
             return outcome.confirmed
@@ -425,8 +432,8 @@ def _is_final(outcome: OperationOutcome) -> bool:
 
 
 def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
-    """Make a provider call that creates nothing, so that any failure can be marked as having had no
-    effect.
+    """Make a provider call that cannot create anything, and mark any failure as DEFINITE (nothing
+    was created).
 
     With `may_end_attempt`, an error that asks to give up the machine (ATTEMPT_ENDING) is passed on
     unchanged.
@@ -451,10 +458,10 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 
 
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
-    """Return the error to report when the search for a machine or session has failed.
+    """Return the error to report after a failed search for a machine or a startup session.
 
-    The error is normally marked AMBIGUOUS, because the resource may still exist.  Marking it
-    DEFINITE could make the reconciler give up a healthy node.
+    The error normally says that the resource may exist (AMBIGUOUS).  Saying that nothing was
+    created (DEFINITE) could make the reconciler abandon a healthy node.
     """
     definite = adopt_only or failed.error.disposition is Disposition.ATTEMPT_ENDING
     return failed.meaning(Disposition.DEFINITE if definite else Disposition.AMBIGUOUS)

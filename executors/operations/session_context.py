@@ -64,8 +64,9 @@ class SessionIds:
         """
 
     def next(self, attempt: NodeAttemptId, starts_before: int) -> BootstrapSessionId:
-        """Return the session id for the attempt's next start,
-        given the number of earlier starts."""
+        """Return a unique id for the next start of a node's command.  `starts_before` counts the
+        earlier starts in this `attempt`, that is, on the same machine.
+        """
         session_id = attempt * _SESSIONS_AN_ATTEMPT + starts_before + 1
         if session_id < _SESSION_ID_END and starts_before + 1 < _SESSIONS_AN_ATTEMPT:
             return BootstrapSessionId(session_id)
@@ -245,7 +246,9 @@ class _SessionReports(Struct):
             self._drop("report", f"it could not be told: {describe_error(error)}")
 
     def _drop(self, kind: str, why: str) -> None:
-        """Count a dropped report.  Warn only the 1st, 2nd, 4th, ... time, to keep the log short."""
+        """Count an invalid report from the provider, which is being ignored.  Warn only the 1st,
+        2nd, 4th, ... time, to keep the log short.
+        """
         self._dropped += 1
         if self._dropped & (self._dropped - 1) == 0:
             text = f"session {self.session_id}: a bad {kind} was dropped ({self._dropped} so far): "

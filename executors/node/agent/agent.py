@@ -114,9 +114,9 @@ def main() -> NoReturn:
 class Agent:
     """Serves the reconciler's requests on one machine.  The method `on_X` handles the request `X`.
 
-    Slow requests run in a child process.  Slow requests that every task needs are handled by `do_X`
-    in a worker: a child that is reused, because a fork and its imports cost several times as much
-    as the work itself.
+    Most slow requests run in a new child process.  The frequent ones, which every task needs, run
+    as `do_X` in a reusable worker process instead.  For those, a fork and its imports would cost
+    several times as much as the work itself.
     """
 
     def __init__(self) -> None:
@@ -205,7 +205,9 @@ class Agent:
         }
 
     def on_release(self, request: Message) -> Message:
-        """Mark the machine as holding no results, and set it to destroy itself after `seconds`."""
+        """Make this rented machine destroy itself after the request's `seconds`, even if it was
+        being kept for unfetched results.
+        """
         hold_result(None)
         return self.on_renew({**request, "limit": request["seconds"], "spare": 0})
 
@@ -310,9 +312,9 @@ class Agent:
         """Connect to the node's supervisor (keeper) if one runs, and report the node's stored
         state.
 
-        The request's `life` field may ask to start the command.  The reply's `verdict` field is
-        then "start", "attach", or a record of how the command ended; see `life.decide`.  The
-        verdict is "wait" while a keeper is starting or exiting.
+        If the request has the key `life`, it also asks whether to start the command.  The reply's
+        `verdict` answers that: "start", "attach" (it already runs), "wait" (a keeper is starting or
+        exiting), or a record of how the command ended.  See `life.decide`.
         """
         name = request["name"]
         directories = self._directories

@@ -34,9 +34,10 @@ def serve_bulk(request: dict[str, Any], work: Callable[[Peer], object]) -> NoRet
 
 
 class Peer:
-    """The connection of a large transfer, over non-blocking standard input and output.
+    """The node's end of a connection that carries one large file transfer, over non-blocking
+    standard input and output.
 
-    A thread sends heartbeats, so that the other end does not time out during slow work.  The
+    A thread sends heartbeats, so that the other end does not time out during slow work.  This
     process exits when the other end is gone.
     """
 

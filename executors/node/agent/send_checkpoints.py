@@ -97,8 +97,11 @@ class _OpenCheckpoints:
         self.tree.sources[key] = Source(f"/proc/self/fd/{descriptor}", source.version)
 
     def make_way(self) -> None:
-        """Abort the transfer with OSError if it ties up disk space that the command needs for its
-        next checkpoint.  Deleted files occupy space as long as the transfer keeps them open.
+        """Raise OSError to abort the transfer if the command's next checkpoint may not fit on the
+        disk.
+
+        Checkpoints that the command has deleted occupy space as long as the transfer keeps them
+        open.  The transfer is aborted if they occupy more space than is free.
         """
         if (now := time.monotonic()) < self._look_at:
             return

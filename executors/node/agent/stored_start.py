@@ -101,9 +101,10 @@ def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> No
 
 
 def store(folder: str, data: bytes) -> None:
-    """Write the start request to the node's folder, unless the machine has already started.
+    """Save a queued node's start request, `data`, in its folder, so that the node can start without
+    a reconciler.
 
-    Raises OSError.
+    Do nothing if the node's machine has already started.  Raises OSError.
     """
     if not has_begun(folder):
         write_atomically(os.path.join(folder, SHARED_FILE), b"")
@@ -111,7 +112,7 @@ def store(folder: str, data: bytes) -> None:
 
 
 def has_begun(folder: str) -> bool:
-    """Return whether the node's machine has used this folder, or may have."""
+    """Return whether a queued node's machine may have started to use the node's `folder`."""
     return any(os.path.lexists(os.path.join(folder, name)) for name in (TAKEN, BYPASSED, LIFE_FILE))
 
 
@@ -123,12 +124,12 @@ def _unlink(folder: str) -> bool:
 
 
 def withdraw(folder: str, life: int) -> dict[str, Any]:
-    """Keep a queued node from starting by itself: delete its stored start request, and forbid all
-    starts numbered up to `life`.
+    """Keep a queued node from starting by itself, by deleting its stored start request.  Later
+    requests are refused too if their sequence number is `life` or lower.
 
-    Return a report.  Its `fault` describes a disk error, if one occurred.  `is_unused` is true if
-    no machine has used the folder.  If the command has ever started, `life` and `digest` are the
-    number and hash of the latest start.
+    In the returned dict, `fault` describes a disk error, if one occurred.  `is_unused` is true if
+    no machine has used the folder.  If the command has ever started, the keys `life` and `digest`
+    have the sequence number and the settings' hash of the latest start.
     """
     fault = ""
     try:
@@ -145,8 +146,10 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 def bypass(folder: str) -> bool:
     """Delete the file that lets a queued node start by itself, and return whether the file existed.
 
-    This runs on the login host once a reconciler has reached the node's machine, and leaves a
-    marker that says so.  A machine takes the file when it starts, so True means that the machine
+    Call this on the cluster's login host, once the reconciler has reached the node's machine
+    directly.  A marker file records that.
+
+    The machine would have consumed the file at startup.  So if the file still existed, the machine
     cannot see `folder`.
     """
     replace_file(os.path.join(folder, BYPASSED), b"")

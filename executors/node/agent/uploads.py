@@ -55,8 +55,10 @@ class Upload:
         self._is_receiving = False
 
     def take_inline(self) -> dict[str, str]:
-        """Receive the upload from the request's `stream`.  If file content is missing from the
-        stream, return a request for it as `wanted`.
+        """Receive an upload whose data is embedded in the request, under the key `stream`.
+
+        Return {} on success.  If file content is missing, return {"wanted": ...}, whose value tells
+        the sender what else to send.
         """
         answer: list[bytes] = []
         try:

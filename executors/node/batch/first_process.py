@@ -71,7 +71,9 @@ class FirstProcess:
         self.is_ending, self.result = False, 0
 
     def serve(self) -> int:
-        """Serve peers until the machine is no longer needed, and return the exit code."""
+        """Serve clients until this Slurm job or pod is no longer needed, and return its exit
+        code.
+        """
         woken, wake = os.pipe()
         os.set_blocking(wake, False)
         _signal.set_wakeup_fd(wake)

@@ -132,7 +132,7 @@ class Client:
 
 
 def main() -> NoReturn:
-    """Serve the request that arrives on standard input, then exit."""
+    """Serve one `exec`, `cp` or `port-forward` request from standard input, then exit."""
     client = Client(socket.socket(fileno=os.dup(0)))
     for number in (0, 1):
         os.dup2(2, number)

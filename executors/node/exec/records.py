@@ -66,8 +66,8 @@ class ExecLock:
 def end_commands(*folders: str, is_removed: bool) -> None:
     """Stop the `exec` commands of the nodes in these folders, and wait for them to exit.
 
-    If a node's own command ended by itself and `is_removed` is false, its `exec` commands keep
-    running, so that the user can investigate a crash.
+    A node whose own command ended by itself is skipped, so that the user can investigate a crash.
+    With `is_removed`, the nodes are being removed, and none is skipped.
     """
     locks = {}
     with ExitStack() as stack:

@@ -128,8 +128,9 @@ class Ledger:
         self._held[entry["key"]] = locks
 
     def lend(self, key: str, uuids: Sequence[str]) -> None:
-        """Withdraw an idle node's claims on these GPUs.  It must claim them again before it
-        runs."""
+        """Free these GPUs of the idle node `key` for other nodes.  The node must claim them again
+        before it runs.
+        """
         self.let_go(key)
         ledger = _ledger()
         with _locked(ledger, uuids):
@@ -145,8 +146,10 @@ class Ledger:
         self.lend(key, [uuid for uuid, claim in claims.items() if claim and claim["key"] == key])
 
     def let_go(self, key: str) -> None:
-        """Unlock the files of the GPU claim or reservation `key`.  A reservation ends with that,
-        whereas a claim stays valid as long as its node exists.
+        """Release this process's locks on the GPU records with the id `key`.
+
+        GPUs that were only reserved for a waiting group lose that reservation.  GPUs that a node
+        has claimed stay claimed as long as the node exists.
         """
         for descriptor in self._held.pop(key, ()):
             os.close(descriptor)
@@ -180,9 +183,10 @@ def uuids_in(folder: str) -> list[str]:
 
 
 def uuids_of(labels: dict[str, str], *, runs: bool) -> list[str]:
-    """Return the UUIDs of the GPUs that a container holds, from its labels.
+    """Return the UUIDs of the GPUs that are assigned to a container, from its labels.
 
-    A stopped container holds none, unless it is kept between restarts.
+    `runs` says whether the container is running.  A stopped container keeps its GPUs only if it is
+    reused when its command restarts.
     """
     holds = runs or "cluster-reconciler-lives" in labels
     return [*filter(_is_name, labels.get(LABEL, "").split(","))] if holds else []

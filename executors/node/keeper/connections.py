@@ -173,10 +173,12 @@ class Connection:
 
 
 class Attachment:
-    """Sends a node's state and output to the connected reconciler, and handles its requests.
+    """Sends a node's state and output to the connected reconciler, and handles the reconciler's
+    requests.
 
-    A job's end is reported only after all its output, because the reconciler then stops reading.
-    If this process exits first, the reconciler finds both in the node's folder.
+    The reconciler stops reading once it learns that a job has ended, so all output is sent first.
+    If this process exits before that, the reconciler reads the output and the result from the
+    node's folder.
     """
 
     def __init__(

@@ -89,8 +89,8 @@ def main() -> NoReturn:
 
 class _Forks:
     def __init__(self, namespaces: int) -> None:
-        """Prepare to call `clone`.  Raises an error if this Python or machine does not support
-        that.
+        """Prepare to fork processes with the system call `clone` and the flags in `namespaces`.
+        Raises an error if this Python or machine cannot do that.
         """
         import ctypes  # noqa: PLC0415 - some builds of Python lack it
 

@@ -317,10 +317,10 @@ class Keeper:
         self._wait(lambda: False, NEVER)
 
     def _await_rest(self) -> None:
-        """Give a job's background processes a grace period to finish writing results.
+        """Wait a limited time for the background processes that a job's command has left running.
 
-        The job's end is recorded and reported afterwards, because that triggers the fetch of
-        outputs.
+        They may still be writing results.  So call this before recording or reporting the job's
+        end, which triggers the fetch of outputs.
         """
 
         def rest() -> set[int]:
@@ -396,12 +396,11 @@ class Keeper:
             self._complain(TOO_SLOW)
 
     def _end_life(self, number: int, over: Over) -> None:
-        """Begin to stop the command, and save to disk how it ended.
+        """Begin to stop the command, and save to disk how it ended.  `number` is the sequence
+        number of this start of the command.
 
-        `number` says which start of the command this was on the machine.
-
-        The exit code is saved only if the command had already exited by itself.  Add nothing slow
-        between that check and the stop, or such an exit could be missed.
+        An exit code is saved only if the command exited by itself.  Do nothing slow between reading
+        the exit code and stopping the command: an exit in that gap would be missed.
         """
         self._processes.collect()
         command = self._command

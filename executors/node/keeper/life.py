@@ -147,8 +147,11 @@ def fence(folder: str, number: int) -> None:
 
 
 def fenced_up_to(folder: str) -> int:
-    """Return the start number up to which the node's command is forbidden to start, or 0 if no
-    start is forbidden.  See `fence`.
+    """Return the highest number among the cancelled starts of the node's command, or 0 if none is
+    cancelled.
+
+    Starts are numbered.  A result of 3 means that a late request for start 1, 2 or 3 must be
+    refused.  See `fence`.
     """
     with suppress(OSError, ValueError):
         return int(os.readlink(os.path.join(folder, FENCE_FILE)))

@@ -108,7 +108,9 @@ class Logs:
                 os.pwrite(self._counts, b"%20d %20d\n" % tuple(self.recent.counts.values()), 0)
 
     def source(self, stream: str) -> Lines:
-        """Return a new `Lines` whose input is logged as output of `stream`."""
+        """Return a new line splitter that logs the bytes fed to it as the node's "stdout" or
+        "stderr", according to `stream`.
+        """
         lines = Lines(self._mask)
         lines.masked.append(self._files[stream].write)
         lines.whole += [partial(self._add, stream, lines), *self.readers]

@@ -51,11 +51,12 @@ def main() -> NoReturn:
 
 
 def keep(spec: Spec, rest: bytes) -> int | None:
-    """Supervise the node until it has ended.
+    """Run and supervise the node that `spec` describes, until the node has ended.
 
-    If this process can be reused for another node, returns the descriptor of its original
-    connection to the reconciler, and otherwise None.  `rest` is input that was already read from
-    that connection.
+    `rest` holds the bytes that were read from the reconciler's connection after `spec`.
+
+    Return that connection's descriptor if this process can be reused for another node, and
+    otherwise None.
     """
     close_inherited(spec["owner_pidfd"])
     for number in _IGNORED:
@@ -138,7 +139,9 @@ def _refuse(reason: str) -> NoReturn:
 
 
 def _claim(folder: str) -> None:
-    """Enter the folder, and lock it for as long as this process lives."""
+    """Create the node's folder if necessary, make it the working directory, and lock it until this
+    process exits.
+    """
     for path in (folder, os.path.join(folder, "work")):
         if not os.path.isdir(path):
             os.makedirs(path, 0o700, exist_ok=True)

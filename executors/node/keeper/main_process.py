@@ -34,9 +34,11 @@ after the main program has exited.
 
 
 def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
-    """Send a signal, such as "QUIT", to the command's main process, and call `then` after its exit.
+    """Send the signal `name`, such as "QUIT", to the main program of a shell command.  Call `then`
+    once that program has exited.
 
-    Its parent shells are suspended, so that they do not go on to their next command.
+    `command` is the shell's pid.  The program's parent shells are suspended, so that they do not go
+    on to their next command.
     """
     number = getattr(signal, f"SIG{name}", signal.SIGTERM)  # Only Linux has PWR.
     main = command

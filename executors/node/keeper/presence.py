@@ -96,11 +96,12 @@ class Presence:
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Tell the main process of the Slurm job or pod how the command ended, and when to exit.
+        """Tell the main process of the Slurm job or pod how the node's command ended, and when to
+        exit.
 
-        Without a reconciler, the machine stays up only to preserve data.  For example, a job with
-        `unattended = "finish"` and no shared disk keeps its machine indefinitely.  Otherwise its
-        last log lines would be lost, and its gang would lose a member.
+        Without a reconciler, the machine stays up only to preserve data.  For example, it stays up
+        indefinitely if the job has `unattended = "finish"` and no shared disk.  Exiting would lose
+        the last log lines, and break up the set of nodes that must run together (the gang).
         """
         if not self.address:
             return
@@ -127,10 +128,10 @@ class Presence:
             self._give_back(spec["folder"], spec["give_back"], end)
 
     def _give_back(self, folder: str, terms: GiveBack, end: End | None) -> None:
-        """Let the job or pod exit now that its command has ended.
+        """Let the Slurm job or pod exit, now that its command has ended.
 
-        If the command succeeded and runs together with other nodes (a gang), the exit waits for
-        them.  A reconciler that found this machine gone would otherwise stop them.
+        If the command succeeded, the exit waits for the nodes that run together with this one (its
+        gang).  Without that wait, a reconciler might find this machine gone and stop those nodes.
         """
         paths = []
         if end is not None and terms["gang"]:

@@ -89,7 +89,11 @@ class Readiness:
     def __init__(
         self, ready: Ready, shell: Shell, wait: Callable[[Callable[[], bool], float], bool]
     ) -> None:
-        """Prepare the check.  `wait` works like `Loop.run_until`, and raises when the node ends."""
+        """Prepare a node's readiness check.
+
+        The callback `wait(condition, seconds)` blocks until the condition is true, and returns
+        False on a timeout.  It raises if the node ends meanwhile.
+        """
         self._ready, self._shell, self._wait = ready, shell, wait
         self._printed = False
         self._code: int | None = None
@@ -133,10 +137,11 @@ class Readiness:
             lines.raw.append(look)
 
     def until_ready(self, note: Callable[[str], None], warn: Callable[[str], None]) -> str | None:
-        """Repeat the check until it passes.  Return None, or the reason if the timeout expires
-        first.
+        """Repeat the node's readiness check until it passes, and return None.  On a timeout, return
+        an error message.
 
-        A continuing failure is logged once, as a warning if the check's command seems mistyped.
+        A check that keeps failing is logged once: through `warn` if the shell cannot run its
+        command, and otherwise through `note`.
         """
         timeout, begun = self._ready["timeout"], time.monotonic()
         fault, is_reported = None, False

@@ -58,7 +58,9 @@ class Spool:
         self._size = self._cost = 0
 
     def add(self, piece: Piece) -> None:
-        """Append a piece of output to the spool."""
+        """Append lines of the job's output to the files on disk.  The lines are dropped if the
+        write fails.
+        """
         text = piece.text.encode()
         data = b"%d %b %d %d\n" % (piece.begin, piece.stream.encode(), piece.number, len(text))
         data += text

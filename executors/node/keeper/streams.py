@@ -122,7 +122,9 @@ class Lines:
         return self._show_at - now
 
     def show_unfinished(self, *, may_change: bool = False) -> None:
-        """Show the unfinished line now, unless it has not changed since it was last shown."""
+        """Show the output line that still lacks its newline, if it has changed since it was last
+        shown.
+        """
         if self._unfinished != self._shown:
             self._emit(self._unfinished, is_redrawn=may_change and b"\r" in self._unfinished)
         self._show_at, self._shown = NEVER, self._unfinished
@@ -163,10 +165,11 @@ class Lines:
             call(text)
 
     def _as_shown(self, line: str) -> str:
-        """Prepare a line with control characters for display.
+        """Return the text to display for an output line that contains control characters.
 
-        Colour codes are kept, with two exceptions: the line overwrites itself, or the codes split a
-        secret so that it was not masked, as the highlighting of `grep` can.
+        Normally the line is unchanged, and keeps its colours.  It is converted to masked plain text
+        if it contains a carriage return or a backspace.  The same happens if colour codes, such as
+        those of `grep`, split a secret and so kept it from being masked.
         """
         plain = as_terminal_shows(line)
         masked = self._mask.text(plain)

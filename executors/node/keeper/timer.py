@@ -69,9 +69,10 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
     """Postpone the machine's self-destruction to `seconds` from now, but not beyond the final
     deadline that the reconciler has set.
 
-    Return the seconds until the final deadline, or infinity if the timer was not changed.  With
-    `needs_limit`, a timer without a final deadline is not changed, because the machine could
-    otherwise be billed for ever.
+    Return the seconds until the final deadline, or infinity if the timer was not changed.
+
+    With `needs_limit`, postpone only if there is a final deadline, so that the machine cannot be
+    billed for ever.
     """
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()
@@ -85,8 +86,8 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
 
 
 def note_job(seconds: float) -> None:
-    """Tell the machine's self-destruct timer that the job under this process may run for another
-    `seconds`.
+    """Tell the machine's self-destruct timer that the job which this process supervises may run for
+    another `seconds`.
     """
     if 0 < seconds < math.inf:
         with suppress(OSError), opened(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
@@ -94,11 +95,13 @@ def note_job(seconds: float) -> None:
 
 
 def hold_result(seconds: float | None) -> None:
-    """Record that the rented machine has unfetched results.  Its self-destruct timer then only
-    powers it off, which preserves the disk.
+    """Record that this rented machine has unfetched results, or clear that record if `seconds` is
+    None.
 
-    The machine first waits `seconds` for a reconciler.  Passing None clears the record.  This does
-    nothing on machines that cannot be powered off that way.  Raises OSError.
+    A machine with such results does not destroy itself when its timer expires.  It waits `seconds`
+    for a reconciler and then powers off, which preserves the disk.
+
+    This does nothing on a machine that cannot power itself off.  Raises OSError.
     """
     with suppress(FileNotFoundError), opened(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
         if seconds is None:
@@ -109,8 +112,8 @@ def hold_result(seconds: float | None) -> None:
 
 
 def seconds_off() -> int | None:
-    """Return the total seconds that the rented machine has been powered off, or None if its
-    self-destruct timer can only destroy it.
+    """Return the total seconds for which this rented machine has been powered off.  Return None if
+    the machine cannot power itself off.
     """
     if not os.path.exists(OWED):
         return None

@@ -90,8 +90,11 @@ class Cache:
         return receiver
 
     def _others(self) -> tuple[list[tuple[float, int, str]], int]:
-        """Return the cached files that this upload does not need, most recently used first, and the
-        total size of those that it does need.
+        """Return the files that may be evicted from the cache, and the bytes of the cached files
+        that this upload needs.
+
+        Each evictable file is a tuple (time of last use, size, path).  The most recently used comes
+        first.
         """
         others, cached_bytes = [], 0
         for file in os.scandir(self._files):
@@ -121,7 +124,9 @@ class Cache:
 
 
 def is_stored(path: str, entry: Entry) -> bool:
-    """Return whether the cached file is complete and has not been modified since."""
+    """Return whether the cached file at `path` is a complete, unmodified copy of `entry`, judging
+    by its size and mtime.
+    """
     with suppress(OSError):
         info = os.lstat(path)
         return (info.st_size, info.st_mtime_ns) == (entry.size, _TIME_NS)

@@ -43,7 +43,9 @@ deleted.  It is long, because a run may wait in a queue for days.
 
 
 class SharedCode:
-    """Gives one upload access to the copy of its run's code on a shared disk."""
+    """A folder on a shared disk that holds one copy of a run's code for all its nodes.  Each upload
+    uses its own instance of this class.
+    """
 
     def __init__(self, root: str, run: str, entries: Sequence[Entry]) -> None:
         self.folder = os.path.join(root, FOLDER, run)

@@ -223,8 +223,11 @@ class Progress:
         self.files = self.files_total = self.size = self.size_total = 0
 
     def begin(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
-        """Set the counters for a transfer of the `wanted` files.  A resumed transfer keeps its
+        """Set the counters at the start of a transfer.  A resumed transfer keeps its earlier
         totals.
+
+        `wanted` maps the index in `entries` of each file to transfer to the offset at which to
+        start.
         """
         size = sum(entries[index].size - offset for index, offset in wanted.items())
         self.files_total = max(self.files_total, len(wanted))
@@ -265,12 +268,15 @@ def _records_of(
 
 
 class Receiver:
-    """Receives the non-empty files of a listing into a folder, and resumes partial files.
+    """Writes the non-empty files of a transfer into a folder, and resumes partly received files.
 
-    The caller creates the folders beforehand, and the links afterwards.  An existing file is
-    trusted to be the beginning of the listed one, so the caller must remove files that have other
-    content or predate a reboot.  A file gets its mtime once it is complete.  Two receivers may
-    write the same file, because they write the same bytes.  Methods raise OSError and BadStream.
+    The caller creates the subfolders beforehand, and the links afterwards.
+
+    An existing file is assumed to be partly received, and is continued without a check.  So the
+    caller must first remove files that have other content or predate a reboot.
+
+    A file gets its mtime once it is complete.  Two receivers may write the same file, because they
+    write the same bytes.  Methods raise OSError and BadStream.
     """
 
     def __init__(

@@ -55,8 +55,9 @@ class Sender(Protocol):
 
 
 def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
-    """Describe a folder that has just received `entries`, so that the next transfer can
-    reuse them."""
+    """Note the versions of the files `entries` that have just arrived in `folder`, so that the next
+    transfer can reuse those files.  `links` allows reuse by hard links.
+    """
     known = {}
     for entry in (entry for entry in entries if entry.size):
         with suppress(OSError):
@@ -138,9 +139,11 @@ class FileReuse:
         theirs: bytes | None,
         go_on: Callable[[int], None],
     ) -> bool:
-        """Link or copy the local file to `new`, and return whether it has the sender's content.
+        """Link or copy the local file for `entry` to the path `new`.  Return whether its content
+        equals that of the sender's file.
 
-        `theirs` is the sender's hash, or None if the file is known from an earlier transfer.
+        `theirs` is the hash of the sender's file, or None if an earlier transfer has already shown
+        the files to be equal.
         """
         path, ours = f"{self._top}/{entry.path}", Digest()
 

@@ -11,10 +11,11 @@ DOUBLES_S = 300.0
 
 
 class EmptyListingGuard:
-    """Keeps a run from replacing all its machines when a provider wrongly lists none of them.
+    """Keeps a run from replacing all its machines at once when the provider's machine list is
+    empty, which may be a fault of the service.
 
-    One machine is treated as lost at first, and more the longer the listing stays empty.  It is not
-    thread-safe.
+    At first only one machine is treated as lost.  That number doubles at intervals while the list
+    stays empty.  This class is not thread-safe.
     """
 
     def __init__(self) -> None:
@@ -46,12 +47,17 @@ class EmptyListingGuard:
         return False
 
     def end(self) -> None:
-        """Reset the guard, once a listing shows a machine or no machine is expected any more."""
+        """Forget which machines were treated as lost or alive while the provider's machine list was
+        empty.
+
+        Call this when the list shows a machine again, or when the run expects no machines.
+        """
         self.tried, self.spared = set(), set()
 
     def warning(self, kind: str) -> str | None:
-        """Return a warning for the user while unlisted machines are being kept, and
-        otherwise None."""
+        """Return a warning that the provider `kind` lists none of the run's machines, although some
+        are presumed alive.  Return None if that is not the case.
+        """
         if not self.spared:
             return None
         return (

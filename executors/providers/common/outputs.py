@@ -159,19 +159,21 @@ class Transfer:
         return self._staging.staged_path(path) if self._staging else path
 
     def own_base(self) -> Base | None:
-        """Return this job's previously fetched folder as a source of reusable files, if it has one.
+        """Return the folder of this job's previous fetch, or None.  Files that are already there
+        need not be transferred again.
 
-        Its files are copied and not linked, because a user may edit them.
+        Those files are copied and not hard-linked, because a user may edit them.
         """
         previous = next(self._stamp.folders_of_this_job(self.folder), None) if self._stamp else None
         return Base(previous) if previous else None
 
     def as_base(self, *, links: bool) -> Base:
-        """Return this completed transfer's folder as a source of reusable files for the next
-        transfer from the same sender.
+        """Describe the files that this completed transfer has received, so that the next transfer
+        from the same sender can reuse them.  `links` allows reuse by hard links.
 
-        Delete older copies of the folder before calling this.  Deleting a hard link later changes
-        the file's ctime, so its content would have to be compared again.
+        Delete older copies of the folder before calling this.  They may share files with it through
+        hard links.  Deleting them later would change those files' ctimes, and force a new
+        comparison of their content.
         """
         steady = (entry for index, entry in enumerate(self._listed) if index not in self.recent)
         return base_of(self.folder, steady, links=links)
@@ -213,17 +215,18 @@ class Transfer:
         at_hand: Mapping[str, str] | None = None,
         sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
-        """Begin downloading the files in `entries`, which replaces any earlier list.
+        """Begin to fetch the files in `entries`.  The files of any earlier call are no longer
+        expected.
 
-        Yield a `Receiver`, to which the `with` block must pass the downloaded data.  Yield None if
-        there are no entries.
+        Yield a `Receiver`, to which the `with` block must pass the data.  Yield None if there are
+        no entries.
 
-        `unreadable` has the error for each path that the node could not list.  `large` has the
-        sizes of symbolic links' targets to warn about.
+        `unreadable` has the error for each path that the node could not list.  `large` maps
+        symbolic links to the sizes of their large targets, for a warning.
 
-        Two arguments avoid downloads.  `at_hand` maps content ids to local files, which are
-        hard-linked if possible.  `sender` allows reusing identical files from the folder
-        `self.base`.
+        Two arguments let local files be reused.  `at_hand` maps content ids to local files, which
+        are hard-linked if possible.  `sender` is asked for hashes, to find identical files in the
+        folder `self.base`.
         """
         self._listed, self._receiver = entries, None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -253,11 +256,11 @@ class Transfer:
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
-        """Fetch the outputs by calling `bring(False)`, and return the output patterns that matched
-        nothing.
+        """Fetch the outputs with the callback `bring`, a second time if files changed meanwhile.
+        Return the output patterns that matched nothing.
 
-        If files changed during that call, `bring(True)` follows.  True tells `bring` to accept
-        files that are still being written.  `bring` must receive its files through
+        The argument of `bring` says whether to accept files that are still being written.  It is
+        False in the first call and True in the second.  `bring` must receive its files through
         `Transfer.listed`.
         """
         missing = bring(False)
@@ -289,10 +292,13 @@ class Transfer:
             raise ProviderError("the fetch of the outputs was cancelled")
 
     def run(self, bring: Callable[["Transfer"], Sequence[str]]) -> Fetched | NotFetched:
-        """Run the whole fetch on this thread, and move the result into its folder.
+        """Fetch a node's outputs on this thread, and move them to the destination folder.
 
-        After an error, data received through `listed` is kept for the next fetch, unless `discard`
-        was called.
+        The callback `bring` passes the data to this transfer, and returns the output patterns that
+        matched nothing.
+
+        After an error, the next fetch can reuse the data that arrived through `Transfer.listed`.  A
+        call of `Transfer.discard` prevents that.
         """
         with self._stack:
             try:
@@ -314,9 +320,11 @@ class Transfer:
         self.cancelled.set()
 
     def cut_short(self, *, is_given_up: bool = False) -> None:
-        """End the fetch early, and treat the files that are complete by now as its result.
+        """End the fetch early, and treat the files that have fully arrived as its result.  Any
+        thread may call this.
 
-        With `is_given_up`, they go to the `incomplete` folder instead.  Any thread may call this.
+        With `is_given_up`, the fetch counts as abandoned, and those files are saved in the folder
+        `incomplete`.
         """
         self._is_given_up, self._is_cut_short = is_given_up, True
         self.cancelled.set()
@@ -416,10 +424,11 @@ class Transfer:
         return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
 
     def _incomplete(self, folder: str) -> NotFetched:
-        """Handle a download that lacks some files.  `folder` has the files that did arrive.
+        """Decide whether to retry a fetch that lacks some files.  `folder` has the files that did
+        arrive.
 
-        Return `NotFetched` if the download was given up, or if the missing files are safe on their
-        host.  Otherwise raise ProviderError, so that the download is retried.
+        Normally raise ProviderError, which causes a retry.  Return `NotFetched` instead if the
+        fetch was abandoned, or if the node's host keeps the missing files.
         """
         if self._is_given_up:
             cause = f"the fetch was given up without {_some([*self.failed])}"
@@ -571,8 +580,8 @@ class Fetches:
 
 
 class LostFiles:
-    """Warns, once for each group of nodes, that files which a command created were deleted with its
-    working folder.
+    """Warns the user when removing a node's working folder has deleted files that its command
+    created.  Each group of nodes gets at most one warning.
     """
 
     def __init__(self) -> None:
@@ -641,10 +650,10 @@ def _unprotected(folder: str) -> Iterator[None]:
 
 
 def _put_in_place(tree: str, folder: str) -> str:
-    """Move the downloaded `tree` to `folder`.
+    """Move the fetched folder `tree` to the path `folder`.
 
-    If `folder` has a different, older result, that is moved aside first, and its new path is
-    returned.  Otherwise the result is "".
+    If a folder with different content is already there, first move it to `earlier/` and return its
+    new path.  Otherwise return "".
     """
     (above, name), earlier = os.path.split(folder), ""
     os.makedirs(above, exist_ok=True)

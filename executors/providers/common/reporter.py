@@ -58,8 +58,8 @@ class Reporter:
     def __init__(self, context: BootstrapContext, host: str = "", life: int | None = None) -> None:
         """Create the reporter for one start of a node's command.
 
-        `life` numbers that start if the machine is kept between restarts, and is otherwise None.
-        `host` is named in failure messages.
+        `life` is the sequence number of this start on its machine, or None if each restart gets a
+        new machine.  `host` is the host name to show in failure messages.
         """
         self.context = context
         self.life = life
@@ -180,8 +180,8 @@ class KeeperReports(Reporter):
         """A notice of dropped lines to show before the next line of output, or ""."""
 
     def take(self, report: dict[str, Any]) -> None:
-        """Handle one message from the keeper.  Raises KeyError, TypeError or ValueError if it is
-        malformed.
+        """Handle one message from the node's supervisor (keeper).  Raises KeyError, TypeError or
+        ValueError if the message is malformed.
         """
         match report["t"]:
             case "output":

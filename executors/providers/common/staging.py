@@ -275,9 +275,9 @@ def are_same(ours: str, theirs: str) -> bool:
 
 
 def copy_times(ours: str, theirs: str) -> None:
-    """Copy the mtimes of the files in `ours` to the identical folder `theirs`.
+    """Copy the mtimes of the files in the folder `ours` to the same files in the folder `theirs`.
 
-    They matter because a file's mtime shows which start of a job wrote it.
+    If a job was restarted, the mtimes show whether a file was written before or after the restart.
     """
     for above, _, names in os.walk(ours):
         for path in (f"{above}/{name}" for name in names):

@@ -40,8 +40,8 @@ class StopLimits:
     def deadline(self, began: float, stop_time: float) -> Deadline:
         """Return the deadline for killing a node that began to stop at the time `began`.
 
-        The configured timeouts shorten only the default grace period.  So a node with any other
-        `stop_time` gets `NO_DEADLINE`.
+        `stop_time` is the node's grace period.  If that is not the default, return `NO_DEADLINE`,
+        because a grace period that the user has chosen is never shortened.
         """
         if stop_time != DEFAULT_STOP_TIME.total_seconds():
             return NO_DEADLINE

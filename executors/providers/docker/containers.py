@@ -153,8 +153,9 @@ def warnings_for(request: Json, made: Json) -> list[str]:
 
 
 def with_folder(request: Json, engine: Engine) -> Json:
-    """Add a working folder to the request if the node needs one for its files and the image sets
-    none.
+    """Return the request for creating a container, with a default `WorkingDir` added if needed.
+
+    The default is needed if the node uses a working folder and its image does not define one.
     """
     needs_folder = request["Labels"].keys() & {LIVES, COPY_OF}
     if needs_folder and not folder_of(engine.call(f"GET /images/{request['Image']}/json")):
