@@ -457,8 +457,10 @@ class Cluster:
         return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
 
     def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Return whether to keep waiting for the jobs: the deadline has not passed, and the driver
-        has not signalled that they may all have ended.
+        """Return whether the caller should keep waiting before it checks the jobs' results.
+
+        The result is False once the deadline has passed, or there is a sign that all jobs may have
+        ended.
         """
         self._calls.refuse_if_over()
         is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
@@ -523,9 +525,10 @@ class Cluster:
         return self._actor.story(LogicalNodeId(node))
 
     def possibly_left(self) -> tuple[LeftLease, ...]:
-        """Return every lease of the run that exists or may exist, even after DriverDied.
+        """Return every machine of the run that exists or may exist.
 
-        This includes leases that a provider lists but that belong to no node.
+        This includes machines that a provider lists but that belong to no node.  The method works
+        even after the cluster has crashed with DriverDied.
         """
         node_leases = possibly_left(self._assembly.state(), self._assembly.host.sent())
         return (*node_leases, *self._left, *map(left_unknown, self._assembly.unknown_leases()))
@@ -600,7 +603,11 @@ def _refuse_if_spent(status: ClusterStatus) -> None:
 
 
 def _needs_optional_features(shape: object) -> bool:
-    """Return whether a shape, which may be invalid, needs optional features of its providers."""
+    """Return whether the shape uses features that not every provider supports, such as jobs or a
+    budget.
+
+    `shape` need not be valid.
+    """
     with suppress(AttributeError, TypeError):
         if isinstance(shape, ClusterShape):
             needs = (g.boot.lifecycle or boot_options_of(g.boot) for g in shape.groups)

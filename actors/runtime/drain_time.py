@@ -31,7 +31,9 @@ Limits = Mapping[ProviderKind, ProviderLimits]
 
 
 def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
-    """Return the default drain timeout, which is long enough to stop all these nodes."""
+    """Return the default timeout for a cluster's shutdown, which is long enough to stop all these
+    nodes.
+    """
     at_once = _time_to_stop(nodes, limits, KILL_TIME)
     in_order = _time_before_named(nodes, limits) + _time_to_stop(_named(nodes), limits, KILL_TIME)
     return max(DRAIN_TIMEOUT, max(at_once, in_order) + SPARE_TIME)
@@ -53,7 +55,7 @@ def time_to_wait(
 
 
 def _named(nodes: Collection[LogicalNodeSpec]) -> list[LogicalNodeSpec]:
-    """Return those of `nodes` whose address appears in the environment of any of `nodes`."""
+    """Return the nodes that are referred to by an `address:NODE` value in some node's `env`."""
     envs = {id(node.boot.env): node.boot.env for node in nodes}  # A group shares one.
     names = {name for env in envs.values() for _, name in references_in(env)}
     return [node for node in nodes if node.logical_node_id in names]
@@ -128,7 +130,7 @@ def _fit_stops(provider: Provider, timeout: timedelta, setting: str) -> None:
 
 
 def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: timedelta) -> timedelta:
-    """Return the worst-case time to stop all nodes, if each needs its stop time plus `more`."""
+    """Return the worst-case time to stop all nodes.  `more` is added to each node's `stop_time`."""
     calls: dict[ProviderKind, list[timedelta]] = defaultdict(list)
     for node in nodes:
         if node.boot.start_swactor_command:

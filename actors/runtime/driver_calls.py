@@ -37,9 +37,9 @@ class DriverCalls:
         """The futures of the requests that the driver has not answered yet."""
 
     def wait_converged(self, generation: int, seconds: float) -> bool:
-        """Wait until the cluster has converged on this generation, and return False on timeout.
+        """Wait until the nodes match version `generation` of the desired shape, or a later version.
 
-        Raises DriverDied or ClusterClosed.
+        Return False on timeout.  Raises DriverDied or ClusterClosed.
         """
         news, deadline = self._news, monotonic() + seconds
         with news.changed:

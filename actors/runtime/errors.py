@@ -52,7 +52,9 @@ class LeftLease(Struct, frozen=True, gc=False):
 
 
 class StrayLease(LeftLease, frozen=True, gc=False):
-    """A lease that belongs to no node, so the cluster will not destroy it."""
+    """A machine that its provider lists but that belongs to no node, so the cluster will not
+    destroy it.
+    """
 
 
 def named_leftover(lease: ListedLease) -> str:
@@ -185,7 +187,9 @@ def possibly_left(
 
 
 def left_unknown(lease: ListedLease) -> LeftLease:
-    """Convert a listed lease that belongs to no node into a `StrayLease`."""
+    """Build the record that reports a leftover machine, which its provider lists but no node
+    owns.
+    """
     identity, facts = lease.identity, lease.lease
     return StrayLease(
         node=identity.node,

@@ -76,9 +76,10 @@ class Echoes:
         self._warnings: deque[str] = deque(maxlen=VARIETY_MAX)
 
     def is_echo(self, event: ClusterEvent) -> bool:
-        """Return whether the event is a retry whose cause was already a cluster-wide warning.
+        """Return whether the event is a retry message that only repeats an earlier cluster-wide
+        warning.
 
-        The caller must pass in every warning too, so that it is remembered.
+        Call this for warning events too, because that is how the warnings are remembered.
         """
         if event.kind is EventKind.WARNING and event.node is None:
             self._warnings.append(event.text)

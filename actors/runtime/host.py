@@ -169,7 +169,9 @@ class RuntimeHost:
     # -- operations -------------------------------------------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> None:
-        """Give the operation to the executors, and trace their answer."""
+        """Submit a provider operation for execution.  If tracing is on, record whether it was
+        accepted.
+        """
         if self._recording is None:
             self._executors.submit(effect)
         else:
@@ -177,7 +179,10 @@ class RuntimeHost:
         self._sent[effect.operation.attempt] = effect.operation, self._clock.now()
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Ask the executors to cancel an operation that has not begun, and trace their answer."""
+        """Try to cancel a provider operation before it begins, and return whether that worked.
+
+        If tracing is on, the result is recorded.
+        """
         return self._asked(ExecutorCall.WITHDRAW, operation, self._executors.withdraw)
 
     def expire(self, operation: OperationId) -> bool:
@@ -200,7 +205,10 @@ class RuntimeHost:
         self._attempt_over(identity)
 
     def sent(self) -> dict[OperationId, timedelta]:
-        """Return the age of each attempt's latest operation.  Any thread may call this."""
+        """Return how long ago provider operations were submitted, by operation id.
+
+        Only the latest operation of each attempt is included.  Any thread may call this.
+        """
         now = self._clock.now()
         return {operation: now - at for operation, at in tuple(self._sent.values())}
 

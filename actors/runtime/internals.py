@@ -61,7 +61,9 @@ class ClusterInternals:
 
     @property
     def before_drain(self) -> BeforeDrain | None:
-        """Return the state from just before the drain, or None if no drain has begun."""
+        """Return the cluster's state just before it began to shut down, or None if it has not begun
+        to.
+        """
         return self._driver.before_drain
 
     @property

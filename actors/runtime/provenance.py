@@ -204,11 +204,12 @@ class Provenance:
     # -- what a start gets ------------------------------------------------------------------------
 
     def _with_own_folders(self, node: ManagedNode, life: Life, asked: LifeSpec) -> LifeSpec:
-        """Return the start settings `asked`, with the input and checkpoint paths corrected to where
-        this run's files are now.  Another run may have moved them.
+        """Return a copy of `asked`, the settings for starting a command, with up-to-date paths to
+        its inputs and checkpoints.
 
-        A missing input is an error only at the first start on a machine.  At later starts the
-        machine already has its files.
+        Another run that uses the same outputs folder may have moved those files.  A missing input
+        is an error only at the first start on a machine, because later the machine already has a
+        copy.
         """
         name = node.record.logical_node_id
         workdir = node.record.desired.shape.options.get("workdir")
@@ -253,8 +254,11 @@ class Provenance:
         return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
 
     def _gang_folders(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
-        """Yield the current path of each checkpoint folder in `folders` that a member of the node's
-        gang produced and that still exists.
+        """Yield the current paths of the checkpoint folders in `folders`, which may have been
+        moved.
+
+        A folder is skipped if it is gone, or if it does not come from a node in the same group as
+        `node`.
         """
         for name, member in [*self._state().nodes.items()]:
             if (life := member.life) and member.record.group_id == node.record.group_id:
@@ -265,14 +269,14 @@ class Provenance:
                         yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """If `folder` holds this node's outputs from this run, return the id of their download.
-        Otherwise return "".
+        """Return the id of the fetch that filled `folder`, if the folder holds this node's outputs
+        from this run.  Otherwise return "".
 
-        Any of the node's downloads counts.  The user may have restored an old one, or a crash may
-        have lost the id of the latest.
+        It need not be the node's latest fetch: the user may have restored an old folder, or a crash
+        may have lost the latest id.
 
-        Runs with neither a name nor a shape file cannot be told apart.  For such a run the result
-        is always "", unless `is_named` is False.
+        A run with neither a name nor a shape file cannot be sure that a folder is its own, so it
+        always gets "".  Pass `is_named=False` to accept a matching folder even then.
         """
         origin = origins.read(folder)
         if origin is None or (is_named and not (self._run or self._file)):
@@ -291,7 +295,11 @@ class Provenance:
         )
 
     def _locate(self, folder: str, maker: str, fetch: str, node: ManagedNode) -> str | None:
-        """Return the current path of the files that were fetched to `folder`, or None if gone."""
+        """Return where the outputs once fetched to `folder` are now, or None if they are gone.
+
+        `maker` is the node that produced the outputs.  `fetch` is the id of that fetch, or "" if
+        unknown.
+        """
         if fetch:
             return origins.find(folder, fetch)
         # An older release has fetched it, or a kill has cost the id.

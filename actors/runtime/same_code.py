@@ -48,11 +48,12 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy]) -> None:
-        """Keep a new shape file in these code folders from counting as a code edit.
+        """Make sure that adding a shape file to one of these code folders does not count as a code
+        edit.
 
-        A folder's hash leaves out the known shape files, so the hash changes when that set does.
-        This method then records that the old and new hash stand for the same code.  Call it at
-        startup, and before hashing the folders.
+        Known shape files are left out of a folder's hash, so the hash can change when another file
+        becomes known as a shape file.  This method records that the old and new hash mean the same
+        code.  Call it at startup, and before hashing the folders.
         """
         if not copies:
             return
@@ -74,7 +75,11 @@ class SameCode:
         return fingerprints.changed_between(successors.get(old, old), latest)
 
     def is_same(self, old: str, latest: str, folder: str) -> bool:
-        """Return whether `old` stands for the same code as the folder's `latest` fingerprint."""
+        """Return whether the code in `folder` is unchanged, given its earlier hash `old` and its
+        current hash `latest`.
+
+        The hashes can differ without a code edit, for example if only shape files have changed.
+        """
         with self._lock:
             record = self._record or _FingerprintHistory(None)
             if latest in {old, record.successors.get(old)}:
@@ -100,10 +105,10 @@ class SameCode:
 def _before_and_after(
     copy: Copy, before: frozenset[str] | None, now: frozenset[str]
 ) -> list[tuple[str, str]]:
-    """Return a code folder's fingerprint computed twice: leaving out the shape files in `before`,
-    and leaving out those in `now`.
+    """Hash a code folder twice: once without the shape files in `before`, and once without the
+    shape files in `now`.
 
-    The result is a list with that one pair, or an empty list if the two are known to be equal.
+    Return `[(old_hash, new_hash)]`, or `[]` if the two hashes are known to be equal.
     """
     folder, left_out = os.path.realpath(copy[0]), copy[1]
     paths = copied_files.paths_in(copy[0], left_out)

@@ -19,7 +19,10 @@ def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
 
 
 def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
-    """Return the shape's next generation with new counts for these groups.  Raises ShapeError."""
+    """Return the next version of the shape, with the node counts in `counts` (by group name).
+
+    Raises ShapeError for an unknown group.
+    """
     known = [group.group_id for group in shape.groups]
     if unknown := [name for name in counts if name not in known]:
         groups = ", ".join(known) or "none"

@@ -109,16 +109,20 @@ class Snapshots:
 
 
 def has_snapshots(group: RunNodeGroupSpec) -> bool:
-    """Return whether the group's `copy` folder is saved as a snapshot, not read at each start."""
+    """Return whether the group's nodes get their code from a saved snapshot of the `copy` folder.
+
+    Without a snapshot, the folder itself is read whenever a node starts.
+    """
     return group.boot.lifecycle is not None and bool(group.shape.options.get(COPY))
 
 
 def with_later_steps(
     groups: Collection[str], shape: ClusterShape, nodes: Sequence[NodeStatus]
 ) -> set[str]:
-    """Return these groups plus the queued or skipped groups that depend on their jobs.
+    """Return `groups`, plus the groups that depend on jobs in `groups` and have queued or skipped
+    nodes.
 
-    A job that runs again with new code must not be followed by a step with old code.
+    When a job reruns with new code, the jobs that follow it must get the new code too.
     """
     needs = {group.group_id: {*group.after} for group in shape.groups}
     for name, references in shape.references().items():
@@ -174,9 +178,11 @@ class Edit(Struct, frozen=True):
     """The files that were edited, added or removed, as far as that is known."""
 
     def words(self, files: str) -> str:
-        """Return a phrase that says which of the group's files or image have changed.
+        """Describe the edit for the user, such as "FILES (train.py) and the image app was built
+        anew".
 
-        `files` is the wording that introduces the list of edited files.
+        The text in `files` takes the place of FILES.  Only the parts that have changed are
+        mentioned.
         """
         image = [f"the image {self.image} was built anew"] if self.image else []
         files += f" ({listed(self.paths)})" if self.paths else ""

@@ -68,10 +68,11 @@ class ControlHandler:
         watched: str | None,
         is_detached: bool,
     ) -> None:
-        """Create the handler, which calls `down` to begin ending the run.
+        """Create the handler for a run's control requests.  It calls `down()` to begin ending the
+        run.
 
-        `watched` is the file that `--watch` follows.  `is_detached` says whether a `down` command
-        may replace this reconciler if it is stuck.
+        `watched` is the shape file that `--watch` follows.  If `is_detached` is true and the
+        shutdown gets stuck, the `down` subcommand may replace this reconciler with a new process.
         """
         self._is_detached = is_detached
         self.unread: set[AttemptIdentity] = set()
@@ -183,7 +184,7 @@ class ControlHandler:
         self._journal.flush()
 
     def _catch_up(self) -> None:
-        """Give the journal all events so far."""
+        """Add the cluster's unread events to the run's event log."""
         with self._recording:
             for event in self._events.take_all() if self._events else ():
                 if event.kind is EventKind.REAPED:
@@ -356,10 +357,11 @@ class ControlHandler:
         return protocol.Done()
 
     def _if_warm(self, request: protocol.Again | protocol.Down) -> protocol.Done:
-        """Rerun the jobs or end the run, but only if the run is still idle.
+        """Handle a request to rerun the jobs or end the run.  Raise RequestRefused if the run's
+        jobs have been restarted in the meantime.
 
-        Two `up` commands may arrive together, and the second must not disturb the jobs of the
-        first.
+        Two `up` commands may find the same idle run, and the second must not disturb the jobs that
+        the first has started.
         """
         if (desired := self._desired) is None:
             raise RequestRefused("the reconciler is starting or ending; try again")
@@ -473,7 +475,11 @@ class _QueueEvents:
 
 
 def _during_drain(results: RunStatus, status: RunStatus) -> RunStatus:
-    """Merge the job results saved before the drain with the live state of the stopping nodes."""
+    """Return the status to show while a run shuts down.
+
+    Finished jobs come from `results`, which was saved when the shutdown began.  Nodes that are
+    still stopping come from the live `status`.
+    """
     going = {node.node: node for node in status.nodes if node.state != "stopped"}
     nodes = tuple(n if n.state == n.result else going.get(n.node, n) for n in results.nodes)
     run = with_counts(status.run, nodes)

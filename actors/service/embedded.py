@@ -84,18 +84,19 @@ def from_file(
 
 
 def _with_own_id(cluster: C) -> C:
-    """Make the cluster keep its current run id when it is given a new shape, and return the
-    cluster.
+    """Make the cluster keep its run id across shape updates, and return the cluster.
 
-    This is for ids derived from a name or a shape file, which the calling program's shapes do not
-    contain.
+    This is needed when the id was derived from a run name or a shape file.  Shapes that the user's
+    program builds later do not contain that id.
     """
     cluster.internals.keeps_run_id = True
     return cluster
 
 
 def _refuse_stored_run(loaded: LoadedShape) -> None:
-    """Raise RunLocked if the file has a stored run, whose nodes a new start would duplicate."""
+    """Raise RunLocked if a run of this shape file already has a state file, because starting
+    another cluster would duplicate that run's nodes.
+    """
     with suppress(ProviderError):  # Without a state directory no run is stored.
         if (folder := folder_of(loaded)).store.exists():
             if is_of_another_project(loaded.file, folder):
@@ -184,9 +185,10 @@ def _guarded(
     store: Path | None,
     own_folder: RunFolder | None = None,
 ) -> C:
-    """Call `start`, or raise RunLocked if the providers have machines of another stored run.
+    """Start a cluster by calling `start`, unless it would conflict with another run.
 
-    An equal run id alone is no conflict, because different providers see different machines.
+    Raise RunLocked if a saved run has the same `run_id` and still has machines at these providers.
+    Runs at different providers may share an id, because they cannot see each other's machines.
     """
     stored = folders_with_id(run_id)
     # A start that uses a run's state file continues that run, whose service has already checked for

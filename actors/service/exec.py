@@ -31,7 +31,11 @@ class ExecRouter:
         self._cluster, self._folder = cluster, folder
 
     def answer(self, request: protocol.Resolve | protocol.Open) -> protocol.Members | socket.socket:
-        """Resolve a name to nodes, or open a session on a node.  Any thread may call it."""
+        """Answer a request of the `exec` subcommand.  Any thread may call this.
+
+        `Resolve` returns the nodes that a node or group name refers to.  `Open` returns a socket
+        for a new session on a node.
+        """
         if isinstance(request, protocol.Open):
             return self._open(request.node, request.request)
         if self._find(request.name):

@@ -5,10 +5,10 @@ from enum import Enum, auto
 
 
 class Phase(Enum):
-    """The stage of a run's shutdown.
+    """Whether a run is still running, or how far its shutdown has got.
 
-    A run that ends goes from RUNNING through ENDING to SEALED.  If only its reconciler exits, it
-    goes from RUNNING to LEAVING.
+    A shutdown goes from RUNNING to ENDING (changes are refused) to SEALED (job results are saved).
+    If the reconciler exits but the nodes keep running, RUNNING is followed by LEAVING.
     """
 
     RUNNING = auto()

@@ -83,7 +83,10 @@ def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
 
 
 def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStatus:
-    """Update the `stopped` and `finishing` jobs with results and outputs from the node states."""
+    """Return `status` with the latest job results, outputs and checkpoints from `nodes` filled in.
+
+    Only jobs that `status` shows as `stopped` or `finishing` are updated.
+    """
     results = results_of(nodes.values(), before.desired, before.at)
     versions = Versions(before.desired)
     # After a killed drain the stored shape is empty, so take the outdated jobs from the status.
@@ -211,8 +214,8 @@ class RunResults:
         return at_the_end(replace(status, nodes=tuple(views)), self._stored)
 
     def begin(self, status: RunStatus | None) -> None:
-        """Remember `status` as the run's results so far, and which of its jobs have completely
-        finished.
+        """Store `status` as the run's preliminary results, and note the jobs that have already
+        finished completely.
         """
         self.status = status
         self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()

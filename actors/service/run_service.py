@@ -199,7 +199,10 @@ class RunService:
                     )
 
     def start_unstored(self, cluster: Cluster, loaded: LoadedShape) -> DesiredShape:
-        """Adopt a running cluster that has no run folder, instead of calling `start`."""
+        """Attach this service to a cluster that is already running and has no run folder on disk.
+
+        Call this method instead of `start`.
+        """
         self.desired = DesiredShape(cluster, self.phase, loaded)
         return self.desired
 

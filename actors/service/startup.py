@@ -86,10 +86,10 @@ class TimeLimit:
         return True
 
     def is_missed(self, status: ClusterStatus, shape: ClusterShape) -> bool:
-        """Return whether the passed deadline should end this run, which has jobs.
+        """Return whether a run with jobs should be ended now that its deadline has passed.
 
-        An explicit timeout always does.  The default timeout does so only if a service has failed
-        to start.
+        If the user set the timeout, the answer is always True.  With the default timeout, it is
+        True only if a service has failed to start.
         """
         if not self.is_default:
             return True

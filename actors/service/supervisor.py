@@ -648,8 +648,9 @@ class Supervisor:
         return any(lifecycle and lifecycle.outputs for lifecycle in lifecycles)
 
     def way_out(self) -> str | None:
-        """Return advice on leftover machines that bill or hold outputs, or None if there
-        are none.
+        """Return instructions for removing the machines that remain after the run's shutdown.
+
+        Return None unless those machines may cost money or have outputs to fetch.
         """
         if not self.left():
             return None

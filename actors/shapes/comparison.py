@@ -306,7 +306,10 @@ def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
 
 
 def _spelt_out(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
-    """Prepare a group for comparison: drop its count and matrix, and add the lifecycle defaults."""
+    """Return a normalised copy of the group, for comparing its settings with another version's.
+
+    `count` and `matrix` are cleared, and a missing `boot.lifecycle` is filled in with defaults.
+    """
     lifecycle = asdict(group.boot.lifecycle or _NO_LIFECYCLE)
     return replace(group, count=0, matrix=(), boot=replace(group.boot, lifecycle=lifecycle))
 

@@ -245,7 +245,9 @@ def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShap
 
 
 def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
-    """Return the given run_id, or one computed from the name."""
+    """Return the shape file's `run_id`.  If it sets none, derive the id from its `name`, or else
+    use 1.
+    """
     if file.run_id is not None or not file.name:
         return RunId(1) if file.run_id is None else file.run_id
     return run_id_of(file.name, create=starts, owner=file.owner)

@@ -209,7 +209,9 @@ def spec_for(node: LogicalNodeId, spec: LogicalNodeSpec) -> LogicalNodeSpec:
 
 
 def shared_part(spec: LogicalNodeSpec) -> LogicalNodeSpec:
-    """Return the spec without its node id and matrix values, as `Stored.specs` holds it."""
+    """Return a node's spec without its node id and matrix values, so that the state file can store
+    one copy for many nodes.
+    """
     return replace(spec_for(LogicalNodeId(""), spec), values={})
 
 
@@ -392,9 +394,10 @@ class RunStore:
         self._written: _Written | None = None
 
     def read(self) -> Stored | None:
-        """Return the intact part of the stored state, or None if there is no file.
+        """Read the state file, skipping any damaged parts.  Return None if there is no file.
 
-        `loss` then describes any damage.  Raises StoreRefused if the state cannot be used.
+        A description of any damage is stored in `self.loss`.  Raises StoreRefused if the state
+        cannot be used.
         """
         self.loss, self._is_damaged = None, False
         # In this order: a file that is replaced in between is newer than these changes.

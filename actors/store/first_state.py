@@ -145,7 +145,9 @@ class FirstState(Struct, frozen=True):
 
     @property
     def leases(self) -> dict[NodeAttemptId, LeaseFacts | None]:
-        """Return the known lease of each inherited attempt, for the executors."""
+        """Map each attempt that an earlier reconciler left to its machine, or to None if no machine
+        is known.
+        """
         return {earlier.identity.attempt: earlier.lease for earlier in self.attempts}
 
 
@@ -213,10 +215,11 @@ def first_state(
 def _in_turns(
     attempts: Iterable[EarlierAttempt], turns: Iterable[Turn], desired: ExpandedShape
 ) -> list[EarlierAttempt]:
-    """Return `attempts` with each task assigned to the pool machine on which it really runs.
+    """Return `attempts`, correcting which task runs on which shared machine (groups with `reuse`).
 
-    The state file may be out of date, so the providers' reports in `turns` take priority.  A pool
-    machine that the file lacks is released after its current task, because its setup is unknown.
+    The state file may be out of date, so the providers' reports in `turns` take priority.  If the
+    file has no record of a shared machine, that machine's setup is unknown, so it is released after
+    its current task.
     """
     every = {earlier.identity: earlier for earlier in attempts}
     tasks_by_machine: dict[LogicalNodeId, list[EarlierAttempt]] = {}
@@ -300,7 +303,11 @@ def _fate(earlier: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeS
 def _earlier(
     stored: Stored, listings: Mapping[ProviderKind, Listing], desired: ExpandedShape
 ) -> Iterator[EarlierAttempt]:
-    """Yield the attempts in the state file, and then those that only a provider lists."""
+    """Yield the nodes and machines that an earlier reconciler left.
+
+    Those in the state file come first, followed by those that appear only in a provider's list of
+    machines.
+    """
     listed: dict[tuple[ProviderKind, AttemptIdentity], list[ListedLease]] = {}
     for kind, listing in listings.items():
         for lease in listing.leases or ():
@@ -401,10 +408,10 @@ def _only_listed(
 
 
 def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
-    """Guess the command's state on a machine that the provider lists but the state file lacks.
+    """Return the command state to assume for a machine that exists but is not in the state file.
 
-    The guess is that the command is running.  The reconciler then attaches to that command, or
-    reports that it is not the wanted one.  Return None if the node has no lifecycle.
+    The command is assumed to be running.  The reconciler then attaches to it, or reports that a
+    different command runs there.  Return None for a plain service (one without `boot.lifecycle`).
     """
     if (lifecycle := spec.boot.lifecycle) is None:
         return None

@@ -34,7 +34,9 @@ RETRY_S = 1.0
 
 
 def must_be_stored(effect: PlannedEffect) -> bool:
-    """Return whether the node's latest state must be on disk before this effect runs."""
+    """Return whether the provider operation `effect` must wait until its node's latest state is
+    saved to disk.
+    """
     return not isinstance(effect.command, LookupEndpoint | BootstrapConvergenceObserved)
 
 
@@ -51,9 +53,11 @@ class StoreWriter:
         aside: Path | None,
         warn: Callable[[str | None], None],
     ) -> None:
-        """Create the writer.
+        """Create the writer that saves the state from `record` to `store`, without starting its
+        thread.
 
-        If `aside` is set, the existing file is moved there before any write.
+        If `aside` is a path, the existing state file is moved there as a backup before the first
+        write.
         """
         self._store, self._record, self._aside, self._warn = store, record, aside, warn
         self._lock = threading.RLock()

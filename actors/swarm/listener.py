@@ -218,7 +218,10 @@ class SwarmListener:
         return SwarmTicket(self.address, token_of(self._secret, identity), self.heartbeat)
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Disconnect the attempt, and refuse it and the node's earlier attempts from now on."""
+        """Close the connection of an attempt (a node's time on one machine) that has ended.
+
+        From now on, this attempt and all earlier attempts of the same node are refused.
+        """
         with self._lock:
             connection = self._members.retire(identity)
             if connection is not None:

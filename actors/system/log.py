@@ -100,9 +100,10 @@ class FoldedLog:
         self._filter = RepeatedFailureFilter()
 
     def write(self, level: str, key: Hashable, text: str, **bound: object) -> int | None:
-        """Log `text` unless it is a suppressed repeat, and return its count if it was logged.
+        """Log the failure message `text`, unless it is suppressed as a repeat.
 
-        Texts with the same `key` count as the same failure.  A logged repeat shows the count.
+        Messages with the same `key` count as the same failure.  Return how often the failure has
+        occurred, or None if nothing was logged.  A logged repeat shows that number too.
         """
         count = self._filter.count(key, self._clock.now())
         if count is not None:

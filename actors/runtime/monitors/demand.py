@@ -65,11 +65,11 @@ class RunDemand:
         return is_due and not self._is_queued(managed, group)
 
     def _is_done(self, job: RunNodeGroupSpec) -> bool:
-        """Return whether the job has succeeded, so that the groups that wait for it need hosts.
+        """Return whether all tasks of the job have succeeded, ignoring failed tasks that the user
+        has stopped.
 
-        Each task must have a recorded success, except failed tasks that the user has stopped.  The
-        job's machines need not be gone yet.  That way, their slots can be reserved for the waiting
-        groups.
+        The result can be True while the job's machines still exist.  That allows their capacity on
+        the hosts to be reserved for the groups that run next.
         """
         stopped = self._desired().stopped
         others = [node for node in self._members(job) if _outcome(node) is not JobResult.SUCCEEDED]

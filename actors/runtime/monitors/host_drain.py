@@ -259,11 +259,11 @@ class HostDrain:
         return self._warnings(waiting, finishing)
 
     def _unblock(self, released: set[AttemptIdentity]) -> set[AttemptIdentity]:
-        """Retry the cleanup of these attempts at once, now that an unreachable host no longer
-        blocks it.
+        """Retry at once to remove the machines of the attempts in `released`, which had been
+        waiting for an unreachable host.
 
-        Return the attempts that must be checked again later, because a provider call for them is
-        still running and may yet fail.
+        Return the attempts that still have a provider call in progress.  That call may yet fail, so
+        check them again later.
         """
         pending = set()
         for identity in released:

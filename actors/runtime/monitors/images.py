@@ -34,14 +34,16 @@ class _Pin(Struct, frozen=True):
 
 
 class Rebuilt(Struct, frozen=True):
-    """A group's image that was built anew, and the nodes that have an older one."""
+    """A group's rebuilt container image, and the nodes that still use an older build."""
 
     image: Image
     nodes: list[LogicalNodeId]
 
 
 class Images:
-    """Pins each group of a cluster to the image it started with.  Implements `ImagePins`."""
+    """Keeps each group on the container image that it started with, even if the image's tag is
+    rebuilt.  Implements `ImagePins`.
+    """
 
     def __init__(
         self, providers: Iterable[Provider], shape: Callable[[], ClusterShape], file: Path | None
@@ -75,7 +77,10 @@ class Images:
         return latest
 
     def adopt(self, group: NodeGroupId, used: ImageId) -> None:
-        """Pin the image that an existing container uses, unless the group already has a pin."""
+        """Make the group keep using the image `used`, which one of its existing containers runs.
+
+        This does nothing if an image is already recorded for the group.
+        """
         with self._lock:
             if group not in self._pins:
                 self._pin(group, used)
@@ -102,9 +107,11 @@ class Images:
     def renewed(
         self, groups: Collection[str], nodes: Callable[[], Iterable[NodeStatus]]
     ) -> Iterator[tuple[LogicalNodeId, ...]]:
-        """Pin the latest images of these groups, and yield the nodes that need a new container.
+        """Switch these groups to their latest container images, and yield the nodes that need a new
+        container.
 
-        Only groups with a lifecycle are affected.  The old pins are restored if the block raises.
+        The switch is undone if the `with` block raises.  Plain services (groups without
+        `boot.lifecycle`) are not affected.
         """
         latest = {g: image for g, image in self.latest(groups).items() if self._command_of(g)}
         before = {group: self._pinned(group) or image.id for group, image in latest.items()}
@@ -123,7 +130,9 @@ class Images:
         return pin.image if pin and pin.command == self._command_of(group) else None
 
     def _command_of(self, group: NodeGroupId) -> str:
-        """Return the digest of the group's command, or an empty string if it has no lifecycle."""
+        """Return a hash of the group's command, or "" for a plain service (a group without
+        `boot.lifecycle`).
+        """
         for spec in self._shape().groups:
             if spec.group_id == group and spec.boot.lifecycle is not None:
                 return digest_of(command_of(spec))

@@ -185,8 +185,9 @@ class UnknownLeases:
         self._since = {key: self._since.get(key, asked_at) for key in self._listed}
 
     def name(self, leases: Iterable[ListedLease]) -> tuple[ListedLease, ...]:
-        """Add these machines to those reported as belonging to no node, and return all reported
-        machines that the provider still lists.
+        """Mark `leases` as stray machines, which belong to no node and are reported to the user.
+
+        Return all machines marked so far that the provider still lists.
         """
         self._named = self._listed.keys() & {*self._named, *map(_key, leases)}
         return tuple(lease for key, lease in self._listed.items() if key in self._named)
@@ -210,7 +211,7 @@ def _key(lease: ListedLease) -> tuple[AttemptIdentity, ProviderLeaseId]:
 
 
 def _unknown_in(listed: Sequence[ListedLease], known: Known) -> list[ListedLease]:
-    """Return the live leases of a listing that belong to no node."""
+    """Return the machines in a provider's list that are still alive but belong to no node."""
     ids = {lease.lease.lease_id for lease in listed}
     live = (lease for lease in listed if lease.state is LeaseState.LIVE)
     return [lease for lease in live if not _is_known(lease, known, ids)]
@@ -390,7 +391,9 @@ class LeaseCheck:
         return wait
 
     def _check_last(self, deadline: float) -> None:
-        """List the machines after a drain, and report those that remain."""
+        """Ask the provider for its machines after the cluster's shutdown, and report any that still
+        exist.
+        """
         asked_at, before = self._clock.now(), self._known()
         try:
             leases = self._listing_without_lag(deadline)

@@ -51,7 +51,8 @@ class ProviderFaults:
             return (*self._misnamed.values(), *dropped)
 
     def look(self, nodes: _Nodes, changed: Iterable[LogicalNodeId]) -> None:
-        """Warn if the machine of a changed node is labelled with the wrong provider name.
+        """Check the nodes in `changed` for a provider bug, and warn about it: a machine labelled
+        with a provider name other than the one that was asked to create it.
 
         This runs in the driver's thread.
         """
@@ -66,7 +67,10 @@ class ProviderFaults:
                 self.named(kind, [lease.provider])
 
     def named(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
-        """Warn if the leases of provider `kind` carry another provider's name."""
+        """Warn if the provider `kind` labels its machines with a name other than its own.
+
+        `names` has the provider names found on those machines.
+        """
         for name in set(names) - {kind}:
             wrong_name = one_line(name, _NAME_LENGTH_MAX)
             text = (

@@ -55,7 +55,10 @@ class RunSpending:
         self._lag = timedelta(0)
 
     def begin(self) -> None:
-        """Register with the providers that rent machines.  Call this before the first pass."""
+        """Give each provider that rents machines access to the run's budget through this object.
+
+        Call this before the cluster starts to create nodes.
+        """
         for provider in self._renting.values():
             provider.watch_spending(self)
 

@@ -68,7 +68,9 @@ class _Sample(Struct, frozen=True, gc=False):
 
 
 def _start_of(node: ManagedNode) -> _Start | None:
-    """Identify the command that currently runs on the node, or return None if none does."""
+    """Return an identifier for the current execution of the node's command, or None if no command
+    is running.
+    """
     record, life = node.record, node.life
     runs = life.runs if life else record.ready or node.active_bootstrap is not None
     if not (runs and is_live(node)):
@@ -273,8 +275,8 @@ class RunUsage:
         def judged(view: NodeStatus) -> NodeStatus:
             """Return the node's status with `is_idle` set if the node seems to hang.
 
-            A gang member is exempt while another member is busy, since it may be waiting for that
-            one.
+            In a distributed job (a gang), a quiet node may be waiting for its peers, so it is not
+            flagged while any peer is busy.
             """
             node = nodes.get(view.node) if _seems_hung(view) else None
             if node is None or (lifecycle_of(node).together and view.group in at_work):

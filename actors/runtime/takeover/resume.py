@@ -69,7 +69,8 @@ is short because startup can then continue without the list.
 def unattended_of(provider: Provider) -> timedelta | None:
     """Return how long the provider's nodes keep running without a reconciler.
 
-    Return None if they cannot be taken over.  Raises ValueError for an invalid duration.
+    Return None if the provider does not let a new reconciler take over running nodes.  Raises
+    ValueError for an invalid duration.
     """
     if (takeover := Capabilities.of(provider).takeover) is None:
         return None
@@ -177,10 +178,10 @@ def _read(
 def _listings(
     providers: Sequence[Provider], run_id: RunId, *, are_needed: bool
 ) -> dict[ProviderKind, Listing]:
-    """List the machines of all providers concurrently.
+    """List the run's machines at all providers concurrently.
 
-    With `are_needed`, a failed listing raises StartFailed: no state file names the machines, so
-    they could be created twice.
+    If a provider fails, log a warning, or raise StartFailed if `are_needed` is true.  Set that flag
+    when there is no state file, since existing machines could then be created a second time.
     """
     timeout = LISTING_TIMEOUT if are_needed else SHORT_TIMEOUT
     answers = [begin_listing(provider, run_id, timeout) for provider in providers]

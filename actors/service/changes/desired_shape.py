@@ -49,7 +49,12 @@ def with_counts(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
 
 
 def with_scales(new: ClusterShape, old: ClusterShape, running: ClusterShape) -> ClusterShape:
-    """Return the new shape, keeping the counts set by `scale` unless the file has changed them."""
+    """Return the shape `new`, keeping the node counts that the user has set with the `scale`
+    command.
+
+    `old` and `new` are the shape file before and after an edit.  A group whose count is the same in
+    both gets its count from `running`.
+    """
     same = dict(counts_of(new).items() & counts_of(old).items())
     return with_counts(new, {g: count for g, count in counts_of(running).items() if g in same})
 
@@ -213,8 +218,9 @@ class DesiredShape:
     ) -> bool:
         """Apply a shape file to the cluster, and return whether the shape has changed.
 
-        If given, `update` is called instead of `Cluster.update_desired`, even for an unchanged
-        shape.  The cluster's errors propagate.
+        `keeps_scales` preserves node counts that were set with the `scale` command.  If given,
+        `update` is called instead of `Cluster.update_desired`, even for an unchanged shape.  The
+        cluster's errors propagate.
         """
         with self.lock, self.cluster.internals.hosts.changing():
             self.refuse_if_ending()
@@ -364,8 +370,8 @@ class DesiredShape:
         return overtaken(self.cluster.internals.state().nodes, old, expand_shape(shape, old))
 
     def cautions(self, shape: ClusterShape, report: PlanReport) -> list[str]:
-        """Return warnings if the change reruns jobs, loses queue positions, or makes the
-        run end.
+        """Return warnings about side effects of applying `shape`: jobs would run again, nodes would
+        lose their place in a scheduler's queue, or the run would end when its newly added jobs do.
         """
         lines = []
         if repeated := self._repeated(report):

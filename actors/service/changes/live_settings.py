@@ -23,7 +23,11 @@ Displaced = Mapping[str, list[LogicalNodeId]]
 
 
 def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
-    """Return `started`, updated with the provider settings of `new` that can change at run time."""
+    """Return a copy of the shape file `started`, with provider settings taken from the edited file
+    `new`.
+
+    Only settings that can change without restarting the reconciler are taken.
+    """
     providers = started.providers.items()
     changed = {name: entry.following(new.providers.get(name, entry)) for name, entry in providers}
     return replace(started, providers=changed)
@@ -35,12 +39,12 @@ def update_finishing(
     """Tell the providers when an edit of the shape file turns `unattended = "finish"` on or off.
     That setting lets jobs run to their end without a reconciler.
 
-    `old` and `new` are the file before and after the edit.  `start` has the settings in effect.
-    Return an updated copy of `start`.
+    `old` and `new` are the file before and after the edit.  `start` has the settings in effect,
+    including any `--unattended` option.  Return an updated copy of `start`, or `start` itself if
+    `unattended` was not edited.
 
-    If the edit does not touch `unattended`, the `--unattended` option still applies.  If the edit
-    replaces "finish" with a duration longer than that in `start`, "finish" stays on, because a
-    longer duration needs a restart of the reconciler.
+    Raising the `unattended` duration needs a restart of the reconciler.  So "finish" stays on if
+    the edit replaces it with a longer duration than `start` has.
     """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start

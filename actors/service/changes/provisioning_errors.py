@@ -55,9 +55,10 @@ class ProvisioningErrors:
             )
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
-        """Return a message about the nodes that cannot get a machine.
+        """Return a message that says why some nodes cannot get a machine, or None if no node has
+        that problem.
 
-        Return None if there are no such nodes, or if such errors may still end the run.
+        The result is also None until it is decided that the run continues despite such errors.
         """
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
@@ -131,7 +132,10 @@ def _has_machine(node: NodeStatus) -> bool:
 
 
 def _may_get_machine(status: ClusterStatus, groups: set[NodeGroupId]) -> bool:
-    """Return whether any node has a machine, or may get one outside the blocked `groups`."""
+    """Return whether the run has a machine or may still get one.
+
+    `groups` names the groups that cannot get machines, so their pending requests do not count.
+    """
     billed = (node for node in status.nodes if node.price is not None)
     stuck = sum(node.wait_kind is WaitKind.NEVER_STARTS for node in billed)
     if status.spend is not None and status.spend.machines > stuck:

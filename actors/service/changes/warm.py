@@ -85,8 +85,8 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
     """Rerun a finished run's jobs on its idle machines, with the shape file `new` and the current
     code.
 
-    Returns lines that say whether each setup is repeated.  The caller must hold `desired.lock`.
-    Raises RequestRefused if the change needs a new run.
+    Return messages that tell the user whether each group's `setup` command runs again.  The caller
+    must hold `desired.lock`.  Raises RequestRefused if the change needs a new run.
     """
     cluster = desired.cluster
     lines = dict[str, None]()

@@ -251,7 +251,7 @@ def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> I
 
 
 def _known_in_state(state: ClusterState) -> Iterator[_Known]:
-    """Yield the nodes of a running cluster that have a machine or a result."""
+    """Yield the nodes of a running cluster that already have a machine, or whose job has ended."""
     for node in state.nodes.values():
         is_done = node.life is not None and node.life.result is not None
         if is_done or (is_live(node) and (node.record.lease or node.bill)):
@@ -340,8 +340,10 @@ class _Bill:
         self._rate = self._wanted and max(kept, min(self._wanted, self._budget.per_hour or 1e18))
 
     def _price(self, wanted: Sequence[tuple[Need, int]]) -> float | None:
-        """Return the hourly price of these groups' kept machines plus the given numbers of new
-        ones.
+        """Return the total hourly price of some groups' existing and new machines, or None if it is
+        unknown.
+
+        Each pair in `wanted` describes a group and gives the number of machines to add to it.
         """
         groups = [(need.group, number) for need, number in wanted]
         more = estimates.per_hour_of(groups, self._offers)

@@ -224,9 +224,9 @@ def of_budget(spend: SpendView | None) -> Iterator[Alert]:
 def machines_left(
     left: Sequence[str], results: RunStatus | None, lasts: float | None, advice: str
 ) -> Alert:
-    """Build the alert for machines that a drain failed to remove.
+    """Build the alert for the machines in `left`, which the run's shutdown failed to remove.
 
-    `lasts` is the seconds after which the machines destroy themselves.
+    `lasts` is the number of seconds after which the machines destroy themselves.
     """
     spend = results and results.run.spend
     bills = costs.billing_text(costs.unattended(spend, lasts)) if spend else ""

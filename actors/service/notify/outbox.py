@@ -75,9 +75,10 @@ class Outbox:
                     self._threads[key] = thread
 
     def close(self, seconds: float | None = None) -> None:
-        """Wait up to `seconds` for the deliveries, and abort the rest.
+        """Wait up to `seconds` for the queued notifications to be delivered, and then abort any
+        remaining deliveries.
 
-        By default, the wait follows the targets' own timeouts.
+        The default is a little more than the longest timeout of any notification target.
         """
         self._ends.set()
         self.send()

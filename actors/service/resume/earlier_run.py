@@ -112,9 +112,9 @@ def complete_ending(
 
 
 def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[list[RunFolder], RunStatus]:
-    """Return the file's ended runs, latest first, and the results of the latest one.
+    """Return the folders of the shape file's past runs, latest first, and the latest run's results.
 
-    Raises RequestRefused if `up --failed` cannot continue from them.
+    Raises RequestRefused if `up --failed` cannot continue from those results.
     """
     runs = [*_ended_runs(loaded, folder)]
     results = runs[0].results() if runs else None
@@ -147,7 +147,11 @@ def _warn_of_repeated_work(last: RunFolder, inform: Callable[[str], None]) -> No
 def _warn_of_repeated_rows(
     last: RunFolder, shape: ClusterShape, inform: Callable[[str], None]
 ) -> None:
-    """Warn if a plain `up` of an extended matrix would repeat finished tasks."""
+    """Warn that `up` will repeat tasks that succeeded in the last run, if the user has since added
+    rows to a `matrix`.
+
+    The warning suggests `up --failed`, which skips those tasks.
+    """
     if not shape.rows or (results := last.results()) is None:
         return
     wanted = {(name, identity_of(row)) for name, rows in shape.rows.items() for row in rows}
@@ -304,10 +308,11 @@ def _ended_runs(loaded: LoadedShape, folder: RunFolder) -> Iterator[RunFolder]:
 def finish_down(
     folder: RunFolder, inform: Callable[[str], None], timeout: timedelta | None = None
 ) -> None:
-    """Complete an unfinished `down` before a new start, without waiting for unreachable hosts.
+    """Complete the run's unfinished shutdown (`down`), if there is one, so that the run can start
+    again.
 
-    Raises NotReady after the timeout, and ControlError if the budget has stopped a run whose
-    machines cannot be removed.
+    Unreachable hosts are not waited for.  Raises NotReady after the timeout.  Raises ControlError
+    if the run has used up its budget and its machines cannot be removed.
     """
     is_spent = _end_if_spent(folder)
     if not folder.is_ending():

@@ -68,7 +68,11 @@ def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[st
 
 
 def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
-    """Return the job successes in the events that no later event has invalidated, by node."""
+    """Return the jobs that have succeeded according to the run's event log, by node name.
+
+    A success is left out if a later event, such as a shape change or lost outputs, may have undone
+    it.
+    """
     successes: dict[str, _Success] = {}
     for event in events:
         if event.kind in {EventKind.GENERATION, EventKind.DROPPED}:
@@ -110,7 +114,9 @@ def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Succe
 
 
 def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Stored:
-    """Return the run's saved state with the jobs in `lost` recorded as succeeded."""
+    """Return the run's saved state with the job successes in `lost`, which were missing from it,
+    added back.
+    """
     status = folder.last_status()
     outputs_to = {group.group: group.outputs_to for group in status.groups}
     values = {node.node: node.values for node in status.nodes}

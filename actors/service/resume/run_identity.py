@@ -55,7 +55,8 @@ def _stored_run_of(file: str) -> RunFolder | None:
 
 
 def may_be_up_here() -> bool:
-    """Return whether the current project might have an active run that cannot be traced to it.
+    """Return whether an active run might belong to the current project, although its records cannot
+    confirm that.
 
     That happens if a run's start directory was not recorded, or its shape file is gone or unknown.
     """
@@ -90,11 +91,11 @@ def is_foreign(loaded: LoadedShape, record: RunRecord) -> bool:
 
 
 def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False) -> bool:
-    """Return whether the run in this folder belongs to a different project than the shape file.
+    """Return whether the run in `folder` belongs to a different project than the shape file `file`.
 
     Paths are compared instead of run names, because a copied project has the same name.  By
-    default, only the directory of the run's shape file counts as its project.  The `apply`
-    subcommand sets `applies`, which accepts a file anywhere in the project.
+    default, `file` must be in the same directory as the run's own shape file.  With `applies=True`
+    (for the `apply` subcommand), `file` may be anywhere in the run's project.
     """
     origin = folder.origin()
     path = Path(full_name(file))
@@ -114,7 +115,9 @@ def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False
 
 
 def earlier_names(loaded: LoadedShape) -> list[str]:
-    """Return a warning for each run of this file that is up under another `name` or `run_id`."""
+    """Return a warning for each active run that was started from this shape file when the file had
+    a different `name`, `run_id` or `owner`.
+    """
     path = Path(full_name(loaded.file))
     file_runs = (folder for folder in run_folders() if path in folder.origin().files)
     return [

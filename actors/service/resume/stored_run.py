@@ -185,9 +185,11 @@ class StoredRun:
         stored: Stored | None,
         inform: Callable[[str], None],
     ) -> tuple[LoadedShape, LoadedShape]:
-        """Return the shape file that is in effect, and the version of it to start the cluster with.
+        """Combine the shape file `given` with the run's saved state, and restore any lost job
+        results.
 
-        A resumed run also gets its lost results restored.  Raises RequestRefused.
+        Return two shapes.  The first is the shape file as written.  The second adds earlier changes
+        such as `scale`, and is the one to start.  Raises RequestRefused.
         """
         start = file = given
         has_nodes = record is not None and (record.leaves_nodes or record.background)
@@ -282,7 +284,11 @@ class StoredRun:
         self.update(finishes_jobs=finishes, **({"version": 3} if finishes else {}))
 
     def _new_owner(self, file: Path) -> dict[str, object]:
-        """Return the record fields to change if this file moves the run to another project."""
+        """Return the updates to `run.json` that assign the run to the project of the shape file
+        `file`.
+
+        The result is empty if the run stays with its current project.
+        """
         origin = msgspec.convert(self.record, Origin, from_attributes=True)
         if not origin.is_displaced and not projects.changes_hands(Path(origin.own_file), file):
             return {}

@@ -198,7 +198,10 @@ def misplaced(name: str) -> str | None:
 
 
 def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | None, str | None]:
-    """Return the key that an unknown name probably means, and a hint.  Either may be None."""
+    """Guess what the user meant by the unknown key `name` in a shape file.
+
+    Return `(suggested_key, None)` or `(None, hint)`, or `(None, None)` if there is no guess.
+    """
     if meaning := _by_value(name, value, wanted):
         return meaning
     if "ready" in keys and name in keys_of(ReadyCheck) and name != "command":

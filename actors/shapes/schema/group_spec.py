@@ -170,7 +170,10 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
 
 
 def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
-    """Return the group's value at the key's long path, such as `boot.env` for `env`."""
+    """Return the group's value for a shape file key, from the nested field that stores it.
+
+    For example, the key `env` gives `group.boot.env`.
+    """
     value: Any = group
     for part in key.destination:
         value = Lifecycle() if value is None else value  # No other table can be missing.
@@ -179,7 +182,11 @@ def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
 
 
 def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]:
-    """Return the paths of the files whose content is read into the group's spec (`Key.reads`)."""
+    """Return the paths of the files that are read to fill in the group's provider-specific
+    settings.
+
+    Such settings are declared with `Key.reads`.
+    """
     keys = kinds.kind_of(provider.kind).group_keys
     return [
         full_path(file, value)

@@ -91,9 +91,10 @@ def parse_all(document: Document, parse: Callable[..., Broken | None], sign: str
 
 
 def _repair(text: str, line: int, reason: str, at: int, sign: str) -> tuple[int, int, str]:
-    """Return the start, end and replacement text of an edit that gets past a syntax error.
+    """Find a text replacement that removes a syntax error, so that parsing can go on to find more
+    errors.
 
-    The range is empty if no safe edit is known.
+    Return `(start, end, replacement)`.  If no safe replacement is known, `start` equals `end`.
     """
     if not reason:  # This key or [table] is there already.
         following = _TABLE if text[at] == "[" else _STATEMENT
