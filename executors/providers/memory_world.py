@@ -202,7 +202,7 @@ class MemoryWorld:
             return self._leases.get(lease_id)
 
     def create(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> MemoryLease:
-        """Make a machine, even if the attempt has one."""
+        """Create a simulated machine for the attempt, even if the attempt already has a machine."""
         with self.lock:
             self._creations[identity] += 1
             self.changes += 1
@@ -259,7 +259,7 @@ class MemoryWorld:
             return lease
 
     def start(self, context: BootstrapContext) -> MemorySession:
-        """Start a session, even if the attempt has one."""
+        """Start a simulated startup session, even if the attempt already has a session."""
         with self.lock:
             sessions = self._sessions.setdefault(context.identity, [])
             if any(session.alive for session in sessions):

@@ -103,10 +103,10 @@ class EngineSite(ThisMachine):
         )
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Mark the node's claim on these GPUs as idle, because the node is waiting for other nodes.
+        """Record that the node which holds these GPUs is idle, waiting for other nodes.
 
-        The GPUs are not really lent out.  They are named in the container's labels, which cannot be
-        changed.
+        Despite this method's name, the node keeps the GPUs.  They are assigned through the
+        container's labels, which cannot be changed.
         """
         self.take({**claim, "is_blocked": True}, uuids)
 

@@ -244,8 +244,8 @@ class Ec2Machines:
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
         """Return the instances with these tags.
 
-        EC2 lists ended instances for an hour.  They are included, with their cause, only if they
-        were ours and only until `destroy` has been called.
+        EC2 keeps listing a terminated instance for an hour.  If this provider already knows such an
+        instance, the result includes it and why it ended, until `destroy` is called for it.
         """
         wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
         listed = []

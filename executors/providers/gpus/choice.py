@@ -128,10 +128,11 @@ def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
-    """Build the `Holder` that names a node as the user of a GPU.
+    """Build the record of which node is using a GPU, given the node's id (`key`) and display name
+    (`title`).
 
-    Call this if the information does not come from the GPU's claim file, but from a container's
-    labels, for example.
+    Such records normally come from the GPU's claim file.  Use this function for other sources, such
+    as a container's labels.
     """
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
@@ -186,8 +187,11 @@ def choose(
 def why_never(
     requirement: Requirement, nodes: int, surveys: Mapping[str, Survey]
 ) -> tuple[str, str] | None:
-    """Return a cause and a remedy if the machines lack the GPUs to run `nodes` such nodes at once,
-    even when all GPUs are free.  Otherwise return None.
+    """Check whether the machines could ever run this many nodes at once, each with this GPU
+    requirement.  Busy GPUs count as available.
+
+    Return a cause and a remedy if they could not.  Return None if they could, or if a temporary
+    fault leaves that unknown.
     """
     if any(survey["fault"] and not survey["lasts"] for survey in surveys.values()):
         return None

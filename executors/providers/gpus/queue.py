@@ -87,7 +87,9 @@ class GpuQueue:
         self._janitor: threading.Thread | None = None
 
     def watch_demand(self, demand: Demand) -> None:
-        """Use `demand` to learn which nodes the run wants.  See `KeepsSlots`."""
+        """Set the object that tells this queue which nodes the run currently wants.  See
+        `KeepsSlots`.
+        """
         self._grants.demand = demand
 
     # -- before the lease -------------------------------------------------------------------------
@@ -118,8 +120,10 @@ class GpuQueue:
     def _reserve(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, requirement: Requirement
     ) -> tuple[Wait | None, float]:
-        """Try to reserve the GPUs.  Return what the node waits for, or None, and the seconds until
-        a retry.
+        """Try to reserve GPUs for the node, and return `(wait, seconds)`.
+
+        `wait` is None on success.  Otherwise it says what the node is waiting for, and `seconds`
+        says when to try again.
         """
         if self._grants.of(identity):
             return None, 0.0
@@ -225,8 +229,8 @@ class GpuQueue:
         """Return the GPU environment variables for a command that was started earlier, and claim
         its GPUs again if possible.
 
-        Losing them is not an error: the command may have ended, and its result must still be
-        fetched.
+        It is not an error if another node has taken the GPUs.  The command may have ended, and its
+        result must still be fetched.
         """
         if (grant := self._grants.of(identity)) is None:
             return {}

@@ -22,8 +22,10 @@ finished.
 
 
 class Site(Protocol):
-    """A machine whose GPUs can be listed and claimed.  The methods correspond to those of `Ledger`,
-    but raise ProviderError.
+    """A machine whose GPUs can be listed, and claimed for a node's exclusive use.
+
+    The methods mirror those of `Ledger`, which stores the claims on the machine, but raise
+    ProviderError.
     """
 
     @property
@@ -101,7 +103,7 @@ class ThisMachine:
 
 
 class _SurveyTask:
-    """Runs one survey of a machine's GPUs in its own thread."""
+    """Queries a machine once for its GPUs and their users, in a background thread."""
 
     def __init__(self, site: Site, good: Survey | None) -> None:
         self.good = good
@@ -169,7 +171,9 @@ class Surveys:
         return look
 
     def last(self, site: Site) -> Survey | None:
-        """Return the machine's latest survey that found any GPUs, however old it is."""
+        """Return the latest non-empty list of the machine's GPUs, however old it is, or None if
+        there is none.
+        """
         look = self._looks.get(site.name)
         return look.good if look else None
 

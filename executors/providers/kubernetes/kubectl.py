@@ -104,7 +104,9 @@ class Kubectl:
         return self.ask("create", f"{path}?{'&'.join([*options, STRICT])}", manifest)
 
     def refusal(self, text: str) -> ProviderError:
-        """Translate a refusal that the server gave to the Job controller into a ProviderError."""
+        """Convert the API server's reason for refusing to create a Job's pod into a
+        ProviderError.
+        """
         return self._meaning(f"Error from server (Forbidden): {text}")
 
     def _raw(self, path: str) -> list[str]:

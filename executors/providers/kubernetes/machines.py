@@ -122,8 +122,12 @@ class KubernetesMachines:
     ) -> None:
         """Set up access to the namespace.  Raises ProviderError.
 
-        `alone` is the seconds for which nodes run without a reconciler.  The callbacks get a pod's
-        tags.  `is_unused` returns whether no command can have started in that pod.
+        `alone` is how many seconds nodes may run without a reconciler.  `wraps` puts each pod in a
+        Kubernetes Job.
+
+        The callbacks get a pod's tags.  `boot_of` returns the pod's startup settings.  `is_unused`
+        returns True if the pod has certainly not started a command.  `file_of` returns the file
+        that records a Job's first pod.
         """
         self.traits = Traits(
             Pace(list=poll_interval),
@@ -366,9 +370,11 @@ class KubernetesMachines:
         return False
 
     def _remove(self, known: _Known, **options: int) -> tuple[bool, Json | None]:
-        """Delete the machine's Job and pod.  Return whether the Job existed, and the pod's state.
+        """Delete the machine's Kubernetes Job and pod.  Return a pair: whether the Job existed, and
+        the server's description of the pod (None if there was no pod).
 
-        The Job goes first, or it would replace the pod.  The server deletes the Job's other pods.
+        The Job is deleted first, or it would replace the pod.  The server deletes the Job's other
+        pods.
         """
         path = f"{self._kubectl.jobs}/{known.machine.id}"
         job = None
@@ -507,9 +513,10 @@ def _disk_limit(pod: Json) -> str:
 
 
 def _warn_of_quota(metadata: Json) -> None:
-    """Warn that Kueue may keep the quota of a deleted pod's group.
+    """Warn if Kueue, the Kubernetes job queue, may keep quota reserved for this deleted pod's
+    group.
 
-    This affects pods of earlier releases, and pods whose template marks them as retriable.
+    This affects pods created by earlier releases, and pods whose template marks them as retriable.
     """
     if is_in_group(metadata) and metadata.get("annotations", {}).get(RETRIABLE) != "false":
         group = {**metadata.get("labels", {}), **metadata.get("annotations", {})}[POD_GROUP]

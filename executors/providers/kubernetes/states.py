@@ -381,8 +381,9 @@ class Starts:
         self._is_forbidden = False
 
     def judged(self, pod: Json, machine: Machine) -> Machine:
-        """Apply the start timeout to a pod, deleting it if overdue, and return its updated
-        machine."""
+        """Delete the pod if it has taken too long to start.  Return `machine`, the reconciler's
+        view of the pod, updated with the outcome.
+        """
         uid = pod["metadata"]["uid"]
         node = (machine.tags.get(RUN, ""), machine.tags.get(NODE, ""))
         with self._lock:

@@ -87,7 +87,7 @@ def is_content(value: str) -> bool:
 def read(value: str) -> Json:
     """Load and validate a pod template from a file or from inline JSON.
 
-    Raises ValueError with the cause, and after a semicolon what to do.
+    Raises ValueError with a message of the form "cause; what to do".
     """
     try:
         if not is_content(value) and not os.path.isfile(value):

@@ -81,7 +81,7 @@ class ForkServer:
         self.requests.sendmsg([os.fsencode(directory)], [passed], socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
-        """Stop the server.  The keepers that it has forked keep running."""
+        """Stop the fork server.  The node supervisors that it has forked keep running."""
         self.requests.close()
         with suppress(PermissionError):  # It is root's, and ends by itself now.
             self._process.kill()

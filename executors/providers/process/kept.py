@@ -201,7 +201,9 @@ class _Adopted:
                 os.kill(self.pid, signal.SIGKILL)
 
     def wake(self) -> None:
-        """Send SIGCONT to the keeper, because a suspended keeper accepts no connection."""
+        """Send SIGCONT to the node's supervisor process, which accepts no connections while it is
+        suspended.
+        """
         with suppress(OSError):
             if self._start.runs():
                 for pid in (self.pid, *children(self.pid)):
@@ -213,9 +215,11 @@ def _has_begun(folder: Path) -> bool:
 
 
 def _connect(folder: Path) -> socket.socket | None:
-    """Connect to the keeper's socket, or return None if that fails.
+    """Connect to the Unix socket of the node's supervisor in `folder`, or return None if that
+    fails.
 
-    The path goes through a descriptor of the folder, because a socket's path has at most 108 bytes.
+    The socket is addressed through a file descriptor of the folder, because a socket's path is
+    limited to 108 bytes.
     """
     with opened(folder, os.O_PATH | os.O_DIRECTORY) as descriptor:
         connection = socket.socket(socket.AF_UNIX)

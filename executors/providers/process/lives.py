@@ -116,8 +116,10 @@ class Lives:
         return identity in self._stopped
 
     def answered(self, identity: AttemptIdentity) -> Reporter | None:
-        """Return the reporter of the node's latest start request if that launched no process,
-        because the command had already ended or could not start.  Otherwise return None.
+        """Return the `Reporter` that answered the node's latest start request without launching a
+        process, or None if there is none.
+
+        A request is answered that way if the command has already ended or cannot start.
         """
         return self._answered.get(identity)
 

@@ -76,11 +76,11 @@ def hardware(state_dir: Path) -> Hardware:
 
 
 def is_this_machine(name: str, recorded: Hardware) -> bool:
-    """Return whether `name` and `recorded`, which were saved before a reboot, describe this
-    machine.
+    """Return whether a machine name and hardware details that were saved before a reboot belong to
+    this machine.
 
-    A different MAC address is normally ignored, because a laptop's address changes with its
-    network.  It does indicate another machine if the state directory is on a network disk.
+    A changed MAC address counts as a mismatch only if the state directory is on a network disk.
+    Otherwise it is ignored, because a laptop's address changes with its network.
     """
     own_name, address = machine_name(), hardware_address()
     if name and address and recorded.address == address:

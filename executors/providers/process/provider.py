@@ -179,7 +179,7 @@ class ProcessProvider:
 
     @property
     def kind(self) -> ProviderKind:
-        """Return the kind by which groups refer to this provider."""
+        """Return the name by which a group's configuration selects this provider."""
         return self._kind
 
     @property

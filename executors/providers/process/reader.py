@@ -165,7 +165,9 @@ class Reader:
                 self._selector.register(keeper.exited, selectors.EVENT_READ, seen)
 
     def _read(self, session: Session) -> bool:
-        """Read once from the session's keeper, and return whether more data may be available."""
+        """Read once from the connection to the node's supervisor, and return whether more data may
+        be available.
+        """
         if not self._is_watched(session.keeper.connection.fileno()):
             return False
         try:

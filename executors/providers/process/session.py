@@ -260,11 +260,11 @@ def kept_hello(its_terms: bytes) -> bytes:
 
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
-    """Return the messages that let a node run for `unattended` seconds without a reconciler, or
-    without a limit if `finishes` is true.
+    """Return the messages that tell a node's supervisor how long the node may run without a
+    reconciler: `unattended` seconds, or indefinitely if `finishes` is true.
 
-    Lifting the limit takes two messages, `hold` and `orphan_after`, because older releases ignore
-    `hold` for a command without a time limit.
+    Two messages are needed for "indefinitely".  Supervisors of older releases ignore the `hold`
+    message if the command has no time limit, so `orphan_after` is raised too.
     """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}

@@ -180,7 +180,7 @@ class KeeperProcess:
             self.connection.shutdown(socket.SHUT_WR)
 
     def release(self) -> None:
-        """Close the connection to the keeper and its pidfd."""
+        """Close the connection to the node's supervisor process, and that process's pidfd."""
         self.end()  # This ends a `write` that waits.
         with self._writing:
             self.connection.close()
@@ -200,18 +200,20 @@ class KeeperProcess:
         return later
 
     def leave(self) -> None:
-        """Stop waiting for the keeper, and register it to be reaped later."""
+        """Let the node's supervisor process run on, and remember to reap it after it exits."""
         if isinstance(self.process, subprocess.Popen | Fork):
             _left.add(self.process)
 
     def close_pidfd(self) -> None:
-        """Close the keeper's pidfd.  Afterwards, only `process.poll` can detect its exit."""
+        """Close the pidfd that signals the supervisor process's exit.  Afterwards, only
+        `process.poll` can detect that exit.
+        """
         if self.exited is not None:
             os.close(self.exited)
             self.exited = None
 
     def discard(self) -> None:
-        """Kill and reap a keeper that is not running a node."""
+        """Kill and reap this supervisor process, which must not be running a node."""
         self.release()
         self.process.kill()
         self.process.wait()

@@ -167,10 +167,10 @@ class WorkingFolder:
         deliver(tree, self._lease, self.path, fingerprint + code.SUFFIX)
 
     def _bring_inputs(self, life: LifeSpec) -> None:
-        """Copy the command's input files into the working folder, except those that are already
-        there.
+        """Copy the command's input files into the working folder.
 
-        A node that runs in the user's project folder already has the fetched outputs of other jobs.
+        An input is skipped if its source is also its destination.  That happens when the node runs
+        in the user's project folder, into which other jobs' outputs are fetched.
         """
         here = os.path.join(self.path, "outputs")
         absent = [

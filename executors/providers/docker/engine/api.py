@@ -98,9 +98,10 @@ class Engine:
     def stream(
         self, request: str, seconds: float, headers: Mapping[str, str] = {}, *, reuse: bool = False
     ) -> Iterator[HTTPResponse]:
-        """Send a request and yield its unread response.  Raises NoAnswer and the errors of `send`.
+        """Send a request and yield the response, whose body is still unread.  Raises NoAnswer,
+        Refused, OSError or HTTPException.
 
-        Unlike in `call`, a slow response does not count as an outage.
+        Unlike the method `call`, this does not treat a slow response as an outage of the engine.
         """
         with (
             self.connection(reuse=reuse) as connection,

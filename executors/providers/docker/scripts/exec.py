@@ -174,10 +174,11 @@ nc 127.0.0.1 {port} || nc ::1 {port}"""
 
 
 def pack(path: str, shown: str) -> str:
-    """Return a script that writes `path` to standard output as a tar stream.
+    """Return a script that writes `path` to standard output as a tar stream.  Error messages refer
+    to the path as `shown`.
 
-    The name is not passed to tar, which would interpret backslashes in it.  Files in /proc and /sys
-    are copied first, because tar would trust their sizes.
+    The path is not passed as an argument to tar, which would interpret backslashes in it.  Files in
+    /proc and /sys are copied first, because they report wrong sizes.
     """
     return f"""export LC_ALL=C; cr_path={quote(path)}
 case $(readlink -f "$cr_path" 2>/dev/null)/ in /proc/*|/sys/*)
@@ -211,8 +212,10 @@ def unpack(folder: str) -> str:
 
 
 def merge(staged: str, destination: str, *, follows_link: bool) -> str:
-    """Return shell code that moves staged files to their destination, merges folders and prints
-    errors.
+    """Return shell code that moves the files at `staged` to `destination`, merging them into
+    existing folders.  The code prints any errors.
+
+    With `follows_link`, a destination that is a symbolic link is resolved first.
     """
     follow = '[ -h "$cr_place" ] && cr_x=$(readlink -f "$cr_place") && cr_place=$cr_x'
     lines = [_MERGE, f"cr_place={quote(destination)}", *([follow] if follows_link else [])]

@@ -107,8 +107,8 @@ class LifeSession:
         """If the command has ended, report its result to the reconciler.
 
         `container` is the engine's description of the container, or None if it was removed.
-        `is_idle` means that the caller saw no command running.  The command's result is read only
-        now, so it cannot be older than these arguments.
+        `is_idle` means that the caller saw no command running.  The result is read from the
+        container after those observations, so an exit just before them is not missed.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
@@ -147,8 +147,10 @@ class LifeSession:
             self._output.finish()
 
     def end_in(self, latest: ContainerLife, container: Json, late: float = 0.0) -> LifeEnd:
-        """Convert the container's record of how the command ended to a `LifeEnd`.  For an exit or a
-        timeout, the reason is explained with the help of the command's last output.
+        """Return how the command ended, according to the container's record `latest`.
+
+        If the command exited or timed out, the reason also draws on its last output.  `late` is the
+        seconds since the record was read.
         """
         end, session = latest.as_end(late), self.session
         if end.cause is EndCause.TIME_LIMIT:

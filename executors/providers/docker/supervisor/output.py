@@ -236,7 +236,9 @@ class Output:
         return max(self._read_to.values())[0]
 
     def _connects(self, first_frame: bytes) -> bool:
-        """Return whether no lines are missing between those already read and this frame."""
+        """Return whether a newly opened log stream, which begins with `first_frame`, continues the
+        lines already read without a gap.
+        """
         stamp = first_frame.partition(b" ")[0]
         if latest := self._latest():
             return stamp <= latest
@@ -351,8 +353,10 @@ def has_exited(engine: Engine, container: str) -> bool:
 
 
 def _before_stop_fault(word: str, limit: float) -> str:
-    """Return the warning for a `before_stop` whose outcome `word` is "unknown", "late" or an exit
-    code.
+    """Return the warning for a `before_stop` hook that did not succeed.
+
+    `word` is the hook's exit code, "late" if it was killed after `limit` seconds, or "unknown" if
+    the container is too old to support the hook.
     """
     if word == "unknown":
         return (

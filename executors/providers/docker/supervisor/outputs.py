@@ -103,7 +103,7 @@ class Outputs:
         return note is not None and note.data.startswith((b"yes", b"sum"))
 
     def cancel(self, identity: AttemptIdentity) -> None:
-        """End the fetch, if there is one."""
+        """Cancel the fetch of the node's outputs, if one is in progress."""
         self._fetches.cancel(identity)
         self._disks.pop(identity, None)
 
@@ -115,7 +115,7 @@ class Outputs:
         self.missing.pop(identity, None)
 
     def close(self) -> None:
-        """End all fetches."""
+        """Cancel all fetches of output files that are in progress."""
         self._fetches.close()
 
 
@@ -264,10 +264,10 @@ def declares_nothing(disk: Disk) -> bool:
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Return whether a request to download only `path` is for the job's summary file.
+    """Return whether `path` is the job's summary file, as opposed to one of its declared `outputs`.
 
-    That is assumed unless `path` was listed in the job's `outputs` when the job started.  Do not
-    call this for a request with several paths.
+    Any path that was not in `outputs` when the job started is assumed to be the summary.  Call this
+    only if `path` is the only path being fetched.
     """
     if declares_nothing(disk):
         return True

@@ -209,8 +209,9 @@ class Uploader:
         return {lines[line] for line in printed if line in lines}
 
     def _take_back(self, paths: set[str]) -> None:
-        """Delete these paths in the container, except non-empty folders and anything behind
-        a link."""
+        """Delete these paths in the container.  Skip folders that are not empty, and paths that
+        lead through a symbolic link.
+        """
         lines = [f"cr_remove {quote(f'./{path}')}" for path in sorted(paths, reverse=True)]
         for start in range(0, len(lines), PATHS_AT_ONCE):
             self._go_on()

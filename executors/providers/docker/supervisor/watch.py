@@ -75,10 +75,11 @@ class Contact:
     def attend(
         self, serve: Callable[[Shell], End | None], look: Callable[[str], End | None]
     ) -> End | None:
-        """Open a shell and pass it to `serve`.  Return why the node has ended, or None if it has
-        not.
+        """Open a shell in the container and call `serve` with it.  Return why the node has ended,
+        or None if the node may still be running.
 
-        If the connection breaks, `look` is called with the error to find the cause.
+        If the connection breaks, the result comes from `look`, which is called with the error
+        message.
         """
         try:
             return self._talk(serve)

@@ -69,9 +69,11 @@ class Bulk:
         self._reading = loop.create_task(self._read())
 
     def begin(self, request: Message) -> None:
-        """Send the agent's program and the request, and wait for the agent's BEGIN marker.
+        """Start the remote agent by sending its source code and `request`, and wait until it prints
+        the BEGIN marker.
 
-        Nothing else may be written before the marker, because the agent would read it as requests.
+        Do not write file data before this returns, because the agent would mistake the data for
+        requests.
         """
         with suppress(OSError):  # The reader notices the end.
             self._channel.write(agent_program() + encoded(request))

@@ -297,8 +297,8 @@ class Rescue(Struct):
 
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
-    """Prepare to download the files that a job did not list in `outputs`, if an entry there looks
-    mistyped.  Return None if there is nothing to download.
+    """Prepare to download a job's remaining files if one of its `outputs` patterns matched nothing
+    and may be a typo.  Return None if there is nothing to download.
     """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)

@@ -133,7 +133,9 @@ class _Relay:
         return task
 
     async def _copy_output(self) -> None:
-        """Copy the node's output to the client, with more reads in flight as the output grows."""
+        """Copy the node's output to the client.  While reads return full chunks, more of them are
+        sent in parallel to raise the throughput.
+        """
         reads = deque([self._ask("read"), self._ask("read"), self._ask("read")])
         while data := base64.b64decode((await reads.popleft())["data"]):
             await asyncio.get_running_loop().sock_sendall(self._client, data)

@@ -101,7 +101,9 @@ class Links:
         return Login(host, settings.python, settings.ssh_config, settings.state_dir)
 
     def tries(self, login: Login) -> bool:
-        """Return whether a link exists with this login's host, SSH config and state directory."""
+        """Return whether the provider is connected, or trying to connect, with this login's host,
+        SSH config and state directory.
+        """
         our_login = self.login_of(login.host)
         links = self._links.copy().values()
         is_alike = (our_login.ssh_config, our_login.state_dir) == (

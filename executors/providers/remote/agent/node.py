@@ -89,10 +89,10 @@ STARTS_MAX = 3
 
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
-    """Return the directory in which the node `user` runs its commands.
+    """Return the directory in which a node runs its commands.
 
-    `machine` identifies the node that owns the machine, which gets `machine_directory` itself.  A
-    task that only borrows the machine gets a subdirectory.
+    `user` identifies that node, and `machine` identifies the node that owns the machine.  The owner
+    uses `machine_directory` itself.  A task that only borrows the machine gets a subdirectory.
     """
     return (
         machine_directory if user == machine else f"{machine_directory}/{TASK_PREFIX}{user.attempt}"
@@ -155,7 +155,7 @@ class Session(KeeperReports):
             }
 
     def take_state(self, state: State) -> None:
-        """Process a state report from the keeper."""
+        """Update the session from a state report sent by the command's supervisor process."""
         super().take_state(state)
         self.awaits_gang = state.get("awaits_gang")
         self.is_clean = state["stage"] == "ended" and bool(state.get("clean"))
@@ -181,10 +181,10 @@ class Session(KeeperReports):
         return Wait(what, kind=WaitKind.LOG)
 
     def is_due(self, answer: Message) -> bool:
-        """Return whether the command must be started, given the agent's answer to an `attach`
-        request.
+        """Return whether the node's command still has to be started.  `answer` is the machine's
+        reply to a request to attach to that command.
 
-        If the command has already ended, that is reported to the reconciler.
+        If the reply shows that the command has already ended, report its result to the reconciler.
         """
         verdict = answer["verdict"]
         if verdict == "start" and self.starts >= STARTS_MAX:
@@ -310,9 +310,11 @@ class Node:
         """Whether we may have to collect logs or an exit code that a past reconciler missed."""
 
     def turn_to(self, user: AttemptIdentity) -> None:
-        """Switch to the directory of `user`, and forget the previous command.
+        """Switch this object to the next node that uses the machine, and forget the previous node's
+        directory and command.
 
-        `user` identifies either a task that borrows the machine, or the node that owns the machine.
+        `user` identifies the next node: either a task that borrows the machine, or the node that
+        owns the machine.
         """
         if user == self.user:
             return
@@ -327,8 +329,9 @@ class Node:
         self._is_unused, self._takes_over = False, self._is_inherited
 
     def refuse_if_silent(self) -> None:
-        """Raise ProviderError if the machine has been unreachable for `lost_after` and its task has
-        not started yet.  The error moves the task to another machine.
+        """Raise ProviderError to move a task that has not started away from an unreachable machine.
+
+        Do nothing until the outage has lasted longer than the timeout `lost_after`.
         """
         link = self.link
         is_late = monotonic() > link.down_since + link.settings.lost_after

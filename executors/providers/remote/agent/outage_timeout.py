@@ -125,13 +125,18 @@ class OutageTimeout:
 
     @property
     def outlasts_period(self) -> bool:
-        """Return whether the node is a job that may still be running after `orphan_after` seconds
-        without contact, when other nodes stop themselves.
+        """Return whether the node is a job that may keep running beyond the usual timeout for lost
+        contact.
+
+        Usually a node stops itself after `orphan_after` seconds without contact with the
+        reconciler.
         """
         return self._finish_time > self._orphan_after and not self._has_timer
 
     def give_up(self) -> None:
-        """Wait no longer during the present outage, although the node may still run."""
+        """Stop waiting for the unreachable machine, although the node may still be running there.
+        Later outages get the normal timeout again.
+        """
         if not self._link.up.is_set():
             self._given_up_outage = self._link.down_since
             self._given_up.set()
@@ -145,8 +150,8 @@ class OutageTimeout:
     def _lost_at(self) -> float:
         """Return the monotonic time at which to stop waiting for the unreachable node.
 
-        This can be earlier than `stopped_at`, which also covers a job that keeps running on a
-        machine with a self-destruct timer.
+        On a machine with a self-destruct timer, a job may still be running then.  `stopped_at`
+        gives the time by which such a job has stopped too.
         """
         link = self._link
         if self._given_up_outage == link.down_since:
@@ -179,9 +184,12 @@ class OutageTimeout:
                     task.cancel()
 
     def show_silence(self, excuse: Wait | None, *, may_run: bool) -> float:
-        """Show the node as unreachable, and return the seconds left to wait.
+        """Show the node as unreachable in its status, and return the seconds until the next check.
+        Raises ProviderError once the wait has timed out.
 
-        Raises ProviderError when the time is up.
+        `excuse` is a known reason for the outage, such as a suspended machine.  If given, it is
+        shown instead and restarts the timeout.  `may_run` means that the command may be running, so
+        the wait also covers the time that it takes to stop itself.
         """
         link = self._link
         if excuse:

@@ -93,8 +93,8 @@ class Uploader:
         """Upload the file tree that `make` returns, and return the tree's version.  Raises
         ProviderError.
 
-        `make` runs on a worker thread.  Its first argument is True on a retry, which happens if a
-        file changed before it was sent.
+        `make(is_retry, cancelled)` runs on a worker thread.  It is called again if a file changes
+        before it is sent.
         """
         tries = 0
         while True:
@@ -175,7 +175,9 @@ class SharedCode:
         """The code versions already on the shared disk, by run."""
 
     async def sends_first(self, run: str, version: str, upload: "_Upload") -> bool:
-        """Run the upload unless this version is already on the disk, and return whether it ran."""
+        """Run `upload` if it is this process's first upload of this code version to the shared
+        disk.  Return False if the upload was skipped.
+        """
         if version in self._sent.get(run, ()):
             return False
         async with self.line.turn:

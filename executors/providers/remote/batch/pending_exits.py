@@ -63,9 +63,9 @@ class PendingExit:
     def guard(
         self, context: BootstrapContext, should_hold: Callable[[HeldEnd], bool]
     ) -> BootstrapContext:
-        """Wrap a session's context so that reports of the command's end can be delayed.
+        """Return a copy of `context` that can delay its reports of the command's exit or failure.
 
-        The callback is called for each end, and returns whether to delay its report.
+        `should_hold` is called with such a report, and returns True to delay it.
         """
 
         def hold(held: HeldEnd) -> None:
@@ -117,10 +117,11 @@ class PendingExit:
         answers: bool,
         report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
-        """Report that the machine is lost.  This replaces any delayed report of a command's exit.
+        """Report that the machine is lost, and discard any delayed report of its command's exit.
+        If no command was ever started, report nothing and return False.
 
-        If the driver still thinks that the command is running, the loss is reported through
-        `report_end`, if given.  If no command was ever started, report nothing and return False.
+        `answers` says whether the machine is still reachable.  If `report_end` is given and the
+        command still counts as running, that callback makes the report.
         """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True

@@ -188,9 +188,11 @@ class Scheduler:
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
     def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether the node's startup can go ahead without a login to its machine.
+        """Return whether to start the node through files on the shared disk, without connecting to
+        its machine.
 
-        The start request and the command's result then pass through files on the shared disk.
+        This applies to a machine that is still queued or very new.  It also applies to a machine
+        that ended before the first connection, and may have left its result on that disk.
         """
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
@@ -380,10 +382,11 @@ class Scheduler:
         return self.leases.finish(record, machine)
 
     def _lets_exit(self, record: QueueRecord) -> bool:
-        """Ask the machine to exit with its command's exit code, and return whether it agrees.
+        """Ask the batch job to end with the same exit code as the node's command.  Return whether
+        the request was accepted.
 
-        The machine exits once its link is closed.  The scheduler's own accounting and mail then
-        show the job's real result.
+        The job exits once the connection to it is closed.  The scheduler's accounting and emails
+        then show the command's real result.
         """
         code, node = record.exit_code, record.node
         if self.leases.disk is None or code is None or node is None:
@@ -419,11 +422,11 @@ class Scheduler:
         return has_ended()
 
     def _is_as_good_as_gone(self, record: QueueRecord) -> bool:
-        """Return whether a machine that the scheduler has agreed to end can already be treated as
-        gone, because it certainly runs no command.
+        """Return whether a machine can be treated as gone before the scheduler confirms its
+        removal.  That is safe only if the machine certainly runs no command.
 
-        If the scheduler is polled rarely, waiting for its confirmation would delay `down` or the
-        node's replacement for minutes.
+        Call this after the scheduler has accepted the removal request.  Waiting for the
+        confirmation could delay the `down` command or the node's replacement for minutes.
         """
         is_unheard = record.has_died and not record.exit.was_signalled()
         return record.is_quiet and not (is_unheard and record.has_had_login)
