@@ -63,8 +63,10 @@ class Offer(Struct, frozen=True):
     """
 
     def with_limit(self, share: float) -> Self:
-        """Return the offer with its price raised to the amount to bid: its `price_limit`, or the
-        budget's hourly allowance `share` if that is lower.  The price is never lowered.
+        """Return the offer with its price raised to the amount to bid.
+
+        The bid is the lower of the offer's `price_limit` and `share`, the hourly amount that the
+        budget allows for one machine.  The price is never lowered.
         """
         if self.price is None or self.price_limit is None:
             return self
@@ -93,7 +95,9 @@ def failed_check(
 
 
 def without_limit(group: str) -> str:
-    """Return the error message for an unattended job on a rented machine that has no cost limit."""
+    """Return the error message for a group whose jobs could cost money forever: they keep running
+    without a reconciler, and have neither a time limit nor a total budget.
+    """
     return (
         f'with unattended = "finish", nothing would end the bill of a hanging job of {group}; '
         "set budget.total, or give the group a time_limit"
@@ -203,7 +207,7 @@ class Spending(Protocol):
         """
 
     def has_total(self) -> bool:
-        """Return whether the run's budget has a `total`."""
+        """Return whether the budget limits the run's total cost (`budget.total`)."""
 
     def share(self, spec: LogicalNodeSpec) -> float:
         """Return the highest hourly price that each machine of this spec may have, so that the
@@ -211,8 +215,8 @@ class Spending(Protocol):
         """
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Report a machine's hourly rate, along with corrections of its estimated cost so far, as
-        for time in which it was switched off.
+        """Report a machine's hourly rate, and correct the estimate of its cost so far.  For
+        example, the estimate is too high if the machine was switched off for a while.
         """
 
     def doubts(self, identity: AttemptIdentity) -> bool:
@@ -243,7 +247,9 @@ class NoSpending:
         return False
 
     def share(self, spec: LogicalNodeSpec) -> float:  # noqa: ARG002
-        """Return 0, which allows no bid above an offer's current price."""
+        """Return 0 as the hourly allowance for one machine, so that the provider never bids more
+        than an offer's current price.
+        """
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:

@@ -90,10 +90,10 @@ class RunPass(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
-    """Notifies the driver that a deadline has passed.
+    """Notifies the driver, which owns the cluster state, that a deadline has passed.
 
-    The driver sends itself a second message with `judged` set, and only then fails what is overdue.
-    So results that are already in the mailbox count as in time.
+    The driver does not time anything out yet.  It queues the message again with `judged=True`, and
+    acts on that copy.  Results that were already queued are thus handled first.
     """
 
     judged: bool = False

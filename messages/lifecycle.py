@@ -115,7 +115,9 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def is_job(self) -> bool:
-        """Return whether the command is meant to end."""
+        """Return whether the command is a job, which runs to completion, rather than a service,
+        which always restarts.
+        """
         return self.restart != "always"
 
     @property

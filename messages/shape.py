@@ -422,8 +422,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
-    """Return the shape without obsolete requests: those to stop or restart nodes that it no longer
-    has, and those to restart stopped nodes.
+    """Return the shape without its obsolete requests to stop or restart nodes.
+
+    A request is obsolete if its node is no longer in the shape.  A restart request is also obsolete
+    if its node is stopped.
     """
     nodes = {node for group in shape.with_pools() for node in shape.tasks_of(group)}
     stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
@@ -438,7 +440,9 @@ def _without_old_orders(shape: ClusterShape) -> ClusterShape:
 
 
 def with_their_gangs(nodes: set[LogicalNodeId], shape: ClusterShape) -> set[LogicalNodeId]:
-    """Return these nodes together with all other members of their gangs."""
+    """Return these nodes plus all other members of their gangs.  A gang is a group whose nodes must
+    run together.
+    """
     named = set(map(group_of, nodes))
     gangs = (g for g in shape.groups if g.boot.lifecycle and g.boot.lifecycle.together)
     return nodes.union(*(shape.tasks_of(gang) for gang in gangs if gang.group_id in named))

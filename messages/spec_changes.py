@@ -96,7 +96,9 @@ def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
 
 
 def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
-    """Return the old code snapshots of the groups that the new shape does not restart."""
+    """Return the code snapshot that each group keeps when the cluster changes from `old` to `new`.
+    Groups that the change restarts are left out.
+    """
     before = {group.group_id: group for group in old.groups if group.group_id in old.code}
     return {
         group.group_id: old.code[group.group_id]

@@ -152,7 +152,9 @@ def is_not_understood(error: str) -> bool:
 
 
 def cause_in_event(text: str) -> str:
-    """Return the cause from an older reconciler's failure event, without the next try's time."""
+    """Extract the cause from the text of a failure event that an older release has written.
+    Trailing details, such as ", next try in ...", are dropped.
+    """
     return re.split(rf"{_COMMAND}| \(restart |, next try in ", text)[0]
 
 
@@ -221,7 +223,9 @@ def without_reason(described: str) -> str:
 
 
 def after_operation(described: str, operation: str | None) -> str:
-    """Return a traced message's description without the operation id at its beginning."""
+    """Remove the leading operation id, such as `op(4,2)`, from `described`, the text that describes
+    a message in a trace.
+    """
     return described.removeprefix(f"{operation} ")
 
 

@@ -11,7 +11,9 @@ UNFETCHED = "unfetched"
 
 
 def default_state_dir() -> Path:
-    """Return our folder in the user's XDG state directory.  Raises ProviderError without a home."""
+    """Return this program's folder in the user's XDG state directory.  Raises ProviderError if the
+    home directory is needed and cannot be found.
+    """
     base = Path(os.environ.get("XDG_STATE_HOME", ""))
     if not base.is_absolute():
         # The XDG specification says to ignore a relative path.

@@ -109,7 +109,9 @@ class Allowance:
         return max(0.0, self._used_until - self._ahead - monotonic())
 
     def use(self, calls: int = 1) -> None:
-        """Count calls against the allowance.  A negative number refunds calls."""
+        """Count this many calls against the rate limit.  A negative number takes back calls that
+        were counted earlier.
+        """
         self._used_until = max(self._used_until, monotonic()) + calls * self._seconds
 
 

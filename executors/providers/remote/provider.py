@@ -134,7 +134,9 @@ class Source(Protocol):
         """Remove the node and release its machine.  Return False if the call must be repeated."""
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Clear a pool's machine for its next task.  Return False if the call must be repeated."""
+        """Clean up a reusable machine after a task, so that the next task can run there.  Return
+        False if the call must be repeated.
+        """
 
 
 class MachinesProvider:
@@ -277,7 +279,9 @@ class MachinesProvider:
         return [*self._task_machines.with_tasks(self._source.list_leases(run_id))]
 
     def lookup_endpoint(self, identity: AttemptIdentity, lease: LeaseFacts) -> Lookup:
-        """Return the machine's endpoint once it answers.  For a task, also create its directory."""
+        """Look up the machine's endpoint, which is reported only once the machine is reachable.
+        For a task on a reusable machine, also create the task's directory there.
+        """
         machine, lease_id = self._task_machines.of(identity, lease.lease_id)
         answer = self._source.lookup_endpoint(machine, lease_id)
         if machine == identity or type(answer) is not EndpointLookup:
@@ -527,7 +531,9 @@ class MachinesProvider:
         return namesakes
 
     def destroy_namesake(self, machine: str) -> bool:
-        """Destroy a machine from `list_namesakes`, and return whether it is gone."""
+        """Destroy a machine that belongs to another owner's run of the same name (see
+        `list_namesakes`).  Return whether the machine is gone.
+        """
         return self._machines.destroy(machine)
 
     def close(self) -> None:

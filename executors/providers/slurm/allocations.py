@@ -170,7 +170,9 @@ def machine_id(job: str, index: int) -> str:
 
 
 def shared_job(machine: str | None) -> str:
-    """Return the job id in a gang member's machine id, or an empty string for other machines."""
+    """Return the id of the Slurm job that this machine shares with others, such as "48" for machine
+    "48-1".  Return "" if the machine is not part of a shared job.
+    """
     return (machine or "").rpartition("-")[0]
 
 
@@ -206,9 +208,10 @@ class Allocations:
         members: Sequence[AttemptIdentity],
         starters: Sequence[Starter],
     ) -> str:
-        """Submit one job for all members, using one member's tags and options, and return its id.
+        """Submit one Slurm job with a host for each node in `members`, and return the job's id.
 
-        Raises TooLarge if the gang does not fit into one job.
+        `tags` and `words` are the tags and `sbatch` options of the submitting node.  Raises
+        TooLarge if the nodes do not fit into one job.
         """
         offsets = ",".join(str(member.attempt - int(tags[ATTEMPT])) for member in members)
         tags = {**tags, GANG: offsets}

@@ -270,10 +270,12 @@ class Gangs:
         return [record for record in self._records.held() if shared_job(record.machine) == job]
 
     def is_left_to_others(self, machine: str) -> bool:
-        """Return whether destroying this member's machine must not cancel the shared Slurm job.
+        """Return whether a Slurm job that several nodes share must keep running when this node's
+        machine is destroyed.
 
-        Other members may still use the job.  Or this member's part has already ended, and another
-        member is exiting by itself.  Cancelling then would hide the job's result from `sacct`.
+        The job must keep running while other nodes use it.  The same holds if this node's part has
+        ended and another node is exiting by itself, because cancelling would then hide the job's
+        result from `sacct`.
         """
         job = shared_job(machine)
         if self.holders(job):
@@ -308,11 +310,11 @@ class Gangs:
         return record
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
-        """Return whether a shared Slurm job must be cancelled, because all nodes have left it but
-        the init process of one is still running.
+        """Return whether a shared Slurm job must be cancelled.  That is so when all nodes have left
+        the job, but some node's init process is still running.
 
-        Call this right after the first try to destroy the machine of `left`, since there may be no
-        second try.
+        `left` is the record of the node that has just left.  Call this right after the first try to
+        destroy that node's machine, since there may be no second try.
         """
         is_alive = left.listed is None or left.listed.alive
         with self._lock:

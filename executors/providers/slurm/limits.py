@@ -84,7 +84,9 @@ class Limits:
         return ""
 
     def _qos_of(self, job: Job, field: str) -> list[list[str]]:
-        """Return the name, flags and `field` of each QoS that applies to the job, by precedence."""
+        """Return `[name, flags, value of field]` for each Slurm QoS (quality of service) that
+        applies to the job.  The QoS that takes precedence comes first.
+        """
         rows = {row[0]: row for row in self._rows("qos", f"format=Name,Flags,{field}")}
         order = [self._partition(job).get("QoS", ""), job.qos]
         if job.qos in rows and "OverPartQOS" in rows[job.qos][1]:
@@ -147,7 +149,9 @@ def _number(amount: str) -> float:
 
 
 def _excess(asked: Mapping[str, str], allowed: str) -> tuple[str, str] | None:
-    """Return the requested and the allowed amount of the first resource over its limit, or None."""
+    """Return (requested, allowed) for the first resource that exceeds its limit, such as `("cpu=8",
+    "cpu=4")`.  Return None if all resources are within their limits.
+    """
     for name, most in _amounts(allowed).items():
         if name in asked and _number(asked[name]) > _number(most):
             return f"{name}={asked[name]}", f"{name}={most}"

@@ -183,8 +183,10 @@ class SlurmMachines:
         hosts: Collection[str],
         starter: Starter | None,
     ) -> str:
-        """Submit a job that avoids `hosts` if possible, and return its machine id.  With a
-        `starter`, the job starts its command even if no reconciler is running.
+        """Submit a Slurm job that avoids `hosts` if possible, and return its machine id.
+
+        `starter` is an optional script with which the job starts the node's command even if no
+        reconciler is running.
         """
         words = self._sbatch_words(SlurmOptions.of(shape.options))
         try:

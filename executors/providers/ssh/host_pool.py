@@ -192,7 +192,8 @@ class HostPool:
         return host.name in self.listed and self.mark_of(host.name) is None
 
     def expect(self, name: str, directory: str, tags: dict[str, str]) -> None:
-        """Register a node directory of an earlier reconciler, even if its host is no longer listed.
+        """Register a node directory that an earlier reconciler created on the host `name`, even if
+        that host is no longer configured.
 
         Raises ValueError if `name` is not a valid host.
         """

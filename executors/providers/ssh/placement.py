@@ -193,10 +193,10 @@ class Placement:
         return node in self._placed or next_of(name) in host.directories
 
     def note_unfit(self, node: LogicalNodeId, host: str, fitting: Collection[str]) -> bool:
-        """Record that the host cannot run the node, and return whether another `fitting` host
-        might.
+        """Record that `host` cannot run the node, for example because its disk is full.  Return
+        whether `fitting` names another usable host that has not failed for this node.
 
-        A full disk is a typical cause.  Once all hosts have failed, each gets a new chance.
+        If there is no such host, the failures are forgotten, so that every host is tried again.
         """
         unfit = self._unfit.setdefault(node, set())
         unfit.add(host)

@@ -192,8 +192,9 @@ class SshProvider(MachinesProvider):
         return self._pool.hosts.copy().keys() - self._pool.listed.keys()
 
     def with_capacity(self, nodes: Mapping[AttemptIdentity, LogicalNodeSpec]) -> Collection[str]:
-        """Return the names of those nodes that have a slot or could get one now.  Claims
-        nothing."""
+        """Return the names of the given nodes that have a slot on a host, or could get a slot now.
+        This call reserves no slots.
+        """
         has_slot, name = self._placement.has_slot, self._ownership.name
         placed = {identity.node for identity in nodes if has_slot(identity.node, name(identity))}
         others = {identity: spec for identity, spec in nodes.items() if identity.node not in placed}

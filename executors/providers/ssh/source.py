@@ -195,8 +195,8 @@ class Hosts:
         return self._cordons[run_id]
 
     async def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Start using `demand` to keep slots for restarting nodes, and free unneeded slots
-        regularly.
+        """Use `demand` from now on to tell which nodes will restart, so that their slots stay
+        reserved.  Also start a background task that releases unneeded slots.
         """
 
         async def tidy_often() -> None:
@@ -384,8 +384,9 @@ class Hosts:
         return EndpointLookup()
 
     def _node(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """Return the attempt's node, creating it if needed, or None if its host has no such
-        slot."""
+        """Return the attempt's `Node` object, creating it if needed.  Return None if the directory
+        that `machine` names, as `HOST/DIRECTORY`, does not exist.
+        """
         node = self._runner.nodes.get(identity)
         if node is not None and node.session is not None:
             return node
@@ -430,8 +431,8 @@ class Hosts:
         return [host for host in chosen if not requirement or has_gpus(host, requirement)]
 
     def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """Return the attempt's node, or None if it is gone.  Raises ProviderError if it runs
-        elsewhere.
+        """Return the attempt's `Node`, or None if the node is gone.  Raises ProviderError if the
+        node is missing at `machine`, but a search of all hosts finds it alive.
         """
         node = self._node(identity, machine)
         if node is None and (listed := self._find(identity)) and listed.state is LeaseState.LIVE:

@@ -58,9 +58,10 @@ class Market:
         self._explained: dict[Requirements, tuple[str, float]] = {}
 
     def offers(self, requirements: Requirements, count: int) -> list[Offer]:
-        """Return fitting offers, cheapest first, requesting `count` for each alternative in `gpu`.
+        """Return the offers that meet the requirements, cheapest first.
 
-        Raises ProviderError if the search fails or no offer fits.
+        If the `gpu` setting lists alternatives, several searches may be needed.  Each asks for
+        `count` offers.  Raises ProviderError if a search fails or no offer fits.
         """
         searches = requirements, *requirements.others
         # Check for all searches at once, or each try would spend the limit on the first ones.

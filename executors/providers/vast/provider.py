@@ -167,7 +167,9 @@ def login_key(given: Path | str | None) -> tuple[str, str]:
 
 
 def _beside(path: Path) -> str:
-    """Read the public key from the `.pub` file, as is needed for a key with a passphrase."""
+    """Read the public key from the `.pub` file beside the private key at `path`.  This is needed
+    when a passphrase protects the private key.
+    """
     if match := re.match(r"[\w@.-]+ AAAA[\w+/=]+", Path(f"{path}.pub").read_text().strip()):
         return match[0]
     raise ValueError("its .pub is no public key")

@@ -195,8 +195,10 @@ class Leases(Generic[R]):
         return LeaseCreated(self.records.lease(entry.id, record))
 
     def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the run's leases.  The first call also returns a dead lease for each directory
-        that an ended machine has left on the shared disk.
+        """Return a lease for each machine of the run.
+
+        The first call also includes ended machines that have left a directory on the shared disk.
+        Their leases have the state `DEAD`.
         """
         # Read the directories first, so that the listing includes each of their running machines.
         directories = self.disk.first_survey(run_id) if self.disk else {}

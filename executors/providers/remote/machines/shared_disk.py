@@ -411,7 +411,9 @@ class SharedDisk:
         return []
 
     def first_survey(self, run_id: RunId) -> dict[str, Message]:
-        """Return the node directories on the first call for a run, and nothing on later calls."""
+        """List the node directories on the shared disk, once per run.  Return an empty dict on
+        later calls, or if the disk cannot be read.
+        """
         directories = {}
         if run_id not in self._surveyed:
             with suppress(ProviderError):  # The state file knows them too, unless it is lost.
@@ -422,8 +424,8 @@ class SharedDisk:
     def leftovers(
         self, run_id: RunId, directories: Mapping[str, Message], leases: Sequence[ListedLease]
     ) -> list[ListedLease]:
-        """Return a dead lease for each directory of the run whose machine has ended and is not in
-        `leases`.
+        """Find the run's ended machines that have left a directory on the shared disk, and return a
+        lease in the state `DEAD` for each.  Machines already in `leases` are skipped.
         """
         known = {listed.lease.lease_id for listed in leases}
         dead = []

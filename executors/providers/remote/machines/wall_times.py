@@ -61,7 +61,11 @@ class Allocation(Struct, frozen=True):
 
 
 def spread(allocations: Mapping[Node, Allocation], count: int) -> dict[Node, float]:
-    """Return staggered stop times for a group of `count` services, each as late as possible."""
+    """Return when to stop each node of a service whose machines have a time limit.
+
+    The times are as late as possible, but staggered so that the nodes are not all down at once.
+    `count` is the number of nodes in the group.
+    """
     stops = {}
     following = math.inf
     for node, allocation in sorted(

@@ -161,8 +161,8 @@ class Program(asyncio.SubprocessProtocol):
         return self.process.get_returncode() or 0
 
     async def until(self, condition: Callable[[], object], seconds: float | None) -> bool:
-        """Wait up to `seconds` for a condition on the program's output or exit, and return its
-        value.
+        """Wait up to `seconds` for `condition()` to become true, and return whether it did.  The
+        condition is checked again when the program writes output or exits.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):

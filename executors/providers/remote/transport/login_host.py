@@ -193,7 +193,9 @@ class RemoteProgram:
 
 
 class RelayConnection:
-    """Multiplexes programs over one connection to a login host.  Use it on its loop's thread."""
+    """Runs several programs on a login host over one connection.  Use this object only on the
+    thread of the event loop that created it.
+    """
 
     def __init__(self, channel: Channel, host: str) -> None:
         self._channel = channel

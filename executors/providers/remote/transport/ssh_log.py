@@ -106,7 +106,9 @@ class _Log:
         return match[match.lastindex or 0][:300] if match else ""
 
     def without_debug(self) -> "_Log":
-        """Return the log without its debug lines, which all concern the last hop."""
+        """Return the `ssh` log without its debug lines.  Those lines are all about the destination
+        host, never about a jump host.
+        """
         return _Log(re.sub(r"(?m)^debug\d: .*\n", "", self.text).encode(), self.waited)
 
     @property

@@ -242,7 +242,9 @@ def _known_hosts(hop: Hop) -> Iterator[Path | None]:
 
 @contextmanager
 def _askpass(*, is_needed: bool) -> Iterator[dict[str, str]]:
-    """Yield the environment variables that make `ssh` end at its first prompt."""
+    """Yield environment variables that make `ssh` exit instead of prompting the user.  Yield an
+    empty dict if `is_needed` is False.
+    """
     if not is_needed:
         yield {}
         return

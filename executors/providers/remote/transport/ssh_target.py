@@ -124,7 +124,9 @@ class Target(Struct):
         return Fault(Phase.NAME, text, lasts=True)
 
     def not_found(self, name: str, *, lasts: bool) -> Fault:
-        """Build the Fault for a host name that does not resolve."""
+        """Build the connection error for a host name that does not resolve.  `lasts` means that
+        retrying will not help.
+        """
         text = f"{name} is not found; check its spelling, or add it to ~/.ssh/config"
         return Fault(Phase.NAME, text, lasts=lasts)
 
