@@ -61,7 +61,9 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     def with_unconfirmed(self, amount: float) -> "Bill":
-        """Return the bill with `amount` added to the unconfirmed part of its cost."""
+        """Return the bill with another `amount` dollars of its cost marked as uncertain, because
+        the machine may have been switched off.  The total cost is unchanged.
+        """
         return replace(self, doubt=self.doubt + amount) if amount else self
 
     def cost(self, now: datetime) -> float:

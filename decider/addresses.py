@@ -103,9 +103,10 @@ def awaited(
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Return why `node` must restart because of a peer whose address it was given, or "".
+    """Return why `node` must restart because of a peer whose address it was given.  Return "" if no
+    peer makes a restart necessary.
 
-    A node restarts if the peer's address has changed.  A lost node also restarts if the peer is not
+    There are two reasons: the peer's address has changed, or `node` is lost while the peer is not
     running.
     """
     if not node.addresses:

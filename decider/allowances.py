@@ -32,10 +32,11 @@ _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_F
 
 
 def start_allowance(node: ManagedNode) -> timedelta:
-    """Return the extra time that a starting node gets for waiting in a queue, running its setup, or
-    passing its readiness checks.
+    """Return how much to extend a node's startup timeout for its slow steps: waiting in a queue,
+    running its setup, or passing its readiness checks.
 
-    Providers need not report progress, so a step gets its time until it is known to be over.
+    A step's time is included unless the step is known to have finished, because some providers
+    report no progress.
     """
     record = node.record
     boot = record.desired.boot

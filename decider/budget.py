@@ -160,12 +160,14 @@ def budget_step(
 
 
 def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """Return the run's cost totals, with `doubt` set to the amount by which they may be too high.
+    """Return the run's cost totals, with the field `doubt` set to the dollars by which they may be
+    overestimated.
 
-    Machines may have been switched off for some of the billed time.  Such uncertain costs must not
-    stop the run.  Instead, the run rents nothing until the machines report how long they ran.
+    The estimate is too high if machines were switched off unnoticed.  An overestimate must not shut
+    the run down.  The run only stops renting until the machines report how long they ran.
 
-    `doubt` is 0 if the budget is not about to stop the run, or if a machine is known to be working.
+    `doubt` is set only if the budget would otherwise stop the run, and no machine is known to be
+    working.
     """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
@@ -214,8 +216,8 @@ def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
     """Return the time to reserve for shutting the run down before its total budget is spent.
 
-    The time is normally capped to fit a small budget.  A run that is already over budget gets the
-    full time.
+    With a small budget the time is shortened, so that the shutdown does not take most of the money.
+    It is not shortened if the budget is already spent.
     """
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
     return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)
@@ -249,9 +251,11 @@ def _expected_price(node: ManagedNode, account: Account) -> float:
 
 
 def _moment_of(amount: float, account: Account, now: datetime) -> datetime | None:
-    """Return when the spend will reach `amount`, or None if nothing is being spent.
+    """Return the time at which the run's total cost will reach `amount` dollars at the current
+    rate, or None if it never will.
 
-    Less than a millisecond from now counts as now, because of rounding.
+    Return `now` if the amount is already reached or, to allow for rounding, is less than a
+    millisecond away.
     """
     if (left := amount - account.spent(now)) <= 0:
         return now

@@ -202,8 +202,10 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def may_be_excused(self) -> bool:
-        """Return whether the node was preempted, and has not yet reached the limit on preemptions
-        that may be retried without using up `retries`.
+        """Return whether the node was preempted (its machine was taken away) and still has a free
+        retry left.
+
+        A free retry does not count against `retries`.  A node gets at most `FREE_TRIES` of them.
         """
         return self.was_preempted and self.preemptions < FREE_TRIES
 

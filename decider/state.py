@@ -231,7 +231,8 @@ class ManagedNode(Struct, frozen=True, gc=False):
 
 
 class Gathering(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The state of a gang's wait for a full set of machines.
+    """Tracks how long a gang (nodes that must start together) has waited for all its machines, and
+    how often it has given up.
 
     `lives/gathering.py` has the rules.
     """
@@ -306,11 +307,13 @@ def is_lost(node: ManagedNode) -> bool:
 
 
 def needs_repair(node: ManagedNode) -> bool:
-    """Return whether the node is lost and its replacement counts against `repair_share`, the
-    fraction of a group that may be replaced at once.
+    """Return whether the node is lost, and its replacement is rate-limited by `repair_share`.
 
-    That limit protects services from false reports of lost nodes.  Jobs, gang members and nodes
-    whose command has exited are exempt, because such nodes may wait for each other.
+    `repair_share` is the fraction of a group that may be replaced at once.  It keeps false reports
+    of lost nodes from taking a whole service down.
+
+    The limit does not apply to jobs, gang members, or nodes whose command has exited.  Such nodes
+    may wait for each other, so delaying some could block the rest.
     """
     if not is_lost(node) or node.exited:
         return False
@@ -393,7 +396,9 @@ def is_released(node: ManagedNode, state: ClusterState) -> bool:
 
 
 def owes_outputs(node: ManagedNode) -> bool:
-    """Return whether the machine may have outputs that are neither fetched nor given up."""
+    """Return whether outputs may remain to be fetched from the node's machine.  This is False once
+    the fetch has finished or was abandoned.
+    """
     life = node.life
     if life is None or not life.has_run or life.is_misplaced or not lifecycle_of(node).outputs:
         return False
@@ -418,8 +423,8 @@ def may_stop_unseen(node: ManagedNode) -> bool:
 
 
 def owes_result(node: ManagedNode) -> bool:
-    """Return whether the job's result has yet to be read from its machine, and would survive there
-    if the machine were switched off.
+    """Return whether the job's result still has to be read from its machine.  Only a machine that
+    keeps its disk when switched off counts.
     """
     life = node.life
     if life is None or not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
@@ -428,8 +433,9 @@ def owes_result(node: ManagedNode) -> bool:
 
 
 def is_unread(node: ManagedNode) -> bool:
-    """Return whether the job is marked as lost, but its stopped machine may hold the
-    real result."""
+    """Return whether the job is recorded as lost, although its real result may still be read from
+    the disk of its stopped machine.
+    """
     end = node.life.end if node.life else None
     return end is not None and end.cause is EndCause.LOST and owes_result(node)
 
@@ -446,9 +452,11 @@ def copies_folder(node: ManagedNode) -> str:
 
 
 def without_session(node: ManagedNode) -> ManagedNode:
-    """Return the node with its startup session forgotten, after its command has ended.
+    """Return the node without the record of its startup in progress (its session id and buffered
+    reports).  Call this after the node's command has ended.
 
-    That is safe because the stop request that follows needs no session id.
+    The provider is still asked to stop the command afterwards, but that request needs no session
+    id.
     """
     retry = node.retry
     if has_ambiguous_start(node):

@@ -94,11 +94,11 @@ def is_deleting(node: ManagedNode) -> bool:
 
 
 def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
-    """Return whether requests to stop the node's command have failed for so long (`cancel_timeout`)
-    that its machine is destroyed anyway.
+    """Return whether to give up stopping the node's command, and destroy its machine instead.
 
-    This ends the cost of a machine that does not answer.  It does not apply while a job's result
-    can still be read from the machine's disk.
+    That happens once stop requests have failed and `cancel_timeout` has passed, so that an
+    unresponsive machine stops costing money.  It never happens while a job's result can still be
+    read from the machine's disk.
     """
     return (
         node.record.lease is not None
@@ -126,11 +126,11 @@ def next_moment(node: ManagedNode, now: datetime) -> datetime | None:
 
 
 def _progress_alarm(node: ManagedNode) -> datetime | None:
-    """Return the deadline by which the node must join the cluster, or None if its startup is not
-    running.
+    """Return the deadline by which the node must join the cluster, or None if its startup is not in
+    progress.
 
-    Before the startup the node may be waiting under a concurrency limit, which must not make it
-    fail.
+    No deadline is returned before the startup begins, so that a node does not time out while it
+    only waits for its turn to call the provider.
     """
     if node.progress is None or node.active_bootstrap is None:
         return None
@@ -219,8 +219,10 @@ def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisi
 
 
 def price_max(node: ManagedNode, now: datetime) -> float:
-    """Return the highest hourly price to accept in the node's next request for a machine.  With 0,
-    a provider of paid machines only quotes its price.
+    """Return the highest hourly price to accept in the node's next request for a machine.
+
+    A result of 0 makes the request a price inquiry: a provider that charges money replies with its
+    price and rents nothing.
     """
     if node.bill is not None:
         return node.bill.price

@@ -164,10 +164,10 @@ class StopOrder:
     def update(
         self, changed: Iterable[LogicalNodeId], observed: ClusterState, now: datetime
     ) -> set[Unit]:
-        """Re-evaluate the `changed` nodes, and return the nodes and gangs whose stop has just
-        become blocked or unblocked.
+        """Update the stop order for the nodes in `changed`.  Return the nodes and gangs that have
+        just begun, or ceased, to wait for other nodes to stop first.
 
-        `changed` must include the nodes whose time in `until` has passed.
+        `changed` must also include each node whose deadline in `self.until` has passed.
         """
         nodes = observed.nodes
         for node_id in changed:

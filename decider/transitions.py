@@ -68,7 +68,9 @@ TRIAL_TIME = timedelta(seconds=5)
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:
-    """Return why the action is stale, or None if it may be applied."""
+    """Return why a planned action no longer fits the cluster's state, for example because its node
+    is gone.  Return None if the action may be applied.
+    """
     node = state.nodes.get(action.node)
     if type(action) is Insert:
         if node is not None:
@@ -229,7 +231,8 @@ def _apply_to_life(
 
 def _carried_over(life: Life, *, renews: bool) -> Life:
     """Return the history that a node takes to its next machine, such as its saved checkpoints.
-    With `renews`, its failure counts and code snapshot are dropped.
+
+    If `renews` is true, the result omits the node's failure counts and code snapshot.
     """
     resumes = life.goes_on_from
     carried = Life(life.number, resumes=resumes, origin=resumes and life.origin)

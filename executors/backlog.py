@@ -50,9 +50,12 @@ class Backlog(Generic[Item]):
         """The lock for all fields.  It is reentrant, because a signal handler may call `put`."""
 
     def put(self, item: Item, size: int = 1, *, is_bulk: bool = False) -> bool:
-        """Queue an item.  Return False if it does not fit, in which case it is counted as dropped.
+        """Queue an item and return True.  If the queue is full, count the item as dropped and
+        return False.
 
-        A size of 0 always fits.  Bulk items have a separate capacity of the same size.
+        `size` is how much of the queue's capacity the item takes, and an item of size 0 is never
+        dropped.  Items with `is_bulk` have their own, equally large capacity, so they cannot crowd
+        out other items.
         """
         with self._change:
             taken = self._sizes[is_bulk]

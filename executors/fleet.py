@@ -124,9 +124,10 @@ class Demand(Protocol):
         """Return whether no command or setup of the node runs, or is being started."""
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
-        """Return whether the node runs at this provider, or is going to start there again.
+        """Return whether the provider should keep the node's slot on its host, because the node is
+        running there or will restart there.
 
-        This is False while it is queued behind other nodes, which may need its slot.
+        Return False for a node that is queued behind other nodes, because those may need the slot.
         """
 
 

@@ -62,10 +62,11 @@ def _wrong_field(value: msgspec.Struct) -> tuple[str, object, object] | None:
 
 
 def misfit(value: object, expected: object) -> str:
-    """Describe a value that has failed a type check by its class name, as the value may be secret.
+    """Return the class name of a value that has failed a type check, for an error message.  The
+    value itself is left out, because it may be a secret.
 
-    If the class is the expected one, add that the value cannot be serialised, as happens with a
-    huge number.
+    If the class is the expected one, the text says that the value cannot be serialised, as happens
+    with a huge number.
     """
     name = kind_of(value)
     if name in (part.split(" (")[0] for part in named(expected).replace(" or ", ", ").split(", ")):

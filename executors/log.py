@@ -67,7 +67,9 @@ class Log:
         atexit.register(self._end)
 
     def log(self, level: str, text: str, /, *values: object, **extra: object) -> None:
-        """Log the text, formatted with the values.  `extra` is for the sinks."""
+        """Log `text`, with `values` filled into its `{}` placeholders.  `extra` is attached to the
+        log record, for log handlers to read.
+        """
         self._put(level, text, values, extra)
 
     def trace(self, text: str, /, *values: object, **extra: object) -> None:

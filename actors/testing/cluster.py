@@ -113,7 +113,11 @@ class _World:
             retire(identity.attempt)
 
     def _ask(self, call: ExecutorCall, operation: OperationId) -> bool:
-        """Call the executor's `withdraw` or `expire`, or return False if it lacks that method."""
+        """Ask the executor to cancel a provider operation, and return whether it was cancelled.
+
+        `call` names the executor's method: `withdraw` or `expire`.  Return False if the executor
+        has no such method.
+        """
         if (ask := getattr(self.executor, call, None)) is None:
             return False
         return bool(self.recording.ask(call, operation, ask) if self.recording else ask(operation))
@@ -255,7 +259,7 @@ class SteppingCluster:
     # -- messages ---------------------------------------------------------------------------------
 
     def tell(self, message: object) -> None:
-        """Put any message into the mailbox."""
+        """Queue a message of any type for the driver."""
         self._actor.tell(message)
 
     def succeed(self, effect: PlannedEffect, outcome: OperationOutcome) -> None:
@@ -280,7 +284,7 @@ class SteppingCluster:
         self.tell(ExecutorResult(effect.node, effect.operation, error=error))
 
     def observe(self, node_id: str, attempt: int, observation: NodeObservation) -> None:
-        """Put an observation into the mailbox."""
+        """Queue a report about a node for the driver, for example that the node is lost."""
         self.tell(NodeObserved(LogicalNodeId(node_id), NodeAttemptId(attempt), observation))
 
     def trigger(self) -> None:

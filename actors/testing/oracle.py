@@ -56,8 +56,8 @@ def check_machines(
 
 
 def accounted(state: ClusterState, run_id: RunId) -> frozenset[AttemptIdentity]:
-    """Return the attempts whose machine cannot leak: the state either records the machine, or
-    records that it may have been created.
+    """Return the identities of the machines that `state` knows of, including machines whose
+    creation is unconfirmed.  Any other machine of the run has leaked.
     """
     return frozenset(
         identity_in(run_id, node_id, node.attempt)

@@ -164,7 +164,9 @@ class SteppingWorld:
         return pumped
 
     def pump(self) -> bool:
-        """Let one executor handle one message.  Its results wait in the driver's mailbox."""
+        """Let one executor handle one queued message, and return False if there was none.  Any
+        results are queued for the driver, but not handled yet.
+        """
         if not self.can_pause():
             return self._spawner.pump()
         if self._spawner.queued == 0:
@@ -329,7 +331,7 @@ class SteppingWorld:
         calls.play(fault, times)
 
     def lose(self, node_id: str, reason: str = "its swarm member is gone") -> None:
-        """Report the node's present attempt as lost."""
+        """Queue a message telling the driver that this node is no longer alive."""
         self.cluster.observe(node_id, self.node(node_id).attempt, NodeLost(reason))
 
     def close(self) -> None:
@@ -385,7 +387,9 @@ class SteppingWorld:
         return self.live - self.excused, doubles
 
     def _check_what_changed(self) -> None:
-        """Run `check`, unless neither the state nor the machines have changed."""
+        """Check the invariants if the cluster's state or machines may have changed since the last
+        check.
+        """
         changes = (witness.changes for witness in self._witnesses)
         seen = (self.cluster.handled, len(self.excused), self.check_leaks, *changes)
         if seen != self._checked:

@@ -101,9 +101,10 @@ def _older_type(table: type[Struct], field: str) -> type[Struct]:
 
 
 def _unless_set(value: Struct, field: str) -> Struct:
-    """Return the struct without `field` and all later fields, unless one of them is set.
+    """Return the struct as an older release defined it: without `field` and the fields after it.
+    If any of those fields is set, return the struct unchanged.
 
-    This keeps the checksums of traces from before those fields valid.
+    This way, adding a field does not invalidate the checksums in old trace files.
     """
     values, known = astuple(value), value.__struct_fields__.index(field)
     return value if any(values[known:]) else _older_type(type(value), field)(*values[:known])
@@ -304,7 +305,9 @@ wait for a limit, only their count is recorded, which is faster.
 
 
 class PlanChecksum(Struct, frozen=True, gc=False, omit_defaults=True):
-    """A trace's summary of one pass: its actions' checksum, and when the next pass is due."""
+    """The summary of one reconcile plan in a trace file.  It has a checksum of the planned actions,
+    and the time at which to plan again.
+    """
 
     actions_sum: int
     """The checksum of all actions, in order."""

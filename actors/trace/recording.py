@@ -186,7 +186,10 @@ def line_of(shown: object, handled: Handled) -> TraceLine:
 def _answers(
     calls: Sequence[Submitted | SubmitAnswer],
 ) -> tuple[tuple[SubmitAnswer, ...], Sequence[EffectChecksum]]:
-    """Return the executor calls in their trace form, and the checksums of their effects."""
+    """Convert requests to start or cancel provider operations into records for the trace file.
+
+    Return one record per request, and the checksums of the submitted operations.
+    """
     answers, marks = [], []
     for call in calls:
         if not isinstance(call, Submitted):

@@ -311,7 +311,7 @@ class _ReplayHost:
         return recorded if (recorded.call, recorded.operation) == (call, operation) else None
 
     def tell_driver(self, message: object) -> None:
-        """Do nothing, since the trace already has the driver's messages to itself."""
+        """Do nothing.  The messages that the driver sends to itself are replayed from the trace."""
 
     def wake_at(self, moment: datetime | None) -> None:
         """Record the requested wake-up time.  No timer is needed, because the trace already

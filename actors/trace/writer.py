@@ -304,7 +304,9 @@ class TraceWriter:
         self._lines.put(None, size=0)
 
     def _work(self, lines: list[bytes | None]) -> None:
-        """Write the queued lines, then encode the waiting messages for the next round."""
+        """Write a batch of lines to the trace file, on the writer thread.  Then encode any newly
+        recorded messages, which form the next batch.
+        """
         self._write_all(lines)
         if _WAKE in lines and not self._has_ended:
             sleep(GATHER_S)

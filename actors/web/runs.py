@@ -132,7 +132,9 @@ class _End(Struct, frozen=True):
 
 
 class Watched:
-    """Serves the dashboard's requests for one active or ended run.  Use it in the event loop."""
+    """Serves the dashboard's requests about one active or ended run.  Call its methods only from
+    the event loop's thread.
+    """
 
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder

@@ -224,10 +224,11 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
 
 
 def _caught_up(life: Life, end: LifeEnd | None) -> Life:
-    """Return `life` with the machine's count of command starts, if that is higher than the
-    reconciler's count.
+    """Update `life` if the machine's report `end` shows more starts of the command than the
+    reconciler has counted.  Otherwise return `life` unchanged.
 
-    A command has then run without the reconciler's knowledge, so the machine may have outputs.
+    The result takes the machine's count.  It also records that a command has run, because that
+    command may have left outputs.
     """
     if end is None or end.life <= life.number:
         return life

@@ -113,7 +113,9 @@ def _fold_rate(node: ManagedNode, observation: RateObserved, now: datetime) -> M
 
 
 def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
-    """Return why the observation is ignored, or None if it is not."""
+    """Return the reason to ignore this report about the node, for example because it answers an
+    outdated provider call.  Return None if the report should be applied.
+    """
     if type(observation) is OperationSucceeded or type(observation) is OperationFailed:
         return _result_refusal(node, observation.operation)
     if type(observation) is NodeLost:
@@ -227,10 +229,11 @@ def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNod
 
 
 def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
-    """Buffer a startup report in the node until the provider confirms the start of its command.
+    """Return the node with a startup report added to its buffer.  Reports wait there until the
+    provider confirms that the node's command has started.
 
-    A full buffer drops its oldest progress report first, so that reports that the node has joined
-    or ended are kept.
+    If the buffer is full, the oldest progress report is dropped in preference to a "joined" or
+    "ended" report.
     """
     kept = [*node.kept, observation]
     if len(kept) > KEPT_MAX:

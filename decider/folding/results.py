@@ -251,10 +251,12 @@ def _absent(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Update the node after the provider's search for its machine or command has found nothing.
+    """Return the updated node after the provider has searched for the node's machine or command,
+    and found nothing.
 
-    A starting node then pauses, so that repeated searches do not become a busy loop.  There is no
-    pause if the search proves that an earlier call of unknown outcome created nothing.
+    `conclusive` is false if the search may have missed something.  A starting node pauses before
+    its next call, to avoid a busy loop.  It skips the pause if a conclusive search has resolved an
+    earlier call whose outcome was unknown.
     """
     was_ambiguous = node.retry.ambiguous_operation is not None
     if conclusive:
@@ -365,8 +367,10 @@ def _failure(
 def _failure_of_life(
     node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Return the node after a failed provider call, under the special rules for nodes with a
-    `Lifecycle`, such as jobs.  Return None if no such rule applies.
+    """Handle the provider failures that need special treatment for nodes with a `Lifecycle`, such
+    as a failure to fetch a job's outputs.
+
+    Return the updated node, or None if the caller should handle the failure in the usual way.
     """
     life = node.life
     assert life is not None, f"{node.record.logical_node_id} has no lives"
@@ -418,10 +422,10 @@ def _failure_of_cleanup(
 
 
 def _until_it_gives_way(node: ManagedNode, now: datetime) -> RetryState:
-    """Return the node's retry state after a failure to stop its command, with the backoff cut to
-    end by `cancel_deadline`.
+    """Return the node's retry state, with the next retry scheduled no later than `cancel_deadline`.
 
-    At that deadline the machine is destroyed instead.
+    This is used after a request to stop the node's command has failed.  At the deadline the
+    reconciler stops retrying and destroys the machine, and a long backoff must not delay that.
     """
     deadline, next_effect_at = node.cancel_deadline, node.retry.next_effect_at
     if deadline is None or next_effect_at is None or not now < deadline < next_effect_at:

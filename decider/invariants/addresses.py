@@ -38,8 +38,9 @@ def check_addresses(
 
 
 def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Return whether the node must be replaced because of another node whose address it uses:
-    either that address has changed, or both nodes are down.
+    """Return whether `node` must be replaced because of a peer whose address it was given.
+
+    That is so if the peer's address has changed, or if `node` is lost while the peer is not ready.
     """
     given = dict(node.addresses)
     return bool(given) and any(

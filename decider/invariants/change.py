@@ -335,8 +335,10 @@ def _check_ready_move(
 def _check_ambiguity(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
-    """Check how the node's record of a provider call of unknown outcome has changed.  Only the
-    result of creating or destroying a machine, or of starting a command, may clear it.
+    """Check that the node's `ambiguous_operation` was set or cleared only for a valid reason.
+
+    That field names a provider call that may or may not have taken effect.  Only the result of
+    creating a machine, destroying a machine or starting a command may clear it.
     """
     before, after = old.retry.ambiguous_operation, new.retry.ambiguous_operation
     if after == before:
@@ -392,8 +394,11 @@ def _check_counts(
 def _check_repair(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """Check that a node stops being `under_repair` only when it becomes ready, fails again, or gets
-    an answer to the request to destroy its machine.
+    """Check that an observation has changed the node's `under_repair` flag only in an allowed way.
+
+    The flag marks a lost node that is being replaced.  An observation never sets it.  It may be
+    cleared when the node becomes ready, when the node fails again, or when the provider answers the
+    request to destroy the machine.
     """
     if new.under_repair == old.under_repair:
         return

@@ -56,16 +56,19 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the outdated nodes that the check of `address:` references should skip.
+        """Return the nodes to skip when checking how a plan handles `address:` references to other
+        nodes.
 
-        An outdated node is still checked if it may keep running for now and has not been given its
-        peers' addresses yet.
+        Nodes that are due for replacement are skipped.  The exception is a node that may keep
+        running for now and has not received any addresses yet.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
 
     def check(self, plan: ReconcilePlan) -> None:
-        """Check that the plan takes down exactly as many running nodes as each group allows."""
+        """Check that the plan stops as many running nodes for a rolling update as each group's
+        `max_unavailable` allows, and makes the other outdated nodes wait.
+        """
         groups = self._desired.paced
         going = {action.node for action in plan.actions if isinstance(action, BeginDelete)}
         for group in sorted({groups[node_id] for node_id in self._queued}):
@@ -84,11 +87,13 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Hide a rolling update from the general plan checks, which would take its delays for bugs.
+        """Return copies of the observed state, the desired state and `plan` in which no rolling
+        update is visible.
 
-        Return edited copies of the observed state, the desired state and `plan`.  In the copies, an
-        outdated node that may keep running looks up to date.  A node that must stop now looks
-        unwanted.  An outdated node that is already destroyed has no backoff.
+        The general plan checks expect outdated nodes to be replaced at once, so they would reject a
+        rolling update.  In the copies, an outdated node that may keep running looks up to date.  A
+        node that must stop now looks unwanted.  An outdated node that is already destroyed has no
+        backoff.
         """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)

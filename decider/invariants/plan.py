@@ -113,8 +113,11 @@ def check_actions(
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
-    """Return whether a node that the plan holds back waits for a provider call or a repair, rather
-    than for its group's `parallel` limit or rolling update.
+    """Return whether this delayed node is waiting under the limit on concurrent provider calls or
+    repairs.
+
+    False means that it is waiting under its group's `parallel` limit, or for its turn in a rolling
+    update.
     """
     node = observed.nodes.get(node_id)
     if node is None or _is_destroyed(node):
@@ -391,9 +394,10 @@ def _check_requeue(
     trials: list[tuple[datetime, LogicalNodeId]],
     lives: set[LogicalNodeId],
 ) -> None:
-    """Check that the plan's `requeue_at` is the earliest deadline of all nodes.
+    """Check that the plan's wake-up time (`requeue_at`) is the earliest deadline of all nodes.
 
-    It may have passed already, because the driver handles waiting results before timeouts.
+    That time may be in the past, because the driver handles queued results before it handles
+    timeouts.
     """
     waits = [
         (deadline, node_id)

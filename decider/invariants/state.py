@@ -89,7 +89,9 @@ def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]
 def check_correlation(
     node_id: LogicalNodeId, node: ManagedNode, attempt: NodeAttemptId, observation: NodeObservation
 ) -> None:
-    """Check that an observation is for the node's current attempt and pending operation."""
+    """Check that a report about a node is not stale: it must carry the node's current attempt id,
+    and a result must belong to the provider call that the node is waiting for.
+    """
     assert attempt == node.attempt, (
         f"{node_id}: news of attempt {attempt} folded into attempt {node.attempt}"
     )

@@ -89,7 +89,11 @@ def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> 
 def advance(
     old: Gathering, name: NodeGroupId, groups: Groups, desired: ExpandedShape, now: datetime
 ) -> Gathering:
-    """Return the new state of a gang's wait for machines.  `groups` must be up to date."""
+    """Update a gang's wait for machines to the time `now`, and return the new state.
+
+    A gang needs all its machines at once.  If it has held only some for too long, the new state
+    tells its members to release them.  `groups` must be up to date.
+    """
     group = desired.lives.get(name)
     if group is None or groups.step(name, desired) is not GangStep.GATHER:
         return ASKS

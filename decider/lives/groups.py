@@ -125,8 +125,9 @@ class Condition(Enum):
 
 
 class GangStep(Enum):
-    """The next step of a gang, a group whose nodes start and fail together.  Other groups always
-    have the value WHOLE.
+    """The next step of a gang, which is a group whose nodes start and fail together.
+
+    WHOLE means that no action is needed.  It is also the value for any group that is not a gang.
     """
 
     WHOLE = auto()
@@ -186,7 +187,9 @@ def must_move(node: ManagedNode, life: Life) -> bool:
 
 
 def must_leave(node: ManagedNode, life: Life, desired: ExpandedShape) -> bool:
-    """Return whether the node gives up its machine at once, whatever its group does."""
+    """Return whether the node must give up its machine without waiting for the rest of its group,
+    for example because the machine is unsuitable or the node was evicted.
+    """
     is_used_up = life.end is not None and life.end.is_last
     is_unwanted = life.is_misplaced or life.leaves or life.is_overtaken
     is_unwanted = is_unwanted or (life.has_run and is_pool(node.record.desired))  # UNACCOUNTED
@@ -311,7 +314,9 @@ class Groups:
         return self._counts[group][condition]
 
     def step(self, group: NodeGroupId, desired: ExpandedShape) -> GangStep:
-        """Return what the gang must do next, or WHOLE if the group is not a gang."""
+        """Return what a gang (a group whose nodes start and fail together) must do next.  For any
+        other group return `GangStep.WHOLE`, which means that no action is needed.
+        """
         spec, counts = desired.lives.get(group), self._counts[group]
         if spec is None or spec.boot.lifecycle is None or not spec.boot.lifecycle.together:
             return GangStep.WHOLE
@@ -361,10 +366,10 @@ class Groups:
         return is_needed and 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
 
     def _left_out(self, job: NodeGroupId, desired: ExpandedShape) -> int:
-        """Return how many tasks of `job` have failed and were then stopped by the user, so that
-        dependent jobs do not wait for them.
+        """Return how many tasks of `job` the jobs that depend on it need not wait for.  These are
+        the tasks that have failed and were then stopped by the user.
 
-        If that is all of the tasks, return 0, because the dependent jobs would have no input.
+        Return 0 if this applies to every task, because the dependent jobs would then have no input.
         """
         count = self.count(job, Condition.LEFT_OUT)
         return count if count and count < desired.lives[job].count else 0
@@ -481,7 +486,9 @@ def _of_a_gang_member(
     *,
     outdated: bool,
 ) -> dict[Condition, bool]:
-    """Evaluate the conditions that apply only to a gang's member that has no result yet."""
+    """Return the yes-or-no facts about an unfinished gang member from which its gang's next step is
+    decided, such as whether the member could start now or has used up its tries.
+    """
     life = node.life or Life()
     # A member whose machine has stopped by itself may just have finished before the others.
     is_on = life.runs or life.has_succeeded or is_unread(node)

@@ -129,7 +129,9 @@ class Judge:
         self._sound.discard(name)
 
     def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
-        """Stop counting a job's failures against hosts, because it has failed on several."""
+        """Stop treating this job's failures as evidence of faulty hosts.  The job has failed on
+        several hosts, so the job itself is the likely cause.
+        """
         for setback in life.setbacks:
             failed = self._hosts[setback.host].failed
             failed.discard(node_id)
@@ -186,11 +188,11 @@ class Judge:
         return may_be_bad and self.has_better(name)
 
     def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
-        """Give a job that is out of retries its tries back, if it lost them on hosts that look
-        faulty.  Return the job's new state, or None if it gets no try back.
+        """Grant more tries to a job that has used up its retries on hosts that look faulty.  Return
+        the job's new state, or None if no try is granted.
 
-        With `obeys_zero_retries`, a job that sets `retries = 0` gets none back.  The flag is False
-        only when replaying a trace of version 0.4.0.
+        If `obeys_zero_retries` is true, a job with `retries = 0` is never granted a try.  The flag
+        is false only when replaying a trace of version 0.4.0.
         """
         lifecycle = lifecycle_of(node)
         if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):
@@ -209,8 +211,9 @@ class Judge:
 
 
 def is_judged(node: ManagedNode) -> bool:
-    """Return whether the node's results are used to detect faulty hosts.  That is so for jobs that
-    are not part of a gang.
+    """Return whether the node's successes and failures are used to detect faulty hosts.
+
+    Only independent jobs are used.  Services and gangs (nodes that fail together) are not.
     """
     lifecycle = lifecycle_of(node)
     return lifecycle.is_job and not lifecycle.together

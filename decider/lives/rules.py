@@ -181,8 +181,11 @@ class LifeRules:
     def _of_a_pool(
         self, node: ManagedNode | None, spec: LogicalNodeSpec, alone: NodeDecision
     ) -> NodeDecision:
-        """Return the next step of a node that stands for a reusable machine, given the tasks that
-        use or need it.  `alone` is the step that it would take without regard to tasks.
+        """Return the next step for a machine that several tasks use in turn.  `node` represents
+        that machine.
+
+        `alone` is the step that was decided without looking at the tasks.  This method adjusts it,
+        for example to destroy a machine that no task needs.
         """
         pool = self.pool(served_by(spec.group_id))
         name, action = spec.logical_node_id, alone.action
@@ -321,12 +324,12 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether a gang member with `restart_on = "same-machine"` is giving up a healthy
-        machine.
+        """Return whether this gang member was meant to restart on the same machine (`restart_on =
+        "same-machine"`), but is giving that machine up although it is healthy.
 
-        Its command expects to find its files again, so all of them must be copied to the next
-        machine.  Do not use `is_released` for this: its result may change before the download
-        begins.
+        The member's command expects to find its files again, so they must all be copied to the next
+        machine.  `is_released` cannot replace this function, because its answer may change before
+        the files are fetched.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):

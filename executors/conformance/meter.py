@@ -111,7 +111,9 @@ class Meter:
         """
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
-        """Return False, because the meter never waits for a machine to confirm its cost."""
+        """Return whether a machine's estimated cost still needs confirming.  This is always False
+        in conformance checks.
+        """
         return False
 
     def seconds_left(self) -> float:

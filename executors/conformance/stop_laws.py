@@ -118,7 +118,11 @@ def _stop_methods(trial: Trial) -> list[str]:
 def _running(
     trial: Trial, boot: BootSpec, method: str
 ) -> Iterator[tuple[Node, Callable[[], object]]]:
-    """Start a node on a new machine, and yield it with a function that stops it by `method`."""
+    """Start a node on a new machine, and yield `(node, stop)`.
+
+    Calling `stop()` stops the node through the provider method named in `method`, such as
+    "destroy_lease".
+    """
     identity = trial.identity(attempt=len(trial.nodes) + 1)
     if method == "stop_command":
         lease = trial.machine(identity, replace(boot, lifecycle=Lifecycle()))
@@ -137,9 +141,10 @@ def _running(
 
 
 def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
-    """Require that each way of stopping the command makes it print exactly these lines.
+    """Stop the command once with each of the provider's stop methods, and fail the check unless the
+    command prints exactly the lines in `wanted` each time.
 
-    A way is skipped if the provider drops what is printed during such a stop.
+    A method is skipped if the provider discards the output that is printed while that method runs.
     """
     is_checked = False
     for method in _stop_methods(trial):

@@ -59,7 +59,9 @@ class Findings(Protocol):
         """Record a warning about the setting at `path`."""
 
     def notice(self, path: Path, text: str) -> None:
-        """Record a warning about the setting at `path` that is no error even with `--strict`."""
+        """Record a warning about the setting at `path`.  Unlike other warnings, `--strict` does not
+        turn it into an error.
+        """
 
     def has_fault(self, path: Path) -> bool:
         """Return whether an error was recorded for the setting at `path` or any part of it."""

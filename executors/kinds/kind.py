@@ -204,7 +204,9 @@ class Kind(ABC):
         return ""
 
     def shares_ports(self, settings: Values, group: GroupTable) -> bool:
-        """Return whether some nodes of the group must use the ports of the same host."""
+        """Return whether several nodes of the group must share a host's network, so that they
+        cannot listen on the same port.
+        """
         return False
 
     def local_address(self, settings: Values) -> str | None:

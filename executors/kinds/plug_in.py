@@ -19,7 +19,9 @@ IMPORT_PATH = re.compile(r"\w+(\.\w+)*:\w+(\.\w+)*")
 
 
 def installed() -> dict[str, str]:
-    """Return the kinds that installed packages offer, each with its `module:name`."""
+    """Return the provider plug-ins of all installed packages, as a map from the name of each
+    provider kind to its import path (`module:name`).
+    """
     from importlib.metadata import entry_points
 
     entries = entry_points(group=ENTRY_POINTS)
@@ -27,10 +29,10 @@ def installed() -> dict[str, str]:
 
 
 def _for_any_cloud(key: Key) -> Key:
-    """Return a built-in setting's declaration without its validation, for use by plug-ins, which
-    have their own names for images and sizes.
+    """Adapt the declaration of a built-in setting for plug-in providers, by removing its validation
+    and default.  Other clouds have other valid values, such as image names.
 
-    Keys that the reconciler reads itself keep their checks.
+    Settings that the reconciler reads itself, such as `mounts`, are returned unchanged.
     """
     if key.name in {"mounts", *login.GROUP_KEYS}:
         return key

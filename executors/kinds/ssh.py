@@ -198,8 +198,10 @@ def _capacity(names: Collection[str], hosts: Mapping[str, SshHost], settings: Va
 
 
 def _has_no_limit(group: GroupTable, hosts: Mapping[str, SshHost], settings: Values) -> bool:
-    """Return whether the group asks for GPUs and may use a host without a `slots` limit.  On that
-    host, only the number of GPUs limits its nodes.
+    """Return whether the group may use an SSH host on which only the number of GPUs limits how many
+    nodes run.
+
+    That is so if the group asks for GPUs, and neither the host nor its provider sets `slots`.
     """
     is_unwritten = any(hosts[name].slots is None for name in _chosen(group, hosts))
     return bool(group.option("gpu", settings)) and is_unwritten and "slots" not in settings
