@@ -8,18 +8,20 @@ import os
 import re
 import signal
 import time
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import datetime
 
 import pytest
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.system.text import size_text
 from cluster_reconciler.executors.node.keeper import timer
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.providers.remote.machines.timers import RELEASE_S
 from cluster_reconciler.executors.providers.remote.transport.channel import PING_S, PINGS_MAX
 from tests.kits.clouds.cloud_clock import CENT_S, PATIENT, PRICE, CloudClock
 from tests.kits.clouds.ec2_kit import project_at_ec2
+from tests.kits.clouds.held_fetch import HELD_AT_BYTES, allow_held_fetches, held_fetch
 from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers, seconds_left
 from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.variants import proofs
@@ -110,11 +112,13 @@ def cloud(request, tmp_path):
     if request.param == "ec2":
         with project_at_ec2(tmp_path) as project:
             project.cloud.rack.pauses_uptime = True
+            allow_held_fetches(project.cloud.rack)
             yield Ec2(project)
             end_reconciler(project)
     else:
         with project_at_vast(tmp_path, speed=20, load=0.1, lag=0.1) as project:
             project.fake.rack.pauses_uptime = True
+            allow_held_fetches(project.fake.rack)
             yield Vast(project)
             end_reconciler(project)
 
@@ -177,14 +181,6 @@ def model(cloud):
 
 def assert_collected(cloud, lines=("ran",)):
     assert (model(cloud), len(cloud.machines()), cloud.left()) == ([*lines], 1, [])
-
-
-@contextmanager
-def slow_link(box):
-    """1 MB/s from the machine, which must be on at the start.  The limit outlasts its stops."""
-    box.run("tc qdisc add dev eth0 root tbf rate 8mbit burst 32kb latency 400ms")
-    yield
-    box.run_outside("tc qdisc delete dev eth0 root")
 
 
 @pytest.mark.parametrize(
@@ -412,7 +408,8 @@ def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, o
     assert (code, cloud.left()) == (0, []), said
 
 
-LARGE_JOB = JOB.replace("trap", "head -c 60000000 /dev/urandom >weights; trap")
+WEIGHTS_BYTES = 3 * HELD_AT_BYTES
+LARGE_JOB = JOB.replace("trap", f"head -c {WEIGHTS_BYTES} /dev/urandom >weights; trap")
 LARGE_OUTPUTS = "restart = 'on-failure'\noutputs = ['model', 'weights']\n"
 PATIENT_FETCH = f"{LARGE_OUTPUTS}fetch_timeout = '24h'"
 
@@ -424,7 +421,15 @@ def arrived(cloud):
 
 
 def await_fetch(cloud):
-    cloud.project.until(lambda: arrived(cloud) > 10**6, "the fetch has begun")
+    cloud.project.until(lambda: arrived(cloud) >= HELD_AT_BYTES, "the fetch is held")
+
+
+def fetch_deadline(project):
+    """Return the Unix time at which a held fetch is given up, or 0 if the status shows none."""
+    assert project.process.poll() is None, project.said()
+    [node] = json.loads(project.run("status", "--json")[1])["nodes"]
+    is_held = f"{size_text(HELD_AT_BYTES)} of" in (node["waits_for"] or "")
+    return datetime.fromisoformat(node["until"]).timestamp() if is_held else 0
 
 
 @ON_VAST
@@ -432,7 +437,7 @@ def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies
     clock.stay_awake()
     box, project = start(cloud, PATIENT_FETCH, f"{BUDGET}\n{PATIENT}", LARGE_JOB), cloud.project
     leave(cloud, "killed")
-    with slow_link(box):
+    with held_fetch(box):
         end_and_stop(cloud, box, clock=clock)
         project.up()
         await_fetch(cloud)
@@ -446,7 +451,7 @@ def test_a_machine_stays_on_during_a_long_fetch_and_stops_if_the_reconciler_dies
 
     assert code == 0, said
     assert_collected(cloud)
-    assert (project.folder / "outputs/worker-0/weights").stat().st_size == 60_000_000
+    assert (project.folder / "outputs/worker-0/weights").stat().st_size == WEIGHTS_BYTES
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
@@ -458,17 +463,21 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
     project.until(lambda: "| began" in project.said(), "the job runs")
     box = cloud.machines()[0].box
 
-    with slow_link(box):
+    with held_fetch(box):
         box.run("echo 0 >/run/code")
         await_fetch(cloud)
+        deadline = until(lambda: fetch_deadline(project), "the last progress is counted")
         leave(cloud, "frozen")
         frozen_at = time.time()
         clock.advance(30 * 60)
         until(lambda: time.time() > frozen_at + PING_S * (PINGS_MAX + 1), "the pings time out")
-    code, said = morning(cloud, "frozen")
+        project.process.send_signal(signal.SIGCONT)
 
-    assert code == 0, said
-    assert (project.folder / "outputs/worker-0/weights").stat().st_size == 60_000_000
+        # The fetch is still held, because any progress would renew the deadline too.
+        until(lambda: fetch_deadline(project) >= deadline + 30 * 60, "the deadline is postponed")
+
+    assert project.process.wait(DEADLINE_S) == 0, project.said()
+    assert (project.folder / "outputs/worker-0/weights").stat().st_size == WEIGHTS_BYTES
 
 
 @ON_VAST
@@ -479,7 +488,7 @@ def test_down_command_fetches_outputs_from_a_machine_powered_off_mid_download_by
     top = f"budget = {{ total = 0.30, margin = {10 * CENT_S} }}\n{PATIENT}"
     box, project = start(cloud, PATIENT_FETCH, top, LARGE_JOB), cloud.project
 
-    with slow_link(box):
+    with held_fetch(box):
         clock.advance_with_renewals(box, 20 * CENT_S)
         await_fetch(cloud)
         # The reconciler acts only seconds before the machine's own timer would.
@@ -502,7 +511,7 @@ def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(
     cloud.project.up()
     cloud.project.until(lambda: "| began" in cloud.project.said(), "the job runs")
 
-    with slow_link(box := cloud.machines()[0].box):
+    with held_fetch(box := cloud.machines()[0].box):
         clock.advance_with_renewals(box, 15 * CENT_S)
         await_fetch(cloud)
         clock.advance_with_renewals(box, 9 * CENT_S)

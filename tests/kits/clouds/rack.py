@@ -237,6 +237,11 @@ class Box:
     def is_on(self):
         return (init := self._init) is not None and init.returncode is None
 
+    @property
+    def var_lib(self):
+        """The path of the box's /var/lib on this machine.  It works while the box is off, too."""
+        return self._disk / "var-lib"
+
     def authorize(self, key):
         """Let this public key log in as its user."""
         with self.lock, (self._disk / self._home / ".ssh/authorized_keys").open("a") as file:
@@ -298,12 +303,6 @@ class Box:
         with self.lock:
             if self._holder is not None:
                 run(IP, "link", "set", self._cable, "up" if is_in else "down")
-
-    def run_outside(self, command):
-        """Run this machine's command in the network of the box, which may be off or removed."""
-        with self.lock:
-            if self._holder is not None:
-                run("nsenter", "--net", "-t", self._holder.pid, *command.split())
 
     def run(self, command, check=True):
         """What this shell command prints, run in the box as root.  It needs no network."""
