@@ -22,12 +22,13 @@ from cluster_reconciler.executors.conformance.paid_run import (
     STOPS_A_MACHINE,
     laws_in_order,
 )
+from cluster_reconciler.executors.node.keeper import timer
 from tests.kits.cli.cli_kit import insist
 from tests.kits.cli.timeouts import command_line_after
 from tests.kits.clouds import ec2_kit, vast_kit
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_vast import KEY
-from tests.kits.clouds.vast_kit import PROGRAM, project_at_vast
+from tests.kits.clouds.vast_kit import project_at_vast
 from tests.kits.waiting import DEADLINE_S, until
 
 GROUP = "image = 'pytorch/pytorch'\ngpu = 'RTX 4090:1'\ncommand = 'echo started; exec sleep 1000'"
@@ -55,6 +56,37 @@ def until(trial, look, otherwise, limit=None, until=Trial.until):
 CollectedNotices.waits, Trial.until = waits, until
 """
 """Lets the wait for an endpoint time out once the provider waits for the machine's console."""
+NO_WIND_DOWN = """
+from cluster_reconciler.executors.providers.remote.machines import timers
+timers.WIND_DOWN_S = 0
+"""
+"""Keeps a provider that notices a law's shutdown deadline late from postponing it by a minute."""
+TIME_OUT_ON_REQUEST = """
+from pathlib import Path
+from cluster_reconciler.executors.conformance.trial import Trial
+request = Path("time-out")
+def until(trial, look, otherwise, limit=None, until=Trial.until):
+    if "after its deadline" in otherwise:
+        until(trial, lambda: request.exists() or look(), otherwise)
+        if not request.exists():
+            return True
+        request.unlink()
+        limit = 2 * trial.settle  # A listing may lag by the settle time.
+    return until(trial, look, otherwise, limit)
+Trial.until = until
+"""
+"""Lets the wait for a machine's shutdown time out once the project has the file `time-out`."""
+
+
+@pytest.fixture
+def patch_program(monkeypatch):
+    """A function that makes the command line run the given code first."""
+
+    def patch(code):
+        for kit in ec2_kit, vast_kit:
+            monkeypatch.setattr(kit, "PROGRAM", (sys.executable, *command_line_after(code)))
+
+    return patch
 
 
 @pytest.fixture
@@ -68,7 +100,7 @@ def project(tmp_path):
 def started(project, *words, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT):
     env = {**project.env, "TMPDIR": str(project.folder)}  # A kill leaves the folder of a law.
     with subprocess.Popen(
-        [*PROGRAM, *KIT, *words],
+        [*vast_kit.PROGRAM, *KIT, *words],
         cwd=project.folder,
         env=env,
         text=True,
@@ -173,9 +205,8 @@ def test_a_killed_paid_conformance_run_leaves_a_machine_with_a_shutdown_timer_th
 
 
 @pytest.mark.server
-def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project, monkeypatch):
-    program = sys.executable, *command_line_after(SKIP_ENDPOINT_WAIT)
-    monkeypatch.setattr(vast_kit, "PROGRAM", program)
+def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project, patch_program):
+    patch_program(SKIP_ENDPOINT_WAIT)
     project.fake.load = 600
 
     code, said = project.run(*KIT, "1", "--law", "a_node_joins", "--timeout", f"{DEADLINE_S + 1}s")
@@ -266,8 +297,9 @@ def report_in(said):
 
 @pytest.mark.server
 def test_paid_conformance_checks_on_vast_verify_cuda_and_that_machines_destroy_and_stop_themselves(
-    project,
+    project, patch_program
 ):
+    patch_program(NO_WIND_DOWN)
     with_cuda(project.fake)
 
     code, said = project.run(*KIT, "1", *only(*ACCOUNT_LAWS))
@@ -282,7 +314,10 @@ def test_paid_conformance_checks_on_vast_verify_cuda_and_that_machines_destroy_a
 
 
 @pytest.mark.proof
-def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_timer(tmp_path):
+def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_timer(
+    tmp_path, patch_program
+):
+    patch_program(NO_WIND_DOWN)
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
 
@@ -294,9 +329,8 @@ def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_tim
 
 
 @pytest.mark.proof
-def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path, monkeypatch):
-    program = sys.executable, *command_line_after(TIME_OUT_AT_CONSOLE)
-    monkeypatch.setattr(ec2_kit, "PROGRAM", program)
+def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path, patch_program):
+    patch_program(TIME_OUT_AT_CONSOLE)
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
         project.cloud.console_delay = 600
@@ -307,18 +341,30 @@ def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path
         assert not project.cloud.billing()
 
 
+def await_failed_shutdown(fake, index):
+    """Wait until the timer of the machine with this index has failed to shut the machine down."""
+    box = until(lambda: fake.rack.boxes[index:], "the machine boots")[0]
+    until(lambda: box.read(timer.TRY).endswith(timer.FAILED), "its timer is refused")
+
+
 @pytest.mark.proof
 def test_paid_conformance_report_lists_cuda_and_shutdown_timer_failures_and_contains_no_secrets(
-    project,
+    project, patch_program
 ):
+    patch_program(NO_WIND_DOWN + TIME_OUT_ON_REQUEST)
     with_cuda(project.fake, error=803)
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
     laws = "the_command_sees_its_gpus", "the_timer_destroys_its_machine", STOPS_A_MACHINE
 
-    code, said = project.run(*KIT, "1", "--timeout=12s", *only(*laws))
+    with started(project, "1", *only(*laws)) as process:
+        for index in 1, 2:
+            await_failed_shutdown(project.fake, index)
+            (project.folder / "time-out").touch()
+        said = process.communicate(timeout=DEADLINE_S)[0]
 
     report = report_in(said)
-    assert code == 1 and "3 broken" in report and "CUDA answers error 803" in report, said
+    assert process.returncode == 1, said
+    assert "3 broken" in report and "CUDA answers error 803" in report, said
     assert "still exists after its deadline" in report and "still runs after its" in report
     assert KEY not in report and project.fake.rack.network not in report
     assert not project.fake.existing()
@@ -326,19 +372,26 @@ def test_paid_conformance_report_lists_cuda_and_shutdown_timer_failures_and_cont
 
 @pytest.mark.server
 def test_conformance_check_does_not_mistake_a_wrongly_empty_machine_list_for_a_working_shutdown_timer(
-    project,
+    project, patch_program
 ):
+    patch_program(NO_WIND_DOWN + TIME_OUT_ON_REQUEST)
     project.fake.env["CONTAINER_API_KEY"] = "not-its-key"
-    with started(project, "1", "--timeout=12s", *only("the_timer_destroys_its_machine")) as process:
-        until(lambda: "destroy" in dict(project.fake.requests), "its timer is refused")
+    with started(project, "1", *only("the_timer_destroys_its_machine")) as process:
+        await_failed_shutdown(project.fake, 0)
         project.fake.outage = "empty"
+        (project.folder / "time-out").touch()
         said = process.communicate(timeout=DEADLINE_S)[0]
 
     assert "broken   the_timer_destroys_its_machine" in said, said
+    assert "still exists after its deadline" in said
 
 
 @pytest.mark.server
-def test_ctrl_c_in_paid_conformance_destroys_a_stopped_machine_and_writes_the_report(project):
+def test_ctrl_c_in_paid_conformance_destroys_a_stopped_machine_and_writes_the_report(
+    project, patch_program
+):
+    patch_program(NO_WIND_DOWN)
+
     def is_stopped():
         project.fake.gpus_taken |= project.fake.rentals.keys()
         return any(one.status == "scheduling" for one in project.fake.existing())
