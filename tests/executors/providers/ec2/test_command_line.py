@@ -184,28 +184,44 @@ def test_ec2_setup_has_automatic_apt_upgrades_disabled_and_apt_waits_for_its_loc
     assert 'APT::Periodic::Enable "0"' in project.said()
 
 
-def test_a_service_on_a_preempted_spot_instance_restarts_on_a_new_instance(project):
-    cloud = project.cloud
-    project.write(f"unattended = '5m'\n{SERVICE}\nspot = true")
+def start_spot_service(project):
+    """Start a service, and return the spot instance on which it runs."""
+    project.write(f"unattended = '1h'\n{SERVICE}\nspot = true")
     project.up()
     project.until(lambda: "| started" in project.said(), "the node runs")
-    [first] = cloud.billing()
+    [instance] = project.cloud.billing()
+    return instance
+
+
+def test_an_ec2_instance_receives_no_aws_credentials_or_private_key(project):
+    instance = start_spot_service(project)
+
     places = "~root/.aws /home /tmp /run /var/lib /var/log /etc/rack /proc/[0-9]*/environ"
     for secret in (KEY_ID, SECRET, "OPENSSH PRIVATE KEY"):
-        assert first.box.run(f"grep -rls '{secret}' {places}", check=False) == ""
-        assert secret not in str(first.user_data)
+        assert instance.box.run(f"grep -rls '{secret}' {places}", check=False) == ""
+        assert secret not in str(instance.user_data)
+
+
+def test_a_service_on_a_preempted_spot_instance_restarts_on_a_new_instance(project):
+    cloud, first = project.cloud, start_spot_service(project)
 
     cloud.preempt(first.id)
 
     project.until(lambda: project.said().count("| started") == 2, "it runs again")
     assert "it was preempted" in project.said()
+    assert project.run("down")[0] == 0
+    assert len(cloud.instances) == 2 and not cloud.billing()
 
+
+def test_down_command_terminates_instances_after_the_aws_region_and_profile_change(project):
+    start_spot_service(project)
     project.kill()
     os.environ |= {"AWS_REGION": "eu-west-1", "AWS_DEFAULT_REGION": "eu-west-1", "AWS_PROFILE": "x"}
+
     code, said = project.run("down")
 
     assert code == 0, said
-    assert len(cloud.instances) == 2 and not cloud.billing()
+    assert len(project.cloud.instances) == 1 and not project.cloud.billing()
 
 
 def test_abandoned_ec2_instances_terminate_themselves_even_after_a_reboot(project):

@@ -84,9 +84,9 @@ def test_a_slurm_job_receives_its_code_and_gpus_and_its_outputs_are_downloaded_t
 
 
 @pytest.mark.server
-def test_a_slurm_service_survives_a_reconciler_restart_and_supports_logs_and_exec(project, slurm):
+def test_a_slurm_service_keeps_its_processes_and_logs_across_a_reconciler_restart(project, slurm):
     project.write(f"count = 2\n{SERVICE}")
-    project.run("up", "-d", CUDA_VISIBLE_DEVICES="7")
+    project.run("up", "-d")
     project.until_ready()
     jobs, pids = slurm.jobs(), project.sleepers()
 
@@ -94,23 +94,26 @@ def test_a_slurm_service_survives_a_reconciler_restart_and_supports_logs_and_exe
     project.kill()
     slurm.until(lambda: "cluster-rec" not in slurm.admin("squeue", "--steps"))
     project.run("up", "-d")
-    nodes = project.until_ready()
+    project.until_ready()
 
     assert (slurm.jobs(), project.sleepers()) == (jobs, pids)
     assert len(pids) == 2
     assert f"pid {pids[0]}" in project.run("logs")
-    project.run(
-        "exec",
-        "w-0",
-        "--",
-        "sh",
-        "-c",
-        'printf "$SLURM_JOB_ID/$CUDA_VISIBLE_DEVICES/"; cat',
-        stdin=b"\r\n\0\xff",
-    )
-    assert project.printed == nodes[0]["machine"].encode() + b"//\r\n\0\xff"
     project.run("down")
     assert (slurm.jobs(), project.sleepers()) == ({}, [])
+
+
+@pytest.mark.server
+def test_exec_command_runs_in_the_slurm_jobs_environment_and_passes_binary_input(project):
+    project.write(SERVICE)
+    project.run("up", "-d", CUDA_VISIBLE_DEVICES="7")
+    [node] = project.until_ready()
+    script = 'printf "$SLURM_JOB_ID/$CUDA_VISIBLE_DEVICES/"; cat'
+
+    project.run("exec", "w-0", "--", "sh", "-c", script, stdin=b"\r\n\0\xff")
+
+    assert project.printed == node["machine"].encode() + b"//\r\n\0\xff"
+    project.run("down")
 
 
 @pytest.mark.server
