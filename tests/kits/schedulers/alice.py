@@ -11,10 +11,14 @@ from pathlib import Path
 from tests.kits.docker.engines import children
 from tests.kits.schedulers.box import HOME, INSIDE, PATH, UID, USER
 from tests.kits.schedulers.kubernetes_cluster import BIN, IMAGE, Kubernetes
+from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.schedulers.slurm_cluster import CONFIG, Slurm
 
 CLUSTERS = {"slurm": Slurm, "kubernetes": Kubernetes}
 PROGRAM = Path(sys.executable).with_name("cluster-reconciler")
+_STEPPED_TIME = """import os, time
+time.monotonic = lambda real=time.monotonic: real() + os.path.getsize("{folder}/offset")
+"""
 
 
 class Alice(ExitStack):
@@ -35,10 +39,27 @@ class Alice(ExitStack):
             f"KUBECONFIG={INSIDE}/{USER}.json",
         ]  # fmt: skip
 
-    def write(self, text):
-        """Groups name the provider `cluster`."""
+    def write(self, text, provider=""):
+        """Groups name the provider `cluster`, whose further keys are in `provider`."""
         table = "kind = 'slurm'" if self.is_slurm else f"kind = 'kubernetes'\nimage = '{IMAGE}'"
-        (self.folder / "cluster.toml").write_text(f"{text}\n[providers.cluster]\n{table}\n")
+        (self.folder / "cluster.toml").write_text(
+            f"{text}\n[providers.cluster]\n{table}\n{provider}"
+        )
+
+    def stepped_clock(self):
+        """Return a clock for her machines and commands, and the provider's keys that select it.
+
+        Advance the clock only while the reconciler is frozen or dead.
+        """
+        clock = MachineClock(self.cluster)
+        (self.own_programs / "sitecustomize.py").write_text(
+            _STEPPED_TIME.format(folder=clock.folder)
+        )
+        self.words.append(f"PYTHONPATH={HOME}/bin")
+        if self.is_slurm:
+            return clock, clock.setting
+        (self.folder / "pod.yaml").write_text(json.dumps({"spec": clock.pod_spec()}))
+        return clock, f"{clock.setting}\npod_template = 'pod.yaml'"
 
     def run(self, *words, code=0):
         done = subprocess.run(

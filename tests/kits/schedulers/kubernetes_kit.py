@@ -44,9 +44,7 @@ class Project:
         The arguments are added to the pod template.
         """
         clock = MachineClock(self.cluster)
-        node = {"name": "node", "volumeMounts": [{"name": "clock", "mountPath": clock.folder}]}
-        volume = {"name": "clock", "hostPath": {"path": clock.folder}}
-        template = self.template(containers=[node, *containers], volumes=[volume], **spec)
+        template = self.template(**clock.pod_spec(containers), **spec)
         return clock, f"{clock.setting}\n{template}"
 
     @contextmanager

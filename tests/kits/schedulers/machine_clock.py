@@ -23,3 +23,9 @@ class MachineClock(KeeperClock):
         )
         (folder / "python").chmod(0o755)
         self.folder, self.setting = inside, f"python = '{inside}/python'"
+
+    def pod_spec(self, containers=()):
+        """Return the part of a pod template that mounts this clock, with further `containers`."""
+        node = {"name": "node", "volumeMounts": [{"name": "clock", "mountPath": self.folder}]}
+        volume = {"name": "clock", "hostPath": {"path": self.folder}}
+        return {"containers": [node, *containers], "volumes": [volume]}
