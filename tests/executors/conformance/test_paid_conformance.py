@@ -314,18 +314,28 @@ def test_paid_conformance_checks_on_vast_verify_cuda_and_that_machines_destroy_a
 
 
 @pytest.mark.proof
+@pytest.mark.parametrize(
+    ("law", "result", "finding"),
+    [
+        ("a_new_machine_accepts_a_login", "held", "has checked the host key"),
+        ("the_command_sees_its_gpus", "skipped", "the group has no `gpu`"),
+        ("the_timer_destroys_its_machine", "held", "it was gone"),
+        (STOPS_A_MACHINE, "held", "gave its result after a start"),
+    ],
+    ids=["login", "gpus", "destroy", "stop"],
+)
 def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_timer(
-    tmp_path, patch_program
+    tmp_path, patch_program, law, result, finding
 ):
     patch_program(NO_WIND_DOWN)
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
 
-        code, said = project.run(*KIT, "1", *only(*ACCOUNT_LAWS))
+        code, said = project.run(*KIT, "1", *only(law))
 
-        assert code == 0 and "3 held, 1 skipped" in said, said
-        assert "has checked the host key" in said and "the group has no `gpu`" in said
-        assert project.cloud.calls["StartInstances"] and not project.cloud.billing()
+        assert code == 0 and f"1 {result}" in said and finding in said, said
+        assert bool(project.cloud.calls["StartInstances"]) == (law == STOPS_A_MACHINE)
+        assert not project.cloud.billing()
 
 
 @pytest.mark.proof
