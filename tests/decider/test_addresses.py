@@ -68,7 +68,7 @@ def test_an_address_variable_is_set_to_the_host_of_the_referenced_node(facts, ho
 
 
 @pytest.mark.parametrize("node", [NEW, LEASED])
-def test_a_node_waits_until_its_address_dependency_is_ready_and_up_to_date(node):
+def test_a_node_that_needs_a_servers_address_waits_until_the_server_is_ready_and_up_to_date(node):
     old = changed(READY, desired=replace(READY.record.desired, boot=m.BootSpec(args=("old",))))
     assert action(DOWN, node) is action(old, node) is None
     assert action(READY, node) is not None
@@ -91,7 +91,7 @@ def test_a_cluster_is_not_converged_while_a_node_still_uses_the_old_address_of_a
     d.check_converged(observed, DESIRED)
 
 
-def test_a_lost_worker_is_exempt_from_the_repair_limit_while_the_node_whose_address_it_uses_is_down():
+def test_a_lost_worker_bypasses_the_limit_on_concurrent_repairs_while_its_server_is_down():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
     assert gate_of(action(READY, lost), lost, lost.record.desired) == ("w", None)
     assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
@@ -116,7 +116,7 @@ def test_moving_a_node_does_not_restart_a_dependent_node_that_was_never_given_it
     assert action(MOVED, node) is None
 
 
-def test_a_node_due_for_restart_is_still_given_other_nodes_addresses_when_a_new_reconciler_connects():
+def test_reconnecting_to_a_node_that_is_due_for_restart_passes_it_its_dependencies_addresses():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

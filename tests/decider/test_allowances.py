@@ -79,7 +79,7 @@ def test_the_status_says_what_a_starting_node_waits_for_and_until_when(boot, rep
     assert wait_of(cluster) == (what, at(7 + until))
 
 
-def test_a_maximal_join_timeout_does_not_overflow():
+def test_the_startup_deadline_does_not_overflow_with_the_largest_possible_join_timeout():
     cluster = cluster_of(retry=RetryPolicy(join_timeout=timedelta.max), **READY)
 
     seen(cluster, STARTING)

@@ -54,7 +54,7 @@ def test_estimated_spend_follows_the_hourly_rates_that_a_machine_reports():
     assert world.status("g-0").price == 2.0
 
 
-def test_a_machine_whose_creation_timed_out_counts_against_the_budget_until_proven_not_to_exist():
+def test_a_possibly_created_machine_counts_against_the_budget_until_it_is_confirmed_absent():
     def given(script):
         script.create("g-0").fail(TimeoutError(), times=1)
 
@@ -153,7 +153,7 @@ def test_two_gangs_that_exceed_the_hourly_budget_run_one_after_the_other():
     assert not world.running.keys() & set(first)
 
 
-def test_a_higher_max_price_restarts_nothing():
+def test_raising_the_max_price_setting_does_not_restart_a_running_service():
     def priced(most):
         return service(shape=msg.DesiredNodeShape(options={"max_price": most}))
 
@@ -167,7 +167,7 @@ def test_a_higher_max_price_restarts_nothing():
 # -- pace and queues ------------------------------------------------------------------------------
 
 
-def test_machines_are_created_at_the_pace_of_the_providers_rate_limit_without_counting_as_retries():
+def test_waiting_for_the_providers_rate_limit_to_create_a_machine_does_not_count_as_a_retry():
     world = Rented(group("g", 10), pace=timedelta(seconds=4.5))
 
     world.run(14)
@@ -262,7 +262,7 @@ def test_a_machine_whose_disk_can_keep_its_unfetched_outputs_is_not_destroyed_wh
 
 
 @pytest.mark.parametrize(("fetch_s", "more_s"), [(1200, 1200), (10**6, 2.5 * 3600)])
-def test_a_longer_estimated_output_download_makes_a_run_stop_earlier_before_its_budget_runs_out(
+def test_a_run_with_a_budget_stops_earlier_when_fetching_its_outputs_is_expected_to_take_longer(
     fetch_s, more_s
 ):
     world = Rented(job(outputs=("model.pt",)), budget=Budget(total=10))
@@ -301,7 +301,7 @@ def test_a_reconciler_waking_from_sleep_waits_for_actual_costs_before_declaring_
     assert (world.status().spend.is_spent, "g-1" in world.running) == (is_spent, not is_spent)
 
 
-def test_a_machine_with_uncertain_cost_does_not_let_other_machines_exceed_the_budget():
+def test_the_budget_is_enforced_for_other_machines_while_one_machines_cost_is_uncertain():
     assert after_a_weekend("frozen", group("other", 1)).status().spend.is_spent
 
 
@@ -527,7 +527,7 @@ def test_the_price_limit_for_a_machine_is_its_share_of_the_remaining_budget(budg
     assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
 
 
-def test_a_total_budget_sets_no_hourly_price_limit_for_a_machine_without_a_shutdown_timer():
+def test_a_machine_with_no_shutdown_timer_has_no_price_cap_derived_from_the_total_budget():
     rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
     run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
 

@@ -88,7 +88,7 @@ def test_scaling_down_and_draining_do_not_wait_for_a_stalled_update():
 
 
 @pytest.mark.parametrize("count", [3, 5])
-def test_a_rolling_update_begins_with_the_node_whose_address_the_group_uses(count):
+def test_a_rolling_update_first_replaces_the_node_that_the_rest_of_its_group_depends_on(count):
     world = running(group(names="w-2"))
     world.provider.host = "b"
 
@@ -158,7 +158,7 @@ def test_stop_and_restart_requests_are_dropped_when_their_node_is_removed():
     assert (world.cluster.desired.stopped, world.cluster.desired.restarts) == ((), {})
 
 
-def test_a_stalled_group_restart_names_the_stopped_node_whose_address_the_group_needs():
+def test_a_group_restart_blocked_by_a_stopped_dependency_reports_which_node_is_stopped():
     world = running(group(name="s", count=1), group(names="s-0"))
 
     world.order("stop", "s-0")
@@ -190,7 +190,7 @@ def test_an_invalid_restart_request_is_refused_and_restarts_no_node(names, why):
     assert world.each("restarts") == [0, 0, 0]
 
 
-def test_updates_stops_and_restarts_replay_to_the_same_state(tmp_path):
+def test_a_trace_containing_an_update_a_stop_and_a_restart_replays_to_the_same_state(tmp_path):
     world = World(group())
     writer = trace_world(world, tmp_path / "trace", NO_JITTER)
     world.settle()
@@ -227,7 +227,7 @@ def test_an_outdated_running_node_is_reattached_before_a_rolling_update_replaces
     assert [(action.node, type(action)) for action in plan.actions] == [("w-1", step)]
 
 
-def test_an_unlisted_machine_is_looked_up_while_its_node_waits_for_a_rolling_update():
+def test_a_pending_rolling_update_does_not_delay_looking_up_a_possibly_missing_machine():
     world = running(group())
     world.change(group(2))
 

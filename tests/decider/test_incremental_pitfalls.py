@@ -106,7 +106,7 @@ def test_the_incremental_planner_repeats_its_plan_if_the_plan_was_not_carried_ou
     assert life.plan(1) == first
 
 
-def test_replanning_gives_new_and_restarted_nodes_the_next_free_attempt_ids_instead_of_cached_ids():
+def test_the_incremental_planner_does_not_reuse_attempt_ids_from_its_cached_plan():
     life = Life(named(destroyed(), 1), count=2, next_attempt=5)
     insert, restart = life.plan().actions
     assert (insert.attempt, restart.new_attempt) == (5, 6)
@@ -120,7 +120,7 @@ def test_replanning_gives_new_and_restarted_nodes_the_next_free_attempt_ids_inst
 # -- shapes ---------------------------------------------------------------------------------------
 
 
-def test_a_new_generation_does_not_replan_nodes_with_unchanged_specs(monkeypatch):
+def test_a_configuration_update_does_not_replan_nodes_whose_specs_are_unchanged(monkeypatch):
     life = Life(*many(creating(), 100), next_attempt=101)
     life.plan()
 
@@ -266,7 +266,7 @@ def test_a_changed_in_flight_limit_applies_to_the_next_plan():
     assert plans == [["g-1", "g-2"], ["g-1"], []]
 
 
-def test_a_nodes_machine_is_destroyed_directly_if_the_call_to_cancel_its_startup_is_queued_past_its_deadline():
+def test_cleanup_skips_to_destroying_the_machine_if_a_queued_cancel_call_misses_its_deadline():
     first = but(deleting(bootstrapping()), cancel_deadline=at(900))
     second = but(first, cancel_deadline=at(60), cancel_failures=1, next_operation_sequence=9)
     life = Life(named(first, 0), named(second, 1), count=0, in_flight=1, next_attempt=3)

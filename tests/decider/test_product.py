@@ -65,7 +65,7 @@ def test_each_node_state_combination_matches_the_expected_decision_table_row():
 
 
 @pytest.mark.parametrize("restart", [None, 99, 100, 101])
-def test_a_destroyed_node_is_removed_if_unwanted_and_otherwise_restarted_once_its_backoff_ends(
+def test_a_destroyed_node_restarts_after_its_backoff_unless_it_is_no_longer_configured(
     restart,
 ):
     node = but(w.destroyed(), consecutive_failures=1, restart_at=restart and at(restart))

@@ -115,7 +115,7 @@ def test_exhausted_attempt_ids_block_new_attempts_but_not_deletions():
     assert not reconcile(state, shape(), T0).allocator_exhausted
 
 
-def test_the_next_reconcile_pass_is_due_at_the_earliest_node_deadline_and_none_is_due_once_converged():
+def test_the_next_reconcile_pass_is_scheduled_for_the_earliest_node_deadline_if_there_is_one():
     backing_off = w.answered(creating(), w.failed())
 
     assert plan_for(creating(), backing_off, w.bootstrapping(), ready()).requeue_at == at(1)

@@ -85,7 +85,7 @@ def _identity(node):
     ],
     ids=["cleanup fails", "cleanup takes long", "create fails", "start fails"],
 )
-def test_a_failure_while_replacing_a_lost_node_lets_the_replacement_of_the_next_lost_node_begin(
+def test_a_failed_repair_of_one_lost_node_does_not_block_the_repair_of_the_next(
     node, answer, seconds
 ):
     life = of_three(node)
@@ -96,7 +96,7 @@ def test_a_failure_while_replacing_a_lost_node_lets_the_replacement_of_the_next_
     assert "g-1" in begun(life.plan(seconds))
 
 
-def test_an_unconfirmed_destroy_of_a_lost_node_blocks_the_next_nodes_replacement_for_the_first_minute():
+def test_the_next_repair_keeps_waiting_during_the_first_minute_of_destroying_a_lost_machine():
     still_there = answered(dispatched(REPAIRED), m.LeaseDestroyed(confirmed=False), at(59))
 
     assert begun(of_three(still_there).plan(59)) == []
@@ -116,7 +116,7 @@ def test_the_limit_on_replacing_lost_nodes_does_not_apply_to_updates_removals_or
     assert len(begun(life.plan())) == 6
 
 
-def test_a_changed_repair_share_applies_at_once_and_replaces_no_healthy_node():
+def test_raising_the_limit_on_concurrent_repairs_immediately_replaces_only_the_lost_nodes():
     life = Life(*many(LOST, 3), named(w.ready(), 3), next_attempt=5)
     life.dispatch(life.plan())
     assert begun(life.plan()) == []
@@ -126,7 +126,7 @@ def test_a_changed_repair_share_applies_at_once_and_replaces_no_healthy_node():
     assert begun(life.plan()) == ["g-1", "g-2"]
 
 
-def test_the_operation_of_a_node_that_waits_for_its_repair_still_times_out():
+def test_a_pending_provider_call_still_times_out_while_its_lost_node_waits_to_be_replaced():
     overtaken = w.fold(w.handing_over(), w.CLOSED)  # ready, but its hand-over is pending
     life = Life(named(REPAIRED, 0), named(lost(overtaken), 1), next_attempt=3)
     life.dispatch(life.plan())
@@ -175,7 +175,7 @@ def test_a_new_node_delayed_by_the_provider_call_limit_is_not_reported_as_awaiti
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_a_group_is_no_longer_reported_as_waiting_once_all_its_lost_nodes_may_be_replaced_at_once():
+def test_a_group_stops_waiting_for_repair_once_the_limit_on_concurrent_repairs_is_lifted():
     life = of_three(REPAIRED)
     life.plan()
 

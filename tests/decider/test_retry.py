@@ -48,7 +48,7 @@ def test_backoff_without_jitter_doubles_up_to_max_delay():
 
 
 @pytest.mark.parametrize("initial", [timedelta(microseconds=1), timedelta.max])
-def test_backoff_reaches_a_maximal_max_delay_without_overflow(initial):
+def test_backoff_does_not_overflow_when_max_delay_is_the_largest_possible_duration(initial):
     policy = RetryPolicy(initial_delay=initial, max_delay=timedelta.max, jitter=0.0)
 
     assert wait(policy, 1000) == wait(policy, 10**9) == timedelta.max

@@ -131,7 +131,7 @@ def test_a_node_that_matches_no_decision_table_row_raises_an_error_naming_it(mon
         row_of(w.reachable(), SPEC, at(0))
 
 
-def test_a_machine_created_while_its_node_is_deleted_is_destroyed_with_the_handle_the_create_returned():
+def test_a_machine_whose_creation_finishes_during_its_nodes_deletion_is_destroyed():
     handle = m.DestroyHandle(w.MEMORY, "handle-9")
 
     node = answered(deleting(creating()), m.LeaseCreated(replace(w.LEASE, destroy_handle=handle)))

@@ -112,7 +112,7 @@ def test_a_node_stops_last_in_its_group_if_the_other_members_use_its_address():
     assert stops(world) == {"head-1": 0, "head-0": 3}
 
 
-def test_no_gang_member_stops_until_a_worker_that_uses_one_members_address_has_stopped():
+def test_a_whole_gang_waits_to_stop_until_a_worker_that_depends_on_any_member_has_stopped():
     world = World(service("head", 2, together=True), plain("w", env=HEAD))
     takes(world, 3, "w-0", "head-1")
 
@@ -121,7 +121,7 @@ def test_no_gang_member_stops_until_a_worker_that_uses_one_members_address_has_s
     assert stops(world) == {"w-0": 0, "head-0": 3, "head-1": 3}
 
 
-def test_a_gang_that_uses_the_heads_address_stops_together_before_the_head():
+def test_all_members_of_a_gang_stop_at_once_before_the_head_node_that_they_depend_on():
     world = World(plain("head"), gang("w", 2, env=HEAD))
     takes(world, 3, "w-1")
 
@@ -154,7 +154,7 @@ def test_an_unresponsive_worker_delays_stopping_the_head_node_only_until_the_wor
     assert stops(world) == {"w-0": 0, "head-0": 14}
 
 
-def test_a_worker_whose_stop_fails_does_not_delay_the_head():
+def test_a_failure_to_stop_a_worker_does_not_delay_stopping_the_head_node():
     world = World(plain("head"), plain("w", env=HEAD, stop_time=600))
     world.provider.script.destroy("w-0").refuse(times=5)
 

@@ -48,9 +48,7 @@ class Machine:
 
 @pytest.mark.parametrize("restart", ["never", "on-failure"])
 @pytest.mark.parametrize("outputs", [(), MODEL])
-def test_a_job_that_succeeded_before_its_machine_powered_off_is_marked_succeeded_once_the_machine_boots(
-    restart, outputs
-):
+def test_a_jobs_success_is_recovered_when_its_powered_off_machine_boots_again(restart, outputs):
     world = World(job(restart=restart, outputs=outputs))
     machine = Machine(world)
 
@@ -97,7 +95,9 @@ def test_failed_calls_to_an_unreachable_machine_do_not_lose_the_result_of_a_job_
 
 
 @pytest.mark.parametrize(("outputs", "seconds"), [(MODEL, 400), ((), 300)])
-def test_a_powered_off_machine_that_never_starts_is_destroyed_and_its_job_fails(outputs, seconds):
+def test_a_job_fails_and_its_powered_off_machine_is_destroyed_if_the_machine_never_boots_again(
+    outputs, seconds
+):
     world = World(job(restart="never", outputs=outputs, fetch_timeout=400))
     world.provider.script.fetch("g-0").play(lambda *_: Fetching(), None)
 
@@ -137,7 +137,7 @@ def test_a_drain_does_not_wait_for_a_powered_off_machine_whose_result_is_not_nee
     assert (machine.stops, bool(world.live)) == (1, False)
 
 
-def test_a_job_with_a_known_exit_does_not_wait_for_its_powered_off_machine():
+def test_a_job_whose_exit_code_is_known_finishes_without_waiting_for_its_machine_to_boot_again():
     world = World(job())
     machine = Machine(world)
 
@@ -158,7 +158,7 @@ def keeping(*groups):
 @pytest.mark.parametrize("fault", [MachineOff("it is off"), ProviderError("it is silent")])
 @pytest.mark.parametrize("outputs", [(), MODEL])
 @pytest.mark.parametrize("is_down", [False, True])
-def test_a_machine_that_keeps_its_disk_is_not_destroyed_before_its_result_is_read(
+def test_a_machine_whose_disk_survives_a_power_off_is_kept_until_its_jobs_result_is_read(
     fault, outputs, is_down
 ):
     world = keeping(job(outputs=outputs, fetch_timeout=10))
@@ -177,7 +177,7 @@ def test_a_machine_that_keeps_its_disk_is_not_destroyed_before_its_result_is_rea
     assert is_down or world.states == {"g-0": "succeeded"}
 
 
-def test_the_fetch_timeout_does_not_apply_to_a_machine_that_keeps_its_disk():
+def test_fetching_outputs_never_times_out_on_a_machine_whose_disk_survives_a_power_off():
     world = keeping(job(outputs=MODEL, fetch_timeout=5))
     world.provider.script.fetch("g-0").play(lambda *_: Fetching(), None)
 
@@ -205,7 +205,7 @@ def test_a_job_on_a_powered_off_machine_is_not_reported_as_failed_until_the_mach
 
 
 @pytest.mark.parametrize(("code", "starts"), [(3, 1), (None, 2)])
-def test_a_checkpointed_job_on_a_powered_off_machine_gets_an_extra_retry_only_if_it_was_interrupted(
+def test_a_checkpointed_job_gets_an_extra_retry_only_if_its_machines_power_off_interrupted_it(
     code, starts
 ):
     world = keeping(job(retries=0, outputs=MODEL, checkpoints=MODEL))

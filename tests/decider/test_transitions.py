@@ -149,7 +149,7 @@ def test_a_node_being_deleted_looks_up_the_unknown_outcome_of_a_provider_call_in
     [w.starting(), ready(), w.unsure_create(), w.answered(w.creating(), w.failed())],
     ids=["start pending", "ready", "unknown outcome", "backing off"],
 )
-def test_deleting_a_node_clears_its_backoff_except_after_a_provider_call_with_an_unknown_outcome(
+def test_deleting_a_node_keeps_its_backoff_only_if_a_provider_calls_outcome_is_unknown(
     before,
 ):
     unsure = before.retry.ambiguous_operation is not None
@@ -180,5 +180,5 @@ def test_restarting_a_node_resets_its_state_except_for_its_failure_count_and_las
     assert applied(before, Restart(G0, 1, 2, w.OTHER_SPEC), at(9)) == expected
 
 
-def test_reaping_a_destroyed_node_removes_it_from_the_cluster_state():
+def test_the_reap_action_removes_a_destroyed_nodes_record_from_the_cluster_state():
     assert apply(destroyed(), REAP, at(0), w.POLICY) is None

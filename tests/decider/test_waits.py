@@ -226,7 +226,7 @@ def test_deleting_or_losing_a_starting_node_clears_its_startup_deadline(make):
 # -- two deadlines at once ------------------------------------------------------------------------
 
 
-def test_simultaneous_operation_and_join_timeouts_count_as_a_single_failure():
+def test_a_node_counts_one_failure_when_its_provider_call_and_its_startup_time_out_together():
     node = dispatched(w.joined(), at(480))
 
     for over in (expire(node, at(600), POLICY), answered(node, w.failed("refused"), at(600))):
@@ -235,7 +235,7 @@ def test_simultaneous_operation_and_join_timeouts_count_as_a_single_failure():
         assert over.record.failed_reason.startswith(JOIN_OVER)
 
 
-def test_a_failing_call_to_finish_a_nodes_startup_is_retried_until_the_startup_times_out():
+def test_the_last_provider_call_of_a_nodes_startup_is_retried_until_the_startup_deadline():
     node = answered(w.handing_over(), w.failed("busy"), at(5))
     assert reconcile_node(node, SPEC, at(5.5)).requeue_at == at(6)
 
@@ -249,7 +249,7 @@ def test_a_failing_call_to_finish_a_nodes_startup_is_retried_until_the_startup_t
 
 
 @pytest.mark.parametrize(("begun", "wakes"), [(100, 220), (479, 599), (480, 600), (500, 600)])
-def test_a_node_finishing_its_startup_is_rechecked_as_soon_as_its_provider_call_or_startup_times_out(
+def test_a_joined_node_is_replanned_at_the_earlier_of_its_call_deadline_and_startup_deadline(
     begun, wakes
 ):
     assert reconcile_node(w.joined(), SPEC, at(begun)).requeue_at == at(600)
@@ -264,7 +264,7 @@ def test_a_node_finishing_its_startup_is_rechecked_as_soon_as_its_provider_call_
     [(w.looking_up, ENDPOINT_OVER), (w.starting, NO_JOIN)],
     ids=["look-up", "start"],
 )
-def test_a_node_whose_startup_deadline_passes_during_a_backoff_gets_one_more_provider_call_before_failing(
+def test_a_provider_call_gets_a_last_retry_if_the_startup_deadline_passes_during_its_backoff(
     make, reason
 ):
     node = answered(make(), replace(BUSY, disposition=Disposition.AMBIGUOUS), at(5))

@@ -19,7 +19,7 @@ from tests.kits.decider.decider_walk import POLICY, SHAPES, deadlines, moves, wa
 from tests.kits.decider.decider_words import ENDPOINT, LEASE
 
 
-def test_state_exploration_terminates_and_covers_every_table_row_and_stage():
+def test_exploring_all_reachable_node_states_covers_every_decision_table_row_and_stage():
     found = walk()
 
     assert found.closed
@@ -30,7 +30,7 @@ def test_state_exploration_terminates_and_covers_every_table_row_and_stage():
     assert stages == set(m.NodeStage) - {m.NodeStage.HANDED_OFF}
 
 
-def test_no_transition_mutates_its_source_state():
+def test_computing_a_nodes_next_states_does_not_mutate_its_current_state():
     for place in list(walk().places.values())[::25]:
         before = msgspec.json.encode(place)
         list(moves(place))
@@ -95,7 +95,9 @@ def _good(pending):
 @pytest.mark.parametrize(
     "judgement", ["folding.results.is_live", "folding.failures.is_live", "steps.holds_nothing"]
 )
-def test_state_exploration_catches_bugs_injected_into_the_decider(monkeypatch, judgement):
+def test_exploring_reachable_node_states_catches_bugs_injected_into_the_decider(
+    monkeypatch, judgement
+):
     monkeypatch.setattr(f"cluster_reconciler.decider.{judgement}", lambda _node: True)
 
     with pytest.raises(AssertionError):

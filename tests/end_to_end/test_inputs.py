@@ -129,7 +129,7 @@ def test_the_env_file_is_left_out_of_the_code_copied_for_a_service(user):
     user("down")
 
 
-def test_run_command_symlinks_inputs_into_the_current_folder_and_refuses_a_name_that_is_taken(user):
+def test_run_command_symlinks_inputs_into_the_current_folder_without_replacing_existing_links(user):
     line = "--inputs base.pt --env-file code/.env -- sh -c 'cat d/deep/rows base.pt && echo $MODE'"
 
     shown = user(f"run -q --inputs d=other {line}")
@@ -139,7 +139,7 @@ def test_run_command_symlinks_inputs_into_the_current_folder_and_refuses_a_name_
     assert (user.folder / "d").readlink() == user.folder / "other"
 
 
-def test_a_setup_is_stopped_after_setup_time(user):
+def test_a_job_fails_when_its_setup_command_exceeds_the_setup_time_limit(user):
     assert "setup_time" in user("run --setup 'sleep 300' --setup-time 200ms -- true", 5)
 
 

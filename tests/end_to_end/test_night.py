@@ -143,7 +143,7 @@ def test_an_unattended_job_runs_to_completion_after_its_reconciler_is_killed(
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("docker")])
-def test_a_job_outlasts_a_frozen_reconciler(night, kind):
+def test_a_job_runs_to_completion_while_its_reconciler_is_suspended_by_sigstop(night, kind):
     night.write()
     up = night.up()
 
@@ -195,9 +195,7 @@ def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_h
 
 
 @pytest.mark.parametrize("kind", ["process", *proofs("ssh", "docker")])
-def test_a_running_job_outlives_its_reconciler_once_the_unattended_setting_is_changed_to_finish(
-    night, kind
-):
+def test_a_job_switched_to_unattended_mode_while_running_survives_the_reconcilers_exit(night, kind):
     night.write(top="")
     up = night.up()
     assert not night.info()["finishes_jobs"]
@@ -216,7 +214,7 @@ def test_a_running_job_outlives_its_reconciler_once_the_unattended_setting_is_ch
 
 
 @pytest.mark.parametrize("kind", ["process"])
-def test_removing_the_unattended_finish_setting_makes_a_job_stop_with_its_reconciler(night):
+def test_a_job_switched_out_of_unattended_mode_stops_when_its_reconciler_is_killed(night):
     night.write()
     up = night.up()
 

@@ -67,7 +67,7 @@ def test_a_plug_in_is_chosen_when_the_built_in_provider_of_the_same_name_rejects
     assert notice.is_notice and "providers.lab.queue" in notice.text
 
 
-def test_a_built_in_provider_wins_with_a_notice_over_a_same_named_plug_in_if_both_accept_the_settings(
+def test_a_built_in_provider_is_preferred_to_a_plug_in_of_the_same_name_and_the_user_is_told(
     site,
 ):
     loading = loading_of(on_kind("slurm"))
@@ -80,7 +80,7 @@ def test_a_plug_in_named_docker_never_replaces_the_built_in_docker_provider(site
     assert loading_of(on_kind("docker", 'queue = "long"')).loaded is None
 
 
-def test_a_python_group_accepts_the_settings_of_a_plug_in_that_is_named_like_a_built_in_provider(
+def test_the_group_class_accepts_settings_for_a_plug_in_that_shares_a_built_in_providers_name(
     site,
 ):
     with warnings.catch_warnings(action="ignore"):
@@ -95,13 +95,15 @@ def test_a_provider_entry_has_the_same_provider_type_after_being_stored_and_load
 
 
 @pytest.mark.parametrize("kind", sorted(ONCE_FREE))
-def test_a_stored_plug_in_provider_is_not_replaced_by_a_new_built_in_kind_of_its_name(kind):
+def test_a_saved_run_keeps_its_plug_in_when_a_release_adds_a_built_in_provider_of_that_name(kind):
     stored = ProviderEntry("free").stored() | {"kind": kind}
 
     assert ProviderEntry.restored(ProviderEntry, stored).kind == f"plug-in:{kind}"
 
 
-def test_a_mistyped_key_does_not_switch_a_run_from_the_built_in_kind_to_a_plug_in(site, tmp_path):
+def test_an_unknown_setting_does_not_switch_a_run_from_a_built_in_provider_to_a_plug_in(
+    site, tmp_path
+):
     record = tmp_path / "state/cluster-reconciler/runs/7-abcdef/run.json"
     record.parent.mkdir(parents=True)
     run = {"providers": {"lab": ProviderEntry("slurm").stored()}}
@@ -139,7 +141,7 @@ DB = '[groups.db]\ncommand = "exec sleep 300"\n'
     ],
     ids=["own-key", "both-accept", "no-table", "no-group", "beside-a-reference", "other-prefixes"],
 )
-def test_a_node_started_by_release_b118468_can_be_taken_over_and_stopped(
+def test_a_node_started_by_an_older_release_can_be_taken_over_and_stopped(
     site, tmp_path, text, takes_over
 ):
     if (old := released_build("b118468", tmp_path / "old")) is None:

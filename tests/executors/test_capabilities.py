@@ -42,7 +42,7 @@ def test_capabilities_are_detected_on_a_provider_class_with_slots():
     assert Capabilities.of(provider) == Capabilities(runs=provider, prices="free")
 
 
-def test_prepare_lease_is_detected_without_the_other_renting_methods():
+def test_a_providers_prepare_lease_method_is_detected_even_if_it_has_no_other_rental_methods():
     class Pacing:
         def prepare_lease(self, identity, spec, price_max): ...
 

@@ -34,7 +34,7 @@ def probe(folder):
     return checkpoints.probe(str(folder), f"{folder}/work", PATHS, 1)
 
 
-def test_checkpoint_probe_ignores_logs_and_files_from_before_the_current_start(tmp_path):
+def test_neither_log_files_nor_files_older_than_the_jobs_start_count_as_a_new_checkpoint(tmp_path):
     record_life(tmp_path, time.time() - 60)
     write(tmp_path / "work/ckpt/runs/events.out.tfevents.1", "loss")
     assert not probe(tmp_path)
@@ -76,7 +76,7 @@ def test_a_checkpoint_counts_as_incomplete_if_the_command_ended_during_a_save(
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
-def test_files_written_just_after_a_job_restarts_do_not_make_its_old_partial_checkpoint_count_as_new(
+def test_a_settings_file_written_at_job_startup_does_not_count_as_a_new_checkpoint(
     tmp_path, monkeypatch
 ):
     write(tmp_path / "begun", at=time.time() - 60)
@@ -105,7 +105,7 @@ def test_an_empty_step_folder_marks_the_checkpoint_as_incomplete(tmp_path, name,
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
-def test_checkpoint_copy_aborts_when_holding_deleted_files_would_fill_the_disk(
+def test_a_checkpoint_copy_aborts_if_its_open_deleted_files_leave_no_room_for_the_next_save(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr("resource.setrlimit", lambda *_: None)

@@ -45,7 +45,7 @@ def test_the_code_fingerprint_of_a_folder_is_stable_across_releases(app):
     assert code.tree_in(app)[0] == "7b4c02a42405e89c"
 
 
-def test_delivering_the_tree_of_a_random_folder_reproduces_that_folder(tmp_path):
+def test_copying_a_randomly_generated_code_folder_to_a_node_reproduces_the_folder(tmp_path):
     folder = random_tree(tmp_path / "app", random.Random(1), 20)
     assert described(built(code.tree_in(folder)[1], tmp_path / "node")) == described(folder)
 
@@ -75,7 +75,9 @@ def test_a_snapshot_after_an_edit_stores_only_that_file(app, tmp_path):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux syncs one file system")
-def test_snapshot_sync_calls_do_not_grow_with_the_number_of_files(tmp_path, monkeypatch):
+def test_a_code_snapshot_flushes_the_disk_no_more_often_for_many_files_than_for_one(
+    tmp_path, monkeypatch
+):
     syncs = []
     monkeypatch.setattr(os, "fsync", syncs.append)
     monkeypatch.setattr(synced, "_sync_file_system", lambda fd: syncs.append(fd) or True)

@@ -27,7 +27,9 @@ def run_job(tmp_path, provider, **keys):
 
 
 @pytest.mark.process
-def test_an_output_folder_gets_its_origin_record_before_its_final_rename(tmp_path, monkeypatch):
+def test_an_output_folder_records_which_job_produced_it_before_it_is_moved_into_place(
+    tmp_path, monkeypatch
+):
     rename, seen = os.rename, []
 
     def watched(source, target, **more):
@@ -43,7 +45,7 @@ def test_an_output_folder_gets_its_origin_record_before_its_final_rename(tmp_pat
 
 
 @pytest.mark.process
-def test_outputs_fetched_by_a_custom_provider_get_an_origin_record(tmp_path):
+def test_outputs_fetched_by_a_custom_provider_record_which_command_produced_them(tmp_path):
     class Own(ProcessProvider):
         def fetch_outputs(self, identity, lease, paths, folder):
             os.mkdir(folder)
@@ -71,7 +73,7 @@ def test_a_job_gets_its_inputs_from_the_archive_if_another_run_has_replaced_the_
     assert paths == {"right", "outputs", "outputs/n-0", "outputs/n-0/right"}
 
 
-def test_a_very_long_origin_record_is_still_found_after_its_folder_moves(tmp_path):
+def test_a_moved_output_folder_is_found_by_its_id_even_if_the_id_is_very_long(tmp_path):
     fetched(tmp_path / "n-0", "i" * 100_000, "file")
     (tmp_path / "earlier").mkdir()
 
@@ -81,7 +83,7 @@ def test_a_very_long_origin_record_is_still_found_after_its_folder_moves(tmp_pat
 
 
 @pytest.mark.process
-def test_an_origin_record_stores_the_env_file_path_but_not_its_values(tmp_path):
+def test_the_metadata_of_fetched_outputs_stores_the_env_files_path_but_not_its_values(tmp_path):
     (tmp_path / ".env").write_text("RATE=0.125\n")
 
     node = run_job(tmp_path, ProcessProvider(), env_file=str(tmp_path / ".env"))

@@ -60,7 +60,7 @@ def test_spec_equality_ignores_order_only_for_mounts_and_log_sources(before, aft
     assert (specs[0] == specs[1], specs[0] != specs[1]) == (is_same, not is_same)
 
 
-def test_a_boot_spec_equals_only_another_boot_spec():
+def test_a_boot_spec_is_not_equal_to_a_value_of_another_type():
     assert m.BootSpec() != ()
 
 

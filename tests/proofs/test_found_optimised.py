@@ -16,7 +16,9 @@ PROOFS = {
 
 
 @pytest.mark.parametrize("proof", PROOFS)
-def test_a_proof_refuses_to_run_when_assertions_are_disabled(repository, proof):
+def test_each_verification_tool_refuses_to_run_when_python_assertions_are_disabled(
+    repository, proof
+):
     command = [sys.executable, "-O", "-m", f"tests.proofs.{proof}", *PROOFS[proof]]
     ended = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
 

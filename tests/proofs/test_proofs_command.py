@@ -28,7 +28,7 @@ def test_the_proof_runner_prints_the_output_of_a_failed_proof_and_still_runs_the
 
 
 @pytest.mark.process
-def test_proofs_can_be_selected_by_name_and_listed_in_their_quick_form(proofs, capsys):
+def test_the_proof_runner_accepts_a_proof_name_and_the_quick_and_list_flags(proofs, capsys):
     assert command.main(["two"]) == 0
     assert command.main(["--quick", "--list"]) == 0
     assert capsys.readouterr().out.endswith("passes\n            python -m platform --quick\n")

@@ -79,7 +79,7 @@ def test_an_interrupted_simulation_prints_its_totals_so_far(repository):
     assert running.returncode == 130
 
 
-def test_the_simulations_keep_flag_replays_only_the_listed_actions_and_faults(capsys):
+def test_a_simulation_started_with_the_keep_flag_replays_only_the_listed_actions_and_faults(capsys):
     life = draw(3)
     kept = [move.name for move in life.moves[::2]]
     faults = list(run(life, Mode.SAFETY).fired)[::2]

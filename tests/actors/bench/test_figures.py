@@ -104,7 +104,7 @@ def test_bench_command_profiles_event_handling_only_for_the_largest_requested_no
     assert [line for line in said if "profile" in line] == ["30 nodes: the profile of one event"]
 
 
-def test_a_benchmark_result_still_has_the_legacy_aim_and_met_fields_with_the_value_none():
+def test_a_benchmark_result_keeps_its_obsolete_performance_target_fields_set_to_none():
     found = value_of("full_pass", 10_000, 0.25)
     assert (found.aim, found.aim_is, found.met) == (None, None, None)
 

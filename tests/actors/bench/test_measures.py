@@ -117,7 +117,7 @@ def test_the_repair_benchmark_stays_within_the_requested_repair_rate(ready):
     assert 0 < cost["repairs_share"] <= cost["repairs_share_all"]
 
 
-def test_benchmark_measures_less_time_for_handling_a_median_event_than_for_replacing_a_lost_node(
+def test_the_benchmark_reports_that_a_median_event_takes_less_time_than_replacing_a_lost_node(
     ready,
 ):
     event = event_cost(ready, events=4)
@@ -137,7 +137,9 @@ def test_the_convergence_benchmark_with_actors_gives_a_positive_time():
     assert converge_with_actors(shape_of(3)) > 0
 
 
-def test_benchmark_measures_less_memory_for_the_planner_than_for_the_cluster_state(ready):
+def test_the_memory_benchmark_reports_that_the_planner_uses_less_memory_than_the_cluster_state(
+    ready,
+):
     memory = memory_cost(ready)
 
     assert 0 < memory["memory_planner"] < memory["memory_planner_busy"] < memory["memory_state"]
@@ -246,7 +248,9 @@ def test_the_trace_replay_benchmark_includes_the_time_spent_reading_the_trace_fi
     assert (messages > 10, speed < 1_000) == (True, True)
 
 
-def test_the_pass_benchmark_plans_the_requested_number_of_nodes_per_round(monkeypatch):
+def test_the_reconcile_pass_benchmark_measures_the_requested_number_of_distinct_nodes_per_round(
+    monkeypatch,
+):
     planned, after_loss = [], passes._after_loss
 
     def noted(*of):
@@ -290,7 +294,7 @@ class Pair(Struct):
     right: object
 
 
-def test_size_of_counts_a_shared_object_once():
+def test_the_benchmarks_memory_measurement_counts_a_shared_object_once():
     text = "held by several"
     value = Pair({text: [text]}, (text,))
     sizes = map(sys.getsizeof, (value, value.left, [text], value.right, text))
@@ -299,7 +303,7 @@ def test_size_of_counts_a_shared_object_once():
     assert size_of(text, seen) == 0
 
 
-def test_benchmark_time_per_message_is_computed_from_the_fastest_repetition_of_each_timed_segment():
+def test_benchmark_time_per_message_uses_the_best_time_of_each_segment_across_repetitions():
     runs = [[Stretch(100, 10), Stretch(900, 5)], [Stretch(700, 10), Stretch(50, 5)]]
     assert of_a_message(runs) == (100 + 50) / 15
 

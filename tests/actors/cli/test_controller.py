@@ -96,7 +96,7 @@ def test_gc_command_with_the_forget_flag_removes_the_local_record_of_a_run_on_th
     assert controlled_runs() == [] and not is_kept_elsewhere(7)
 
 
-def test_the_python_api_refuses_to_start_or_connect_to_a_controller_run(file):
+def test_the_python_api_refuses_a_run_that_is_managed_from_a_remote_controller_host(file):
     file.write_text(FAR)
     with pytest.raises(StartFailed, match="only the command line"):
         Cluster.from_file(file)
@@ -186,7 +186,7 @@ def test_streams_sharing_a_controller_connection_do_not_block_each_other_and_fai
 
 
 @pytest.mark.process
-def test_controller_commands_import_no_slow_modules():
+def test_the_cli_module_for_remote_controllers_avoids_slow_imports():
     program = "import sys, cluster_reconciler.actors.cli.controller.commands; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
 

@@ -31,7 +31,9 @@ LATE = (
         (["validate", "shape.yaml"], [*OF_READING_SHAPES, "yaml"]),
     ],
 )
-def test_a_command_imports_only_what_it_needs(tmp_path, monkeypatch, words, expected):
+def test_a_cli_subcommand_imports_only_the_modules_that_it_needs(
+    tmp_path, monkeypatch, words, expected
+):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "shape.toml").write_text(TOML)
     (tmp_path / "shape.yaml").write_text(YAML)
@@ -50,7 +52,7 @@ sys.exit(code or " ".join(name for name in {LATE!r} if name in sys.modules))
 
 @pytest.mark.process
 @pytest.mark.parametrize("words", [["up", "--once", "local.toml"], ["validate", "far.toml"]])
-def test_validate_and_local_up_do_not_import_remote_provider_libraries(
+def test_validating_a_file_or_starting_local_nodes_imports_no_remote_provider_libraries(
     tmp_path, monkeypatch, words
 ):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

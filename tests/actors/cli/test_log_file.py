@@ -68,7 +68,9 @@ def caused():
 
 
 @pytest.mark.parametrize("verbose", [1, 2])
-def test_a_traceback_is_one_line_on_stderr_and_whole_in_the_file(tmp_path, capsys, verbose):
+def test_a_logged_traceback_is_shortened_to_one_line_on_stderr_but_kept_in_full_in_the_log_file(
+    tmp_path, capsys, verbose
+):
     log = tmp_path / "log"
     configure(log, verbose=verbose)
     logger.critical("actor executor-w-0-1 dies\n{}", raised())
@@ -111,7 +113,7 @@ def test_logging_continues_at_the_original_path_after_rotation(tmp_path, way):
     assert log.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_log_whose_folder_is_renamed_goes_on_in_the_old_file(tmp_path):
+def test_logging_continues_in_the_same_file_after_the_log_folder_is_renamed(tmp_path):
     (tmp_path / "logs").mkdir()
     configure(tmp_path / "logs/log")
 

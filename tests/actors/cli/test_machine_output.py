@@ -163,7 +163,9 @@ def assert_documented(lines, kind):
 
 @pytest.mark.process
 @pytest.mark.parametrize(("words", "kind", "code"), [*DOCUMENTS, *STREAMS])
-def test_with_json_stdout_holds_only_objects_of_the_documented_schema(here, words, kind, code):
+def test_commands_with_the_json_flag_print_only_objects_of_the_documented_schema_on_stdout(
+    here, words, kind, code
+):
     told = said([*words.split(), "--json"])
     assert (told.code, told.out[-1], "\x1b" in told.out) == (code, "\n", False), told.err
     documents = told.out.splitlines()

@@ -64,7 +64,7 @@ def test_offers_command_lists_matching_machines_their_cost_and_how_long_the_budg
     assert "leave out traffic" in said.err
 
 
-def test_offers_command_accepts_a_file_group_names_and_a_limit():
+def test_offers_command_lists_offers_only_for_the_named_group_and_up_to_the_given_limit():
     write(a="", b="count = 2")
     Path("cluster.toml").rename("other.toml")
 
@@ -232,7 +232,7 @@ def test_doctor_command_reports_groups_that_exceed_the_hourly_budget(groups, pro
 
 
 @pytest.mark.parametrize("kind", ["Shop", "Silent"])
-def test_doctor_command_refuses_unknown_prices_under_a_budget(kind):
+def test_doctor_command_reports_an_error_if_a_budget_is_set_but_the_provider_gives_no_prices(kind):
     table = f'kind = "tests.kits.cli.selling_plug_in:{kind}"' + ', mood = "unpriced"' * (
         kind == "Shop"
     )

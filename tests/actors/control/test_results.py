@@ -177,7 +177,7 @@ def test_results_table_puts_user_selected_columns_between_the_state_column_and_t
 
 
 @pytest.mark.process
-def test_the_results_command_suggested_after_a_matrix_run_accepts_flags_to_average_and_sort_the_rows(
+def test_results_command_averages_and_sorts_the_rows_of_a_matrix_run(
     user,
 ):
     Path("code").mkdir()

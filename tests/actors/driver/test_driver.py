@@ -173,7 +173,7 @@ def test_the_driver_replies_to_each_type_of_request_with_its_result_or_an_error(
     ]
 
 
-def test_mounts_in_another_order_replace_no_node_and_change_no_stored_spec():
+def test_reordering_a_groups_mounts_leaves_its_existing_node_unchanged():
     # given a ready node with two mounts
     def wanted(generation, *mounts, count=1):
         boot = m.BootSpec(mounts=tuple(m.ProviderMount(path, path) for path in mounts))
@@ -202,7 +202,7 @@ def test_the_driver_does_not_apply_a_cancelled_request():
     assert c.desired == shape()
 
 
-def test_the_driver_honours_its_options_for_allowed_providers_and_for_plan_checking():
+def test_the_driver_applies_its_providers_and_check_plans_constructor_arguments():
     compared = []
     for options in ({}, {"providers": ["memory"], "check_plans": True}):
         driver = Driver(shape(), d.RetryPolicy(), **options)
@@ -223,7 +223,7 @@ def test_the_driver_recovers_from_a_lost_request_to_reconcile_at_the_second_peri
     assert (dispatched, c._driver.planning.compared) == ([0, 1], 1)
 
 
-def test_a_plan_to_add_nodes_is_applied_only_up_to_the_first_node_with_a_wrong_attempt_id(
+def test_the_driver_stops_applying_a_plan_at_the_first_new_node_with_an_unexpected_attempt_id(
     monkeypatch,
 ):
     def crossed(state, desired, now):
@@ -245,7 +245,7 @@ def test_a_plan_to_add_nodes_is_applied_only_up_to_the_first_node_with_a_wrong_a
 
 
 @pytest.mark.parametrize(("busy_s", "due_s"), [(5, 5), (500, 120)])
-def test_the_driver_wakes_at_the_earliest_deadline_of_its_plan_and_its_new_operations(
+def test_the_driver_schedules_its_wake_up_for_the_earliest_retry_or_provider_call_deadline(
     busy_s, due_s
 ):
     c = Stepped(shape(group(count=2)))

@@ -71,7 +71,7 @@ def test_a_timed_out_provider_call_that_never_began_is_recorded_as_definitely_no
 JOIN_IN_60_S = RetryPolicy(jitter=0.0, join_timeout=timedelta(seconds=60))
 
 
-def test_a_join_timeout_does_not_expire_an_operation_before_its_own_deadline():
+def test_a_nodes_join_timeout_does_not_cut_short_a_provider_call_that_has_a_later_deadline():
     executor = Withdrawing()
     c = Stepped(retry=JOIN_IN_60_S, executor=executor)
     c.bootstrapping()

@@ -53,7 +53,7 @@ def test_a_node_that_waits_for_its_next_try_delays_no_other_node():
     assert (start.node, c.requeue_at) == ("g-1", at(5))
 
 
-def test_a_deleted_node_is_cancelled_then_destroyed_then_gone():
+def test_deleting_a_starting_node_cancels_its_startup_before_destroying_its_machine():
     # given a cancel that is refused once
     c = Stepped(retry=waits(4))
     c.bootstrapping()
@@ -92,7 +92,7 @@ def test_a_startup_failure_of_a_node_already_being_replaced_causes_no_backoff():
     assert (create.operation, c.node().retry.consecutive_failures) == (op(2, 1), 0)
 
 
-def test_a_failed_attempt_ignores_later_reports_from_its_session():
+def test_the_driver_ignores_further_startup_reports_from_a_node_whose_startup_has_failed():
     c = Stepped()
     c.bootstrapping()
     c.seen(m.BootstrapFailed(SESSION, "exit code 3"))
@@ -153,7 +153,7 @@ def test_status_says_that_a_node_awaits_a_lookup_when_its_machine_is_missing_fro
     ]
 
 
-def test_the_status_says_which_lost_nodes_wait_for_the_repair_of_others():
+def test_status_shows_which_lost_nodes_are_queued_behind_the_restarts_of_other_nodes():
     # given six ready nodes
     world = World(6)
     world.settle()
@@ -185,9 +185,7 @@ def test_the_status_says_which_lost_nodes_wait_for_the_repair_of_others():
     ],
     ids=["machine", "session", "failure"],
 )
-def test_a_provider_result_for_an_earlier_attempt_is_refused_with_an_event_naming_what_the_call_created(
-    result, made
-):
+def test_a_late_provider_result_for_a_nodes_earlier_attempt_is_refused_as_stale(result, made):
     c = Stepped()
     [create] = c.drive()
     assert c.seen(m.NodeLost("gone")) == []

@@ -116,9 +116,7 @@ ROWS = [
 
 
 @pytest.mark.parametrize(("fault", "proof"), ROWS)
-def test_the_proofs_catch_each_injected_bug_that_leaves_the_planners_cache_stale(
-    fault, proof, monkeypatch
-):
+def test_the_checks_for_stale_planner_caches_catch_each_injected_bug(fault, proof, monkeypatch):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
     with pytest.raises(Exception) as caught:
         proof()
@@ -127,7 +125,7 @@ def test_the_proofs_catch_each_injected_bug_that_leaves_the_planners_cache_stale
 
 @pytest.mark.proof
 @pytest.mark.parametrize("proof", [traces, states])
-def test_the_proofs_that_look_for_stale_planner_caches_pass_when_no_bug_is_injected(proof):
+def test_the_checks_for_stale_planner_caches_pass_when_no_bug_is_injected(proof):
     proof()  # The other proofs have tests of their own.
 
 

@@ -51,7 +51,7 @@ def test_dependent_nodes_keep_running_when_a_node_restarts_at_the_same_address()
     assert workers(world) == ("running", None, 0, False, "a")
 
 
-def test_an_address_change_restarts_dependent_nodes_and_the_trace_replays(tmp_path):
+def test_a_change_of_a_nodes_address_restarts_the_nodes_that_use_the_address(tmp_path):
     world = world_of(group("token"), group("w", 3, S="token-0", API_KEY="token-0"))
     writer = trace_world(world, tmp_path / "trace", NO_JITTER)
     world.settle()
@@ -67,7 +67,7 @@ def test_an_address_change_restarts_dependent_nodes_and_the_trace_replays(tmp_pa
     assert proved(tmp_path / "trace").state == world.cluster.state
 
 
-def test_a_node_is_replaced_if_an_address_it_uses_changes_while_the_outcome_of_its_start_call_is_unknown():
+def test_a_node_that_may_have_started_with_another_nodes_outdated_address_is_replaced():
     world = world_of(group("s"), group("w", S="s-0"))
     world.provider.script.start(node="w-0").lose_reply()
     world.settle()
@@ -77,7 +77,7 @@ def test_a_node_is_replaced_if_an_address_it_uses_changes_while_the_outcome_of_i
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_a_lost_node_does_not_queue_for_replacement_when_the_rest_of_its_group_needs_its_address():
+def test_a_lost_node_skips_the_replacement_queue_when_the_rest_of_its_group_needs_its_address():
     # Given w-1 with the only place for repairs
     world = world_of(group("w", 3, S="w-0"))
     world.settle()

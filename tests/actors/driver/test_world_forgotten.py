@@ -21,7 +21,7 @@ def test_a_simulated_cluster_is_garbage_collected_after_it_is_closed():
     assert [part() for part in parts] == [None] * 3
 
 
-def test_a_struct_that_may_refer_to_a_cluster_is_tracked_by_the_garbage_collector(repository):
+def test_no_struct_that_can_hold_arbitrary_objects_opts_out_of_garbage_collection(repository):
     hidden = [
         f"{path.relative_to(repository)}: {node.name}"
         for package in ("actors", "decider", "executors", "messages")

@@ -46,7 +46,7 @@ def test_a_node_that_cannot_be_destroyed_does_not_block_the_others():
 
 
 @pytest.mark.parametrize("limit", [64, 3])
-def test_destroys_that_hang_do_not_delay_new_nodes(limit):
+def test_hanging_calls_to_destroy_machines_do_not_delay_the_start_of_new_nodes(limit):
     def wanted(a, b, generation):
         limits = {"memory": ProviderLimits(in_flight=limit)}
         return ClusterShape(7, generation, (group("a", a), group("b", b)), limits)

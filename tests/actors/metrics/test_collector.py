@@ -72,7 +72,7 @@ def test_restart_and_failure_counters_do_not_decrease_when_a_node_is_removed(kee
     assert (page("node_restarts_total"), page("node_failures_total")) == (2, 1)
 
 
-def test_metrics_drop_the_series_of_long_removed_groups():
+def test_metrics_eventually_stop_reporting_groups_that_were_removed():
     with started(shape=shape(group("first"))) as cluster:
         cluster.restart("first")
         all_running(cluster, restarts=1)
@@ -243,7 +243,7 @@ def test_node_count_metrics_stay_cached_for_a_duration_proportional_to_their_cpu
         assert collected(collector).states("g") == {"running": 2}
 
 
-def test_a_collector_serves_sync_and_async_clusters_and_drops_closed_clusters():
+def test_the_metrics_collector_reports_on_sync_and_async_clusters_only_until_they_close():
     async def host():
         two = shape(group(count=2, run=8), run=8)
         async with AsyncCluster.start(two, providers=[MemoryProvider()]) as second:

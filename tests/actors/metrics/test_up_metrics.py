@@ -110,7 +110,7 @@ def test_a_busy_metrics_port_exits_2_before_anything_is_rented(project, taken, c
 
 
 @pytest.mark.parametrize("mode", [[], ["-d"]])
-def test_up_with_the_metrics_flag_exits_2_for_an_invalid_address_or_a_missing_extra(
+def test_the_metrics_flag_exits_2_if_its_address_is_invalid_or_prometheus_client_is_not_installed(
     project, capfd, monkeypatch, mode
 ):
     assert main(["up", *mode, "--metrics", "here"]) == 2
@@ -124,7 +124,7 @@ def test_up_with_the_metrics_flag_exits_2_for_an_invalid_address_or_a_missing_ex
     assert advice in capfd.readouterr().err
 
 
-def test_detached_up_refuses_metrics_port_0(project, capfd):
+def test_up_command_in_detached_mode_refuses_port_0_for_the_metrics_server(project, capfd):
     assert main(["up", "-d", "--metrics", "0"]) == 2
     assert "expected a port other than 0" in capfd.readouterr().err
 

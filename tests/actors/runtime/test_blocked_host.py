@@ -40,7 +40,7 @@ def test_a_blocked_log_sink_does_not_block_the_cluster():
         loguru.logger.remove(number)
 
 
-def test_a_blocked_swarm_listener_does_not_block_the_cluster():
+def test_the_cluster_still_scales_down_while_a_call_to_the_heartbeat_listener_hangs():
     # given a swarm that blocks when an attempt is over
     reached, free, retired = threading.Event(), threading.Event(), []
 

@@ -144,7 +144,7 @@ def test_cluster_start_fails_with_the_providers_reason_when_the_provider_refuses
         Cluster.start(shape(job(count=2)), providers=[provider])
 
 
-def test_a_budget_refuses_a_provider_that_reports_no_prices():
+def test_a_cluster_with_a_budget_is_refused_if_its_provider_reports_no_prices():
     provider, plain = MemoryProvider(), shape(group("g", 1))
     provider.machine_prices = None
     limited = replace(plain, generation=2, budget=Budget(per_hour=1, margin=timedelta(seconds=1)))
@@ -156,7 +156,9 @@ def test_a_budget_refuses_a_provider_that_reports_no_prices():
             cluster.update_desired(limited)
 
 
-def test_a_listing_that_lags_for_a_moment_after_a_drain_causes_no_warning(monkeypatch):
+def test_a_drain_gives_no_warning_if_the_provider_lists_destroyed_machines_only_briefly(
+    monkeypatch,
+):
     monkeypatch.setattr(lease_check, "RELIST_S", 0.01)
     monkeypatch.setattr(lease_check, "LAST_LISTING_MAX_S", NEVER_S)
     provider = RentingProvider(settle_time=60)

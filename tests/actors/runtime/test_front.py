@@ -87,7 +87,9 @@ def test_the_embedded_host_example_runs(repository):
 
 
 @pytest.mark.process
-def test_plain_and_typed_ids_pass_mypy(tmp_path, repository):
+def test_mypy_accepts_both_builtin_values_and_dedicated_id_types_as_ids_in_the_public_api(
+    tmp_path, repository
+):
     package = tmp_path / "cluster_reconciler"
     package.mkdir()
     rooms = [repository / room for room in ("actors", "decider", "executors", "messages")]

@@ -50,7 +50,7 @@ def test_the_log_records_at_most_64_distinct_startup_stages_per_node_without_rep
     assert (line(STAGE, steps[0]), line(STAGE, steps[65], node="g-1")) == (None, steps[65])
 
 
-def test_the_log_tells_apart_eight_failure_causes_per_node_and_counts_further_causes_as_repeats(
+def test_log_deduplication_tracks_at_most_eight_distinct_failure_causes_per_node(
     line,
 ):
     kinds = words(12)

@@ -158,7 +158,9 @@ def test_a_hanging_create_does_not_delay_other_nodes():
         assert cluster.wait_converged(timeout=DEADLINE_S).counts.ready == 5
 
 
-def test_a_call_that_kills_the_driver_raises_driver_died(monkeypatch):
+def test_a_cluster_method_raises_the_driver_died_error_if_the_driver_exits_while_handling_the_call(
+    monkeypatch,
+):
     cluster = started()
     monkeypatch.setattr(cluster._driver, "handle", lambda _message, _now: sys.exit("killed"))
     with pytest.raises(DriverDied, match="killed") as raised:
@@ -191,7 +193,7 @@ def test_starting_a_run_locked_by_another_process_raises_run_locked():
         start(Locked())
 
 
-def test_a_node_whose_lease_is_gone_is_replaced_although_a_listing_has_failed():
+def test_a_node_whose_machine_vanishes_is_replaced_even_after_earlier_machine_list_requests_failed():
     provider = MemoryProvider()
     provider.script.list(skip=1).fail(SystemExit(3), times=2)
     with start(provider, count=2, lease_check=0.04) as cluster:

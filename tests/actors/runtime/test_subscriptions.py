@@ -33,7 +33,7 @@ def test_failure_events_survive_an_output_flood_in_their_original_order(is_late)
     assert list(map(is_about_output, events)) == [False, True, True, False, True]
 
 
-def test_a_slow_event_reader_reaches_a_failure_during_an_ongoing_output_flood():
+def test_a_slow_event_reader_still_receives_a_failure_event_during_a_flood_of_node_output():
     subscriptions = Subscriptions(2)
     events, read = subscriptions.subscribe(), []
 
@@ -45,7 +45,7 @@ def test_a_slow_event_reader_reaches_a_failure_during_an_ongoing_output_flood():
     assert read == [EventKind.DROPPED, EventKind.OUTPUT, EventKind.FAILED]
 
 
-def test_batched_and_unbatched_readers_get_the_same_events_and_gaps():
+def test_batched_and_unbatched_event_readers_get_the_same_events_even_when_some_are_dropped():
     subscriptions = Subscriptions(events_max=3)
     single, gathering = subscriptions.subscribe(), subscriptions.gathered()
     publish(subscriptions, EventKind.FAILED, "first")

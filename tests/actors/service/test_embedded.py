@@ -17,7 +17,7 @@ from tests.kits.waiting import DEADLINE_S, until
 
 
 @pytest.mark.process
-def test_from_file_uses_the_files_providers_and_raises_the_same_errors_as_validate(user):
+def test_the_from_file_method_loads_and_validates_a_cluster_file_as_the_cli_does(user):
     user.write(more='provider = "own"\n[providers.own]\nkind = "process"\nstate_dir = "nodes"')
     with Cluster.from_file(user.folder / "cluster.toml") as cluster:
         node = cluster.wait_converged(DEADLINE_S).nodes[0]
@@ -65,7 +65,7 @@ def test_nodes_keep_running_when_a_run_passes_from_the_cli_to_a_python_program_a
     assert "2 kept" in user("up -d") and user.commands(2) == before
 
 
-def test_the_command_line_changes_and_ends_a_cluster_served_from_python(user):
+def test_the_cli_can_scale_and_shut_down_a_cluster_that_a_python_program_manages(user):
     with started(serve=True) as cluster:
         cluster.update_desired(nodes(2, generation=2))
         assert user.json("wait 7")["differences"] == []

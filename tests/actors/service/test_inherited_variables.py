@@ -62,7 +62,9 @@ def test_inherited_variables_reach_the_node_and_are_never_written_to_disk(user, 
         ({"count": 0}, ""),
     ],
 )
-def test_groups_that_lack_the_same_variables_share_a_single_notice(user, keys, names):
+def test_one_notice_covers_all_groups_that_do_not_inherit_the_same_environment_variables(
+    user, keys, names
+):
     Path(".env").write_text("HF_HOME=/other")
 
     causes = [one.text.partition(";")[0] for one in loaded(**keys).cautions]

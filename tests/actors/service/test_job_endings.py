@@ -69,7 +69,9 @@ def test_up_with_the_failed_flag_does_not_rerun_a_job_that_succeeded_while_no_re
         ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
     ],
 )
-def test_down_command_gives_all_gang_members_the_same_result(user, command, more, ends, state):
+def test_down_command_records_one_result_for_a_whole_gang_even_if_a_member_already_exited_0(
+    user, command, more, ends, state
+):
     # given a gang whose first member has exited with 0, when `down` finds it
     end_unseen(user, command, more, count=2, ends=ends)
 
@@ -114,7 +116,7 @@ def test_a_run_whose_jobs_have_count_zero_ends_at_once(user, verb):
     assert user.json("ps")["runs"] == []
 
 
-def test_a_run_ends_when_its_jobs_and_services_are_scaled_to_nothing(user):
+def test_a_run_ends_when_all_its_groups_are_scaled_to_zero_nodes(user):
     # given a run that goes on for its service after its job is taken away
     write_jobs(user, "exec sleep 300", NEVER + SERVICE)
     user("up -d")
@@ -138,7 +140,7 @@ def test_apply_with_the_keep_flag_and_an_unchanged_file_keeps_the_run_alive_afte
     assert "has ended: nothing is left" in user("down")
 
 
-def test_rerun_failed_on_an_ended_run_suggests_up_with_the_failed_flag(user):
+def test_the_rerun_failed_method_refuses_an_ended_run_and_names_the_command_to_use_instead(user):
     # given a run that has failed, when Python asks it for a rerun, then it learns the command
     write_jobs(user, "false", NEVER)
     user("up", 5)

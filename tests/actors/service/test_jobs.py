@@ -95,7 +95,7 @@ def test_up_with_the_failed_flag_reruns_only_jobs_that_have_not_succeeded(user):
     assert results[1]["outputs"] == str(user.folder / "outputs/task-0")
 
 
-def test_up_with_the_once_flag_exits_0_when_its_last_job_is_scaled_away(user):
+def test_up_command_with_the_once_flag_exits_0_when_its_only_job_is_scaled_to_zero(user):
     write_jobs(user, "exec sleep 300", 'restart = "never"')
     with spawn("up", "--once") as first:
         user.commands(1)
@@ -126,7 +126,7 @@ def test_a_run_killed_during_its_final_drain_is_finished_without_rerunning_jobs(
     assert starts() == ["task-0", "task-1"] and user.json("ps")["runs"] == []
 
 
-def test_up_command_shows_a_finished_runs_unseen_results_instead_of_rerunning_its_jobs_the_first_time(
+def test_up_command_shows_a_finished_runs_unreported_results_instead_of_rerunning_its_jobs(
     user, monkeypatch
 ):
     # given a run without a name, whose reconciler did not get to its very last step
@@ -157,7 +157,7 @@ def test_wait_command_follows_a_background_run_until_its_jobs_finish_and_its_ser
     assert user.json("ps")["runs"] == [] and not user.processes("sleep")
 
 
-def test_the_unattended_setting_defaults_to_the_time_limit_of_a_long_job(user):
+def test_nodes_may_by_default_run_without_a_reconciler_for_as_long_as_a_long_jobs_time_limit(user):
     write_jobs(user, "sleep 300", f'restart = "never"\ntime_limit = "3h"\n{SERVICE}')
 
     assert user.json("up -d")["run"]["unattended"] == 3 * 3600
@@ -200,7 +200,9 @@ def test_apply_command_after_a_code_edit_restarts_services_and_failed_jobs_but_n
     assert "2 of 2 jobs succeeded" in user("wait")
 
 
-def test_a_plan_does_not_count_an_early_exited_gang_member_as_succeeded(user):
+def test_a_dry_run_of_apply_does_not_call_a_gang_member_succeeded_while_other_members_still_run(
+    user,
+):
     # given a gang of which one member has exited with 0
     command, more = "[ $RANK = 0 ] || exec sleep 300", 'restart = "never"\ntogether = true'
     write_jobs(user, command, more, count=2)
@@ -233,7 +235,9 @@ def test_an_interrupted_sweep_fetches_its_outputs_and_resumes_when_started_with_
     assert starts() == ["task-0", "task-1", "task-1", "task-2"]
 
 
-def test_outputs_that_cannot_be_fetched_keep_their_machine_until_they_are_abandoned(user):
+def test_a_machine_with_unfetchable_outputs_is_kept_until_down_command_gets_the_abandon_outputs_flag(
+    user,
+):
     write_jobs(user, "echo 1 > out; exec sleep 300", 'restart = "never"\noutputs = "out"')
     paused_drain = command_line_after(
         "import os; from cluster_reconciler.actors.runtime import drain_time;"
@@ -272,7 +276,9 @@ def test_results_of_a_cluster_served_from_python_stay_readable_after_close(user)
     assert starts() == ["task-0"] * 2
 
 
-def test_down_command_refuses_to_drop_unfetched_outputs_of_an_exited_python_program(user):
+def test_down_command_exits_2_if_the_python_program_managing_the_run_quit_before_fetching_outputs(
+    user,
+):
     write_jobs(user, "echo 1 > out; exec sleep 300", 'restart = "never"\noutputs = "out"')
     loaded = load_shape("cluster.toml")
     cluster = Cluster.start(loaded.shape, providers=loaded.make_providers(), serve="job")
@@ -301,7 +307,7 @@ def test_the_run_subcommand_does_not_affect_other_runs(user):
     user("down")
 
 
-def test_the_run_subcommand_passes_arguments_and_variables_unchanged_to_a_gang(user):
+def test_run_command_passes_arguments_and_environment_variables_unchanged_to_every_node(user):
     script = 'echo "$RANK/$WORLD_SIZE $PWD $A" "$@"'
 
     user(f"run -n 2 --together -e A=file:x -- sh -c {shlex.quote(script)} sh '$HOME' '*' -n")

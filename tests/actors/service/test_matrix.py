@@ -28,7 +28,7 @@ def results(user, code=0):
     return {n["values"]["x"]: Path(n["outputs"], "saved").read_text().split() for n in nodes}
 
 
-def test_up_with_the_failed_flag_runs_new_matrix_rows_and_gives_each_task_only_its_own_files(user):
+def test_resuming_a_run_with_an_edited_matrix_keeps_each_rows_outputs_with_that_row(user):
     # given a grid of which b has failed
     line = f"test $x != b -o -e {user.folder}/fixed"
     write_grid(user, "abc", line)
@@ -68,7 +68,7 @@ def holding(user):
     return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
 
 
-def test_up_with_the_failed_flag_skips_succeeded_tasks_whose_outputs_a_later_aborted_run_left_intact(
+def test_resuming_an_aborted_run_skips_tasks_whose_earlier_successful_outputs_are_still_intact(
     user,
 ):
     # given a finished grid, and a plain start that has numbered its rows anew
@@ -163,7 +163,9 @@ def test_a_matrix_row_removed_just_before_a_drain_keeps_its_outputs(user):
 
 @pytest.mark.parametrize("loses_store", [False, True])
 @pytest.mark.smoke
-def test_an_applied_matrix_keeps_its_task_numbers_after_the_reconciler_is_killed(user, loses_store):
+def test_tasks_of_a_matrix_edited_mid_run_keep_their_numbers_after_the_reconciler_is_killed(
+    user, loses_store
+):
     # given a run whose grid has got a value in front
     write_grid(user, "ab")
     user("up -d --keep")
@@ -188,7 +190,7 @@ def test_an_applied_matrix_keeps_its_task_numbers_after_the_reconciler_is_killed
     assert starts() == [*("aabbcd" if loses_store else "abcd")]
 
 
-def test_a_sweep_for_rented_machines_can_be_tried_locally_with_the_same_options(user):
+def test_run_command_accepts_machine_reuse_flags_for_local_nodes_but_says_they_have_no_effect(user):
     Path("score").write_text("""echo '{"loss": '$x'}' > score.json""")
     options = "--copy . --summary score.json --parallel 1 --reuse --idle-timeout 1h"
 

@@ -43,7 +43,9 @@ def test_validate_lists_files_excluded_from_the_copy_because_they_match_outputs(
 
 @pytest.mark.process
 @pytest.mark.parametrize("others", [(), ("train.py",)], ids=["empty copy", "other files"])
-def test_a_job_that_misses_a_file_excluded_from_the_copy_gets_a_hint(user, project, others):
+def test_run_command_gives_a_hint_when_a_job_fails_because_a_file_was_not_copied_to_its_node(
+    user, project, others
+):
     # given an input that is left out of the copy
     write("config.json", *others)
 
@@ -139,7 +141,7 @@ def write_job_in(workdir, keys=""):
         ("outputs", "outputs", None),
     ],
 )
-def test_the_user_gets_a_notice_when_fetching_outputs_would_move_the_jobs_workdir(
+def test_validation_gives_a_notice_when_fetched_outputs_would_replace_the_jobs_working_directory(
     user, project, workdir, outputs_to, moved_to
 ):
     # given the user's script in a workdir
@@ -175,7 +177,9 @@ def test_validation_refuses_a_workdir_inside_the_outputs_folder_if_several_nodes
     assert ("would get wrong outputs" in output) == is_refused
 
 
-def test_a_workdir_in_a_checkpoint_copy_that_the_run_may_delete_is_refused(user, project):
+def test_up_command_refuses_a_workdir_inside_a_saved_checkpoint_folder_that_the_run_may_delete(
+    user, project
+):
     # given the user's script in a copy of the job's checkpoints
     write_job_in("outputs/checkpoints/j-0/20250101-120000-0123456789ab")
 

@@ -47,7 +47,9 @@ def test_up_with_the_once_flag_exits_1_when_it_cannot_check_for_leftover_machine
 
 
 @pytest.mark.process
-def test_successful_jobs_exit_0_even_if_the_leftover_check_fails(user, flaky):
+def test_up_command_exits_0_after_successful_jobs_even_if_the_check_for_leftover_machines_fails(
+    user, flaky
+):
     user.write(count=1, command="echo up", more=f'restart = "never"\n{flaky}')
 
     assert NOT_CHECKED in user("up")
@@ -76,7 +78,9 @@ def test_up_command_lists_only_its_own_runs_folders_with_unfetched_outputs(user)
 
 
 @pytest.mark.process
-def test_a_run_ended_by_an_earlier_release_is_reported_as_unchecked_for_leftovers(user):
+def test_down_command_says_that_leftover_machines_were_not_checked_if_an_older_release_ended_the_run(
+    user,
+):
     user.write(count=1, command="echo up", more='restart = "never"')
     assert "not checked" not in user("up")
     [ended] = ended_runs()
@@ -93,7 +97,7 @@ def test_a_run_ended_by_an_earlier_release_is_reported_as_unchecked_for_leftover
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_an_earlier_runs_leftover_machine_is_listed_as_unchecked_only_after_the_cluster_is_closed():
+def test_the_unchecked_method_reports_an_earlier_runs_leftover_machine_only_after_the_cluster_closes():
     provider = MemoryProvider()
     _, lease_id = make(provider, 9, "old-0")
 

@@ -93,20 +93,20 @@ def test_an_invalid_python_group_raises_the_same_error_as_a_file(keys, text):
     assert text in str(raised.value) and len(raised.value.faults) == 1
 
 
-def test_a_suspicious_python_group_warns_at_the_callers_line():
+def test_a_warning_from_the_group_constructor_points_to_the_callers_source_file():
     with pytest.warns(UserWarning, match="2 nodes on this machine cannot all have port 80") as seen:
         Group("w", count=2, ready={"port": 80})
 
     assert seen[0].filename == __file__
 
 
-def test_a_python_group_may_rely_on_other_groups_and_provider_defaults():
+def test_a_group_defined_in_python_may_omit_its_docker_image_and_refer_to_another_groups_address():
     group = Group("w", provider="docker", env={"DB": "address:db-0"})
 
     assert [*ClusterShape(groups=[Group("db"), group]).expand()] == ["db-0", "w-0"]
 
 
-def test_a_python_group_is_a_plain_picklable_group_spec():
+def test_the_group_constructor_returns_an_ordinary_group_spec_that_can_be_pickled():
     group = Group("w", command="a")
 
     assert type(group) is RunNodeGroupSpec and isinstance(group, Group)
@@ -130,7 +130,7 @@ def test_redefining_a_cluster_files_group_in_python_with_a_higher_count_keeps_th
         assert kept.attempt == before.attempt
 
 
-def test_the_stepping_test_helpers_accept_a_shape_whose_groups_are_given_as_a_list():
+def test_simulated_clusters_accept_their_groups_as_a_list():
     shape, retry = ClusterShape(groups=[Group("w", count=2)]), RetryPolicy()
     world = SteppingWorld(
         shape, retry=retry, providers=lambda now: [MemoryProvider(kind="process", now=now)]

@@ -25,7 +25,7 @@ def test_a_named_group_table_after_a_toml_list_of_groups_is_parsed_as_a_separate
     assert told(f"{TOML}[groups.web]\n{keys}\n") == [fault] * bool(fault)
 
 
-def test_a_group_named_env_after_a_group_list_gets_a_warning():
+def test_validation_warns_when_toml_reads_a_group_named_env_as_the_previous_groups_env_table():
     [caution] = read(f"{TOML}[groups.env]\ncommand = 'x'\n").cautions
     assert (caution.path, caution.line) == ("groups[0].env", 7)
 

@@ -22,13 +22,13 @@ def file(tmp_path, monkeypatch):
     return path
 
 
-def test_load_shape_gives_the_same_run_id_as_up_in_a_fresh_state_directory(file):
+def test_the_load_shape_function_and_up_command_agree_on_the_run_id_in_a_new_state_directory(file):
     first = load_shape(file)
 
     assert first.shape == load(str(file), starts=True).loaded.shape
 
 
-def test_load_shape_returns_warnings_that_are_left_out_of_the_stored_copy_of_the_shape(file):
+def test_warnings_from_loading_a_cluster_file_are_returned_but_not_stored_with_the_run(file):
     loaded = load_shape(file)
 
     assert [each.path for each in loaded.warnings] == ["groups.w.env.DATA"]

@@ -184,7 +184,7 @@ def test_cloud_nodes_restart_on_the_same_machine_by_default():
     assert job.boot.lifecycle.restart_on == "new-machine"
 
 
-def test_a_plan_for_a_changed_budget_and_max_price_restarts_no_node():
+def test_changing_the_budget_and_max_price_settings_plans_no_node_restarts():
     old, new = file("max_price = 0.6"), file("max_price = 0.7", top="budget.per_hour = 2")
 
     plan = plan_report(read(old), read(new))
@@ -224,7 +224,9 @@ def test_a_command_using_a_local_file_that_is_not_copied_gets_a_warning(more, wa
         ("docker:5000/own", None),
     ],
 )
-def test_an_image_with_the_prefix_of_another_tool_is_refused(image, meant):
+def test_a_container_image_name_in_another_tools_syntax_is_refused_with_the_correct_spelling(
+    image, meant
+):
     faults = read(file(f'command = "x"\nimage = "{image}"', kind="vast")).faults
 
     assert [f'write "{meant}"' in str(fault) for fault in faults] == [True] * bool(meant)

@@ -60,7 +60,9 @@ def test_an_env_number_is_accepted_only_if_converting_it_preserves_its_spelling(
         assert fault.endswith("put it in quotes")
 
 
-def test_symlinks_that_point_outside_the_copy_get_a_single_notice(tmp_path):
+def test_validation_gives_one_notice_for_symlinks_that_point_outside_the_copied_project_folder(
+    tmp_path,
+):
     (tmp_path / "data").symlink_to("/absent")
     (tmp_path / "inside").symlink_to("data.py")
 

@@ -261,7 +261,7 @@ def test_an_invalid_value_causes_no_follow_up_warning():
     assert "retry.max_delay" not in [each.path for each in loading.cautions]
 
 
-def test_files_in_the_released_long_form_get_no_new_warnings():
+def test_cluster_files_in_the_older_verbose_syntax_do_not_get_the_warnings_of_the_short_syntax():
     released = RELEASED.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     in_short = IN_SHORT.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     assert [len(read(text).cautions) for text in (released, in_short)] == [0, 2]
@@ -326,7 +326,7 @@ def test_short_and_long_group_forms_can_be_mixed_in_a_file():
     assert both[0].boot == both[1].boot
 
 
-def test_errors_name_keys_in_the_form_that_the_file_uses():
+def test_validation_errors_use_a_keys_short_name_when_the_cluster_file_does():
     text = (
         IN_SHORT.replace("3", "-3").replace('"hello"', "true")
         + "[groups.worker.boot]\nargs = ['x']"
@@ -390,7 +390,9 @@ def test_a_run_name_maps_to_a_different_run_id_for_each_user(tmp_path, monkeypat
     assert number("me", 'name = "training"\nrun_id = 7') == 7
 
 
-def test_a_named_run_needs_a_state_directory_to_start_but_not_to_validate(tmp_path, monkeypatch):
+def test_an_unusable_state_directory_prevents_starting_a_named_run_but_not_validating_its_file(
+    tmp_path, monkeypatch
+):
     # given a state directory that cannot be made
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))

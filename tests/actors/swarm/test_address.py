@@ -55,7 +55,7 @@ def test_the_heartbeat_listener_requires_a_grace_period_longer_than_the_heartbea
         SwarmListener(heartbeat=timedelta(seconds=5))
 
 
-def test_join_tokens_differ_per_attempt_and_per_listener_secret():
+def test_heartbeat_tokens_differ_for_every_combination_of_node_identity_and_secret():
     fields = [(1, "1:a", 1), (1, "a", 1), (11, "a", 1), (1, "a", 11), (1, "1:1:a", 1)]
     alike = [AttemptIdentity(*values) for values in fields]
     tokens = {token_of(secret, identity) for secret in (b"one", b"two") for identity in alike}

@@ -35,7 +35,7 @@ listener.close(timedelta(hours=1))
 """
 
 
-def test_a_node_joins_when_idle_connections_exhaust_the_listeners_descriptors():
+def test_a_node_can_join_even_if_idle_connections_use_up_the_heartbeat_listeners_file_descriptors():
     assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 2 * CROWD
     command, pipe = [sys.executable, "-c", LISTENER], subprocess.PIPE
     child = subprocess.Popen(

@@ -67,7 +67,9 @@ def test_a_disconnected_node_fails_when_a_lookup_finds_no_machine():
 
 
 @pytest.mark.parametrize("looks_fail", [True, *proofs(False)])
-def test_a_node_that_never_reconnects_is_restarted_whatever_its_provider_says(looks_fail):
+def test_a_node_that_never_reconnects_is_restarted_even_if_its_machine_exists_or_cannot_be_checked(
+    looks_fail,
+):
     clock = TickingClock(T0)
     with connected(grace=0.5, clock=clock) as (world, provider, cluster):
         events = cluster.events()
@@ -80,7 +82,7 @@ def test_a_node_that_never_reconnects_is_restarted_whatever_its_provider_says(lo
         assert first(events, EventKind.READY).attempt == 2
 
 
-def test_only_one_node_is_restarted_when_all_nodes_lose_their_heartbeat_connections_together():
+def test_losing_all_heartbeat_connections_at_once_restarts_one_node_instead_of_the_whole_cluster():
     world, provider = World(), MemoryProvider()
     clock = TickingClock(T0)
     world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock)
@@ -96,7 +98,7 @@ def test_only_one_node_is_restarted_when_all_nodes_lose_their_heartbeat_connecti
         assert len(old & provider.world.live) == 5
 
 
-def test_a_convergence_timeout_says_that_a_node_waits_for_a_machine_lookup():
+def test_the_not_converged_error_says_when_a_node_waits_for_the_provider_to_check_its_machine():
     with connected() as (world, provider, cluster):
         hang = provider.script.lookup().hang()
         world.sockets[0].close()

@@ -45,9 +45,7 @@ def world():
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "[::1]:0"])
-def test_the_heartbeat_listener_admits_a_node_with_a_valid_token_and_reports_its_reason_for_leaving(
-    world, listen
-):
+def test_the_heartbeat_listener_reports_the_reason_that_a_node_gives_for_leaving(world, listen):
     try:
         listener = world.listen(listen)
     except SwarmListenError:
@@ -120,7 +118,7 @@ def test_the_heartbeat_listener_disconnects_a_node_whose_attempt_has_ended_and_r
     assert (world.present()[1], world.told) == (stale, [JOINED])
 
 
-def test_grace_periods_restart_after_the_listener_itself_has_stalled(world):
+def test_the_heartbeat_listener_resets_node_timeouts_after_its_own_process_was_suspended(world):
     # given a clock that jumps by an hour, as after a suspend
     clock = ManualClock(datetime(2026, 1, 1, tzinfo=UTC))
     listener = world.listen(grace=60, reconnect_grace=60, clock=clock)

@@ -182,7 +182,9 @@ STEPS = st.one_of(
 
 
 @given(st.lists(STEPS, max_size=40))
-def test_each_session_is_reported_as_joined_once_and_lost_at_most_once(history):
+def test_heartbeat_tracking_never_reports_the_same_node_process_as_joined_twice_or_lost_twice(
+    history,
+):
     members, now, connections = Swarm(), START, 0
     nodes = [attempt(1, f"worker-{number}") for number in range(3)]
     joined, alive = [], set()
@@ -260,7 +262,7 @@ def test_a_local_node_is_declared_lost_right_after_the_grace_period_if_no_other_
     assert members.judge(START + GRACE) == [Lost(NODE, SILENT, 0)]
 
 
-def test_local_nodes_whose_heartbeats_stop_together_are_suspected_dead_but_not_declared_lost():
+def test_local_nodes_are_only_suspected_dead_when_all_their_heartbeats_stop_at_about_the_same_time():
     members = patient(2, local=True)
     members.heard(1, START + timedelta(seconds=1))
     assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]
@@ -268,7 +270,7 @@ def test_local_nodes_whose_heartbeats_stop_together_are_suspected_dead_but_not_d
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_a_network_outage_causes_all_dead_nodes_and_at_most_one_healthy_node_to_be_declared_lost(
+def test_heartbeat_tracking_finds_all_dead_nodes_in_a_network_outage_with_at_most_one_false_positive(
     seed,
 ):
     # given an outage for most members, after which each comes back in its own time

@@ -96,9 +96,7 @@ def test_spawning_an_actor_leaves_pythons_default_thread_stack_size_unchanged(sy
     assert threading.stack_size() == before
 
 
-def test_short_lived_actors_leak_no_threads_and_their_messages_are_numbered_in_order(
-    system, monkeypatch
-):
+def test_spawning_and_stopping_a_hundred_actors_leaks_no_threads(system, monkeypatch):
     deliveries, receive = [], BehaviourActor.on_receive
 
     def noting(actor, message):
@@ -132,7 +130,9 @@ def test_short_lived_actors_leak_no_threads_and_their_messages_are_numbered_in_o
         ("lifo", ["b:2", "a:1", "b:4", "a:3"]),
     ],
 )
-def test_stepped_actors_take_turns_in_a_fixed_order(system, order, expected):
+def test_manually_stepped_actors_handle_their_messages_in_the_configured_order(
+    system, order, expected
+):
     said, spawner = [], SteppingSpawner(system, order)
     a, b = (spawner.spawn(name, Notes(name, said), nobody) for name in "ab")
     for handle, message in ((a, 1), (b, 2), (a, 3), (b, 4)):

@@ -73,7 +73,9 @@ def actor_after(*messages):
         ("anything at all", ()),
     ],
 )
-def test_correlate_extracts_the_node_attempt_and_operation_of_a_message(message, expected):
+def test_the_correlate_function_returns_the_node_and_attempt_and_operation_ids_of_a_message(
+    message, expected
+):
     assert correlate(message) == Correlation(*expected)
 
 

@@ -30,7 +30,7 @@ def test_detailed_logging_is_off_until_the_application_configures_a_log():
     subprocess.run([sys.executable, "-c", PROGRAM], env=plain, check=True, timeout=DEADLINE_S)
 
 
-def test_a_failure_is_logged_as_new_if_it_previously_occurred_only_while_logging_was_off(
+def test_failures_that_occur_while_logging_is_off_do_not_count_toward_log_deduplication(
     tmp_path, monkeypatch
 ):
     run = Recording(tmp_path / "run.jsonl")

@@ -16,7 +16,7 @@ GUARD = "cluster_reconciler.actors.driver.guard"
     "check",
     ["change", "converged", "correlation", "dispatch", "node", "owner", "plan", "state"],
 )
-def test_the_stepping_cluster_raises_on_a_broken_invariant_only_while_invariant_checks_are_enabled(
+def test_the_simulated_cluster_raises_on_a_broken_invariant_only_if_invariant_checks_are_enabled(
     check, monkeypatch
 ):
     def finds(*_values, **_named):
@@ -29,7 +29,7 @@ def test_the_stepping_cluster_raises_on_a_broken_invariant_only_while_invariant_
 
 
 @pytest.mark.parametrize("end", [SystemExit(3), GeneratorExit(), BaseException("a thread's end")])
-def test_a_test_cluster_whose_driver_actor_has_died_raises_each_time_it_is_stepped(end):
+def test_every_step_of_a_simulated_cluster_raises_after_its_driver_has_died(end):
     def kill(_effect):
         raise end
 
@@ -49,7 +49,9 @@ def test_a_test_cluster_whose_driver_actor_has_died_raises_each_time_it_is_stepp
         (float("nan"), "found nan"),
     ],
 )
-def test_the_stepping_cluster_refuses_to_advance_by_a_negative_time_or_nan(wait, said):
+def test_the_simulated_cluster_refuses_to_advance_its_clock_by_a_negative_duration_or_nan(
+    wait, said
+):
     c = Stepped()
     with pytest.raises(ValueError, match=said):
         c.advance(wait)
@@ -64,12 +66,14 @@ def test_the_stepping_cluster_refuses_to_advance_by_a_negative_time_or_nan(wait,
         ({"start": datetime(2026, 1, 1)}, "start must be an aware time, found the naive 2026"),
     ],
 )
-def test_the_stepping_cluster_refuses_invalid_constructor_arguments(wrong, said):
+def test_the_simulated_cluster_refuses_invalid_constructor_arguments(wrong, said):
     with pytest.raises(ValueError, match=said):
         Stepped(**wrong)
 
 
-def test_a_message_about_a_node_checks_the_invariants_of_only_that_node(monkeypatch):
+def test_after_a_message_about_one_node_the_simulated_cluster_checks_only_that_nodes_invariants(
+    monkeypatch,
+):
     c = Stepped(shape(group(count=50)))
     creates, checked = c.drive(), []
     monkeypatch.setattr(

@@ -96,7 +96,9 @@ def test_a_node_that_differs_between_run_and_replay_is_reported_with_the_field_a
         ([], [NODE], "the replay changed n-0; the replay changed n-0, the run did not"),
     ],
 )
-def test_a_node_changed_only_in_the_run_or_only_in_the_replay_is_reported(in_run, in_replay, end):
+def test_replay_reports_when_it_disagrees_with_the_trace_about_whether_a_node_changed(
+    in_run, in_replay, end
+):
     unlike = unlike_state(line_of(STATE, *in_run), STATE, in_replay)
     words = {True: "changed", False: "not changed"}
     assert unlike == Unlike(

@@ -21,7 +21,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_a_message_that_expects_a_reply_is_written_to_the_trace_without_its_reply_wrapper(run):
+def test_the_trace_records_a_requests_message_without_the_future_for_its_reply(run):
     replies = {}
 
     def ask(name, message, *, cancelled=False):

@@ -257,7 +257,7 @@ def test_a_hanging_disk_ends_the_trace_with_a_note_and_does_not_block_the_driver
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no device here that is always full")
-def test_a_full_disk_ends_the_trace_and_not_the_driver(log):
+def test_the_trace_writer_logs_once_and_stops_without_raising_when_the_disk_is_full(log):
     begin(Path("/dev/full"), Trigger()).close()
     assert sum("ends here, it cannot be written" in line for line in log) == 1
 

@@ -234,7 +234,7 @@ cat > m <<END\n{{"epoch": 1, "runtime": $seed, "eval_loss": $lr.$seed{many}}}\nE
     expect(page.get_by_role("button", name="lr", exact=True)).to_be_in_viewport()
 
 
-def test_the_dashboard_shows_an_idle_machine_kept_for_the_next_up(page, address):
+def test_the_dashboard_shows_how_long_an_idle_machine_is_kept_for_reuse(page, address):
     def warm(route):
         status = route.fetch().json()
         until = datetime.fromisoformat(status["at"]) + timedelta(minutes=10)
@@ -287,7 +287,9 @@ def test_scrolling_up_pauses_the_log_until_it_is_resumed(page, address):
     expect(lines.last).to_be_in_viewport()
 
 
-def test_keyboard_navigation_works_and_updates_preserve_focus_and_selection(page, address):
+def test_dashboard_refreshes_preserve_focus_and_selected_text_during_keyboard_navigation(
+    page, address
+):
     visit(page, address, "sweep")
 
     page.keyboard.press("/")
@@ -382,7 +384,7 @@ def test_the_chosen_theme_survives_a_reload(phone_page):
     expect(phone_page.locator("body")).to_have_css("background-color", "rgb(246, 247, 249)")
 
 
-def test_enter_cancels_the_dialog_that_would_end_the_run(page, address):
+def test_pressing_enter_in_the_confirmation_dialog_for_ending_a_run_chooses_cancel(page, address):
     visit(page, address, "sweep")
 
     press(page, "End run")

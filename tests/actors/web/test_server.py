@@ -204,7 +204,9 @@ def test_the_dashboard_api_rents_more_machines_only_if_the_request_confirms_the_
 
 
 @pytest.mark.process
-def test_the_api_warns_of_a_machine_that_down_could_not_remove(site, user, shop, monkeypatch):
+def test_the_dashboard_api_warns_if_ending_a_run_leaves_a_machine_behind(
+    site, user, shop, monkeypatch
+):
     shop.write(count=1)
     user("up -d --yes --drain-timeout 1s")
     run = site.run("job")

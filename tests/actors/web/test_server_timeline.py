@@ -102,7 +102,9 @@ def test_the_timeline_shows_each_jobs_phases_with_the_reasons_for_waits_and_fail
 
 
 @pytest.mark.process
-def test_the_timeline_shows_which_gang_member_failed_and_which_waits(site, user):
+def test_the_timeline_distinguishes_a_failed_gang_member_from_a_member_stopped_because_of_it(
+    site, user
+):
     with served(user, GANG) as cluster:
         line = Timeline(site, "job")
         cluster.wait_converged(DEADLINE_S)

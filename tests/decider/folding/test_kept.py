@@ -38,7 +38,7 @@ def started(node, session=SESSION):
     return answered(node, BootstrapStarted(session), at(500))
 
 
-def test_a_nodes_join_reported_before_its_start_call_returns_is_applied_when_the_call_returns(
+def test_an_early_report_that_a_node_has_joined_is_applied_once_its_start_call_returns(
     unknown,
 ):
     node = started(fold(fold(unknown, JOINED), SwactorJoined(SESSION, "swactor-2")))
@@ -48,7 +48,7 @@ def test_a_nodes_join_reported_before_its_start_call_returns_is_applied_when_the
 
 
 @pytest.mark.parametrize("end", ENDS, ids=str)
-def test_a_session_end_reported_before_the_start_call_returns_fails_the_node_when_the_call_returns(
+def test_an_early_report_that_startup_has_ended_fails_the_node_once_its_start_call_returns(
     unknown, end
 ):
     node = started(fold(fold(unknown, end), seen(BootstrapStage.SSH_READY)))
@@ -99,7 +99,7 @@ def test_a_join_reported_twice_before_the_nodes_start_call_returns_is_buffered_o
     assert refusal(node, JOINED) == "kept already"
 
 
-def test_only_the_newest_of_many_reports_that_arrive_before_a_nodes_start_call_returns_are_buffered(
+def test_the_buffer_for_early_startup_reports_drops_the_oldest_reports_when_full(
     unknown,
 ):
     for number in range(100):
@@ -109,7 +109,7 @@ def test_only_the_newest_of_many_reports_that_arrive_before_a_nodes_start_call_r
 
 
 @pytest.mark.parametrize("first", [JOINED, *ENDS], ids=str)
-def test_a_flood_of_output_before_a_nodes_start_call_returns_does_not_evict_its_join_or_end_report(
+def test_a_flood_of_output_does_not_evict_a_buffered_report_that_a_node_has_joined_or_ended(
     unknown, first
 ):
     node = fold(unknown, first)
@@ -120,7 +120,7 @@ def test_a_flood_of_output_before_a_nodes_start_call_returns_does_not_evict_its_
     assert started(node).record.bootstrap.last_stdout_seq == 99
 
 
-def test_the_first_of_two_session_ends_reported_before_the_start_call_returns_gives_the_failure_reason():
+def test_a_nodes_failure_reason_comes_from_the_first_buffered_report_that_its_startup_ended():
     node = started(fold(fold(starting(), FAILED), CLOSED))
 
     assert (node.record.failed_reason, node.active_bootstrap) == ("exit 1", SESSION)
@@ -136,7 +136,7 @@ def test_the_first_of_two_session_ends_reported_before_the_start_call_returns_gi
     ],
     ids=str,
 )
-def test_buffered_startup_reports_are_dropped_only_when_a_lookup_proves_that_the_node_never_started(
+def test_a_lookup_discards_buffered_startup_reports_only_if_it_proves_the_node_never_started(
     answer, kept
 ):
     node = fold(w.dispatched(w.unsure_start(), at(500)), JOINED)
@@ -152,7 +152,7 @@ def test_a_nodes_buffered_startup_reports_are_dropped_when_its_start_call_fails_
     assert w.lost(node).kept == ()
 
 
-def test_a_node_that_joined_and_was_then_deleted_does_not_become_ready_when_its_start_call_returns():
+def test_a_buffered_join_report_does_not_mark_a_node_ready_while_it_is_being_deleted():
     node = started(w.deleting(fold(starting(), JOINED)))
 
     assert (node.active_bootstrap, node.record.ready) == (SESSION, False)

@@ -98,7 +98,7 @@ def test_a_startup_failure_reason_names_the_failed_stage_and_includes_the_nodes_
     ]
 
 
-def test_a_failed_attempt_ignores_further_failures_and_reports():
+def test_a_node_that_has_already_failed_ignores_later_errors_and_startup_reports():
     # given an attempt that fails because its session is cancelled after the join
     node = fold(w.handing_over(), seen(Stage.CANCELLED), at(1))
     assert (node.record.stage, node.active_bootstrap) == (NodeStage.FAILED, None)
@@ -175,7 +175,7 @@ def test_reporting_a_later_startup_stage_renews_the_startup_deadline_and_an_earl
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
-def test_a_late_report_of_an_earlier_startup_stage_updates_only_how_many_lines_the_node_has_printed():
+def test_an_out_of_order_startup_report_updates_the_output_line_counts_but_not_the_stage():
     facts = facts_after(seen(Stage.BOOT_CHECKING, 3, 4), seen(Stage.SSH_READY, 5, 2))
 
     assert facts == BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 5, 4, at(1), Stage.BOOT_CHECKING)
@@ -269,7 +269,7 @@ def test_a_startup_report_is_ignored_unless_its_session_id_is_the_nodes_active_s
 
 
 @pytest.mark.parametrize("news", [seen(Stage.BOOT_CHECKING, 3), w.JOINED, FAILED, CLOSED], ids=str)
-def test_a_startup_report_is_applied_even_if_the_node_record_has_no_startup_progress_yet(news):
+def test_a_startup_report_creates_the_nodes_startup_progress_record_if_that_is_missing(news):
     by_hand = but(bootstrapping(), bootstrap=None)
 
     node = fold(by_hand, news, at(5))

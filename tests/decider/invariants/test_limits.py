@@ -32,13 +32,11 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_OTHERS)
-def test_invariant_checks_report_exceeded_limits_and_invalid_plans_and_invalid_messages(
-    says, check
-):
+def test_invariant_checks_report_each_violation_in_limits_plans_or_messages(says, check):
     assert_reported(says, check)
 
 
-def test_the_check_that_only_the_driver_changes_nodes_passes_when_the_nodes_are_untouched():
+def test_the_invariant_check_for_changes_made_outside_the_driver_accepts_unchanged_nodes():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 

@@ -55,7 +55,7 @@ def test_a_job_that_loses_its_machine_uses_no_retry_if_it_saved_a_new_checkpoint
 
 
 @pytest.mark.parametrize("shape", [job(retries=1, **KEYS), gang(count=2, retries=1, **SHARING)])
-def test_extra_retries_earned_by_saving_checkpoints_are_capped_and_a_manual_restart_resets_the_cap(
+def test_a_job_that_saves_checkpoints_gets_a_limited_number_of_extra_retries_per_manual_start(
     shape, monkeypatch
 ):
     monkeypatch.setattr("cluster_reconciler.decider.life.FREE_TRIES", 2)

@@ -133,7 +133,7 @@ def test_stopping_or_restarting_one_gang_member_does_the_same_to_all_members():
     assert set(world.running) == set(RANKS)
 
 
-def test_one_failed_member_restarts_the_whole_gang_even_if_it_is_a_service_or_restarts_on_new_machines():
+def test_a_members_failure_also_restarts_service_gangs_and_gangs_that_retry_on_new_machines():
     world = World(gang(restart_on="new-machine"), service("s", 2, together=True))
     world.exit("g-2")
 
@@ -189,7 +189,7 @@ def test_a_restart_restores_outputs_for_failed_jobs_but_not_for_succeeded_jobs()
     assert [world.running[f"a-{n}"].life.resumes for n in (0, 1)] == ["", "/results/a-1"]
 
 
-def test_a_stopped_gang_continues_from_its_outputs():
+def test_a_gang_that_is_stopped_and_started_again_resumes_from_its_fetched_outputs():
     world = World(gang(outputs=("checkpoint",)))
     world.order("stop", "g")
     assert not world.live and world.cluster.converged

@@ -65,7 +65,7 @@ def test_a_gang_still_missing_a_machine_after_15_minutes_releases_the_machines_i
     assert not world.status().warnings and not world.cluster.state.gatherings
 
 
-def test_a_gang_that_gave_up_its_machines_requests_them_again_once_its_queued_member_gets_a_machine():
+def test_a_gang_ends_its_backoff_early_when_its_queued_member_gets_a_machine():
     world = Queue(impatient(gather_timeout=900), slots=2)
     world.run(1)
     world.provider.slots = 0
@@ -79,7 +79,7 @@ def test_a_gang_that_gave_up_its_machines_requests_them_again_once_its_queued_me
     assert machines(world)["g-2"] == 3
 
 
-def test_a_gang_that_never_fits_backs_off_and_holds_no_machine_while_waiting():
+def test_a_gang_too_large_for_the_cluster_releases_its_machines_and_retries_with_backoff():
     world, pauses = Queue(impatient(count=2), slots=1), []
 
     for rounds in range(1, 4):
@@ -123,7 +123,7 @@ def test_a_slow_setup_or_image_pull_does_not_trigger_a_gangs_timeout_for_getting
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_a_gang_that_gives_up_its_machines_while_awaiting_a_replacement_resumes_from_its_checkpoints():
+def test_a_gang_resumes_from_its_checkpoints_after_timing_out_waiting_for_a_replacement_machine():
     world = Queue(impatient(count=2, outputs=("ckpt",), retries=1), slots=2)
     world.run(3 * LIMIT)
     world.provider.slots = 1
@@ -141,7 +141,7 @@ def test_a_gang_that_gives_up_its_machines_while_awaiting_a_replacement_resumes_
     assert world.node("g-0").life.resumes == "/results/g-0" and world.node("g-0").life.tries == 1
 
 
-def test_a_gang_member_giving_up_its_machine_has_its_newest_files_fetched_up_to_a_size_limit(
+def test_a_gang_members_newest_files_are_fetched_up_to_a_size_limit_before_its_machine_is_freed(
     tmp_path, monkeypatch
 ):
     work = tmp_path / "work"
@@ -176,7 +176,7 @@ def test_fetching_all_files_that_a_gang_member_created_skips_its_input_data_fold
     assert not [path for path in paths if "data" in path]
 
 
-def test_a_gang_missing_a_member_keeps_its_cost_free_machines_if_its_command_has_already_run_on_them():
+def test_a_gang_that_loses_a_member_mid_run_keeps_its_unbilled_machines_however_long_it_waits():
     world = World(impatient(count=2), retry=SLOW_RETRIES)
     world.provider.capacity = 1
     world.lose("g-1")
@@ -187,7 +187,7 @@ def test_a_gang_missing_a_member_keeps_its_cost_free_machines_if_its_command_has
     assert world.status("g-0").waits_for.endswith("keeps its own, with its files, until `stop g`")
 
 
-def test_a_gang_member_that_gives_up_waiting_for_the_other_members_frees_its_host_slot():
+def test_a_gang_member_frees_its_slot_on_the_host_when_the_gang_times_out_waiting_for_machines():
     world = World(impatient(count=0), retry=SLOW_RETRIES)
     world.provider.script.create("g-1").play(refuses("no slot"), None)
     world.change(impatient(count=2))
@@ -207,7 +207,7 @@ def renting(*groups):
     return world
 
 
-def test_a_gang_that_gave_up_its_machines_rents_again_only_after_its_missing_member_gets_a_machine():
+def test_a_gang_that_timed_out_waiting_for_machines_rents_for_its_missing_member_first():
     world = renting(impatient(count=2))
     world.provider.capacity = 0
 
@@ -294,7 +294,7 @@ def test_a_new_reconciler_gives_a_gang_past_its_gather_timeout_30_more_seconds_t
     )
 
 
-def test_the_gather_timeout_is_disabled_when_replaying_older_traces():
+def test_a_gang_waits_for_machines_without_a_timeout_when_an_older_trace_is_replayed():
     partial = Queue(impatient(), slots=2).cluster.state
     driver = Driver(shape(impatient()), NO_JITTER, limits_gangs=False, first_attempt=4)
     driver.state.nodes.update(partial.nodes)
@@ -305,7 +305,7 @@ def test_the_gather_timeout_is_disabled_when_replaying_older_traces():
     assert driver.defect is None and driver.state.nodes["g-0"] == partial.nodes["g-0"]
 
 
-def test_gather_timeout_must_be_positive_and_needs_a_gang():
+def test_the_gather_timeout_setting_accepts_only_a_positive_duration_and_only_for_a_gang():
     with pytest.raises(ShapeError, match="gather_timeout must be a duration above 0"):
         shape(impatient(gather_timeout=0)).expand()
     with pytest.raises(ShapeError, match="only a gang waits"):
@@ -317,7 +317,9 @@ def test_gather_timeout_must_be_positive_and_needs_a_gang():
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_GATHERINGS)
-def test_invariant_checks_report_each_gather_timeout_violation(says, check):
+def test_invariant_checks_report_violations_of_a_gangs_timeout_for_getting_its_machines(
+    says, check
+):
     with pytest.raises(AssertionError, match=says):
         check()
 

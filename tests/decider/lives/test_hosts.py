@@ -38,7 +38,7 @@ def test_a_failing_host_is_reported_and_avoided_and_every_job_succeeds(restart_o
     assert blamed(world) == [f"None {warning}"]
 
 
-def test_jobs_that_failed_on_a_bad_host_resume_from_their_outputs_once_a_job_succeeds_on_another_host():
+def test_a_success_on_another_host_lets_the_jobs_that_failed_on_a_bad_host_resume():
     world = Fleet(job(count=7, retries=1, outputs=("log",)), fails=on("a"), seconds=60)
     world.work(until=lambda: world.results["failed"] == 3)
     assert not world.told(EventKind.PROGRESS)
@@ -62,7 +62,7 @@ def test_two_failing_hosts_are_both_reported():
 
 
 @pytest.mark.slow
-def test_a_host_that_breaks_after_a_success_is_avoided_too():
+def test_a_host_that_starts_failing_jobs_is_avoided_even_if_a_job_succeeded_there_earlier():
     world = Fleet(job(count=12, retries=1), fails=lambda index, host: host == "a" and index > 0)
 
     world.work()
@@ -95,7 +95,7 @@ def test_tasks_that_fail_on_every_host_end_without_a_host_being_blamed(keys, mos
     assert not blamed(world)
 
 
-def test_failures_on_a_bad_host_do_not_use_up_retries_even_for_a_job_that_fails_on_every_host():
+def test_a_job_that_fails_everywhere_still_gets_all_its_retries_after_leaving_a_bad_host():
     world = Fleet(job(count=5), fails=lambda index, host: host == "a" or index == 0, seconds=30)
 
     world.work()
@@ -154,7 +154,7 @@ def test_the_trace_of_a_job_that_fails_with_zero_retries_replays_identically(tmp
     assert replayed(path)[0].difference is None
 
 
-def test_a_version_0_4_trace_that_retried_despite_zero_retries_replays_only_in_compatibility_mode(
+def test_a_trace_of_version_0_4_ignoring_a_zero_retry_limit_replays_only_in_compatibility_mode(
     tmp_path,
 ):
     path = record_a_failure_after_a_success(tmp_path / "trace.jsonl", as_version_0_4=True)
@@ -163,7 +163,7 @@ def test_a_version_0_4_trace_that_retried_despite_zero_retries_replays_only_in_c
     assert replayed(path, obeys_zero_retries=True)[0].difference is not None
 
 
-def test_a_suspected_host_gets_jobs_again_when_a_job_also_fails_on_a_good_host():
+def test_a_host_suspected_of_being_faulty_is_used_again_once_a_job_also_fails_on_a_good_host():
     world = Fleet(job(count=9, parallel=3, restart="never"), fails=lambda n, _: n in {2, 3, 4, 6})
 
     world.work()
@@ -172,7 +172,7 @@ def test_a_suspected_host_gets_jobs_again_when_a_job_also_fails_on_a_good_host()
     assert not world.status().warnings
 
 
-def test_a_job_keeps_its_machine_while_it_has_a_try_left():
+def test_a_failing_job_is_retried_on_the_same_machine_while_it_has_retries_left():
     world = Fleet(job(count=2), fails=lambda index, _: not index and len(world.starts("g-0")) < 4)
     world.exit("g-1")
 
@@ -221,7 +221,7 @@ def test_a_bad_host_that_the_user_has_resumed_gets_jobs_again_even_after_a_recon
     assert not world.status().warnings
 
 
-def test_a_retry_waiting_for_another_host_suggests_the_hosts_resume_command():
+def test_status_explains_how_to_unblock_a_bad_host_when_a_retry_is_waiting_for_another_host():
     world = Fleet(job(count=3, retries=1), fails=on("a"), hosts="ab", queues=True)
     world.order("stop", "g-2")
     world.exit("g-1")
@@ -249,7 +249,7 @@ def test_changing_the_command_clears_bad_host_warnings():
     assert not world.status().warnings
 
 
-def test_neither_a_gang_nor_a_stopped_job_gets_extra_retries_for_having_failed_on_a_bad_host():
+def test_gangs_and_manually_stopped_jobs_get_no_extra_retries_after_failing_on_a_bad_host():
     groups = job(count=2, retries=1), gang("h", count=1, retries=1)
     world = Fleet(*groups, fails=on("a", "c"), seconds=30)
     world.work(until=lambda: world.results["failed"] == 2)
@@ -260,7 +260,7 @@ def test_neither_a_gang_nor_a_stopped_job_gets_extra_retries_for_having_failed_o
     assert (world.starts("g-0"), world.starts("g-1"), world.starts("h-0")) == ("aa", "b", "cc")
 
 
-def test_a_host_stops_counting_as_bad_once_fewer_than_three_jobs_have_failed_only_on_that_host():
+def test_a_host_is_no_longer_marked_bad_once_enough_of_its_failed_jobs_also_fail_elsewhere():
     here, there = Setback("a", T0, 1), Setback("b", T0, 1)
     lives = {f"g-{n}": Life(host="a", setbacks=(here,)) for n in range(4)}
     judge = Judge(lives | {"g-4": Life(host="c")})

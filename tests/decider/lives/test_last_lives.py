@@ -97,7 +97,7 @@ def test_a_service_waits_an_hour_to_rent_again_after_three_machines_are_preempte
     assert "unusable: `setup` taken back; the next is rented in an hour" in world.told("blocked")[0]
 
 
-def test_starting_the_command_resets_the_count_of_preempted_machines():
+def test_a_nodes_count_of_preempted_machines_is_reset_once_its_job_gets_past_setup():
     world = Rented(job(restart="never", setup="prepare"))
     take_back(world)
     take_back(world)

@@ -12,7 +12,7 @@ def sweep(count=3):
     return World(trials, job("best", after=("t",)))
 
 
-def test_a_dependent_job_runs_on_the_succeeded_tasks_outputs_once_the_user_stops_the_failed_task():
+def test_stopping_a_failed_task_lets_the_dependent_job_run_with_the_other_tasks_outputs():
     world = sweep()
     world.exit("t-0")
     world.exit("t-1", code=1)
@@ -26,7 +26,7 @@ def test_a_dependent_job_runs_on_the_succeeded_tasks_outputs_once_the_user_stops
     assert world.status().finished and world.states["t-1"] == "failed"
 
 
-def test_a_dependent_job_still_waits_for_a_stopped_task_without_a_result():
+def test_stopping_an_unfinished_task_leaves_the_job_that_depends_on_it_queued():
     world = sweep()
     world.exit("t-0", "t-2")
 

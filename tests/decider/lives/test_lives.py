@@ -113,7 +113,7 @@ def test_a_rolling_update_restarts_commands_one_by_one_and_stalls_on_a_failure()
     assert world.cluster.converged and world.provider.world.creations() == 3
 
 
-def test_a_rolling_update_waits_for_a_pending_machine_lookup():
+def test_a_rolling_update_waits_until_a_possibly_missing_machine_has_been_looked_up():
     world = World(service(count=2, max_unavailable=1))
     world.provider.script.lookup("g-0").play(refuses("no answer"), 1)
     world.cluster.observe("g-0", 1, NodeMissing("not listed"))
@@ -154,7 +154,7 @@ def test_a_command_restarts_on_its_machine_when_an_address_that_it_uses_changes(
     assert world.commands("user-0") == [(attempt, "run")] * 2
 
 
-def test_no_machine_is_created_while_an_address_dependency_is_stopped():
+def test_a_job_gets_no_machine_while_the_node_whose_address_it_needs_is_stopped():
     world = World(replace(group("head")), job("user", count=0))
     world.order("stop", "head")
 
@@ -163,7 +163,7 @@ def test_no_machine_is_created_while_an_address_dependency_is_stopped():
     assert not world.live
 
 
-def test_a_nodes_command_can_be_recorded_as_ended_before_the_reconciler_has_reconnected_to_its_machine():
+def test_a_command_can_be_marked_as_ended_while_its_machines_address_is_still_unknown():
     ready = World(service()).node("g-0")
     found = replace(
         ready, record=replace(ready.record, connection=None, stage=NodeStage.LEASE_CREATED)
@@ -210,7 +210,7 @@ def test_a_job_fails_when_its_tries_are_used_up(keys, attempts):
     assert "restart" not in world.told("failed")[-1]
 
 
-def test_a_job_uses_a_retry_for_a_lost_machine_or_refused_start_but_not_for_a_refused_machine_request():
+def test_lost_machines_and_refused_starts_use_a_jobs_retries_but_refused_machine_requests_do_not():
     world = World(job(count=0, retries=2))
     world.provider.script.create("g-0").play(refuses("no capacity"), 5)
     world.provider.script.start("g-0").play(refuses("no secret"), 1)
@@ -238,7 +238,7 @@ def test_a_job_stopped_because_no_reconciler_was_attached_gets_a_free_retry_if_i
     assert world.states == {"g-0": state}
 
 
-def test_the_setup_command_is_repeated_on_a_machine_found_running_an_unexpected_command():
+def test_setup_runs_again_when_a_machine_turns_out_to_be_running_the_wrong_command():
     world = World(job(setup="install"))
     world.exit("g-0")
 
@@ -281,7 +281,7 @@ def test_a_job_succeeds_even_if_its_command_exits_before_the_providers_start_cal
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_an_exit_report_is_ignored_if_it_is_outdated_or_the_node_has_no_lifecycle_settings():
+def test_exit_reports_are_ignored_for_an_earlier_try_and_for_a_node_without_lifecycle_settings():
     world = World(job(), group("plain"))
     first = world.node("g-0").record.bootstrap.session_id
     world.exit("g-0", code=1)
@@ -313,7 +313,7 @@ def test_changing_the_command_during_a_slow_start_runs_the_new_command(fails):
     world.close()
 
 
-def test_a_command_that_may_have_started_is_replaced_after_an_edit_without_checking_whether_it_runs():
+def test_editing_a_command_whose_start_reply_was_lost_starts_the_new_command_without_a_lookup():
     world = World(service(count=0))
     world.provider.script.start("g-0").lose_reply()
     world.change(service())

@@ -55,7 +55,7 @@ def test_a_dependent_job_reruns_when_a_task_is_removed_from_the_matrix_and_again
         finish(world)
 
 
-def test_a_new_matrix_row_reruns_dependent_jobs_in_order_but_not_services():
+def test_adding_a_matrix_task_reruns_dependent_jobs_in_order_without_restarting_services():
     later = gang("last", 2, after=("best",)), service("web", after=("best",)), BEST, job("other")
     world = World(rows("a"), *later)
     for nodes in (("g-0", "other-0"), ("best-0",), ("last-0", "last-1")):

@@ -297,7 +297,7 @@ def test_a_run_ends_if_its_tasks_need_the_address_of_a_skipped_service():
 # -- changes and orders ---------------------------------------------------------------------------
 
 
-def test_restarting_a_machine_pool_reruns_the_setup_on_the_same_machine_after_its_current_task():
+def test_a_restarted_pool_finishes_its_current_task_and_then_repeats_setup_on_the_same_machine():
     world = warm(sweep(2))
 
     world.order("restart", "g.pool")
@@ -361,7 +361,7 @@ def test_a_stopped_pool_releases_its_machines_and_resumes_from_fetched_outputs()
     assert lives(world)[-1].session.life.resumes == "/results/g-1"
 
 
-def test_a_drain_stops_a_service_only_after_the_pool_task_that_uses_its_address():
+def test_shutdown_stops_a_pool_task_before_stopping_the_service_that_the_task_depends_on():
     world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
     world.slow(world.provider.script.stop("g-0"), 2)
 
@@ -537,7 +537,7 @@ def test_a_new_reconciler_does_not_rerun_a_running_pool_task_that_is_missing_fro
         (sweep(2, 2, shape=msg.DesiredNodeShape("other")), True),
     ],
 )
-def test_after_a_takeover_tasks_wait_until_pool_machines_running_unidentified_tasks_are_destroyed(
+def test_a_new_reconciler_destroys_pool_machines_running_unknown_tasks_before_starting_tasks(
     then, has_notes
 ):
     world = warm(sweep(2, 2))

@@ -123,7 +123,7 @@ def test_the_results_of_a_finished_gang_are_discarded_when_its_member_count_is_i
     assert results(GANG, [life, life], shape(replace(GANG, count=3))) == [None] * 2
 
 
-def test_only_jobs_have_results():
+def test_a_node_that_is_not_a_job_has_no_success_or_failure_result():
     assert results(service(), [exited(3, tries=100)]) == results(group("g"), [None]) == [None]
 
 
@@ -136,7 +136,7 @@ def test_only_jobs_have_results():
         (exited(3, began_at=DRAIN, is_setup=True), None, 3),
     ],
 )
-def test_a_setup_command_never_reports_a_duration_and_reports_its_exit_code_only_on_failure(
+def test_the_record_of_a_setup_command_omits_its_duration_and_a_successful_exit_code(
     life, duration, exit_code
 ):
     assert (life.duration, life.exit_code) == (duration, exit_code)

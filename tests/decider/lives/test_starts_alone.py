@@ -31,7 +31,7 @@ def starting(metadata):
 
 
 @pytest.mark.parametrize(("metadata", "first"), [({STARTS_ALONE: "true"}, "run"), ({}, "install")])
-def test_a_job_that_starts_straight_from_the_queue_has_no_separate_setup_step(metadata, first):
+def test_a_job_that_can_start_without_a_reconciler_has_no_separate_setup_step(metadata, first):
     _, start = starting(metadata)
 
     assert start.command.session.boot.start_swactor_command == first
@@ -60,7 +60,7 @@ def test_status_shows_no_deadline_for_a_queued_job_that_can_start_without_a_reco
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_a_job_that_starts_straight_from_the_queue_has_its_reported_host_and_address_recorded(
+def test_the_address_reported_at_startup_is_recorded_for_a_job_that_starts_without_a_reconciler(
     is_early,
 ):
     cluster, start = starting({STARTS_ALONE: "true"})
@@ -76,7 +76,7 @@ def test_a_job_that_starts_straight_from_the_queue_has_its_reported_host_and_add
     assert (host_of(node.record), node.life.host) == ("10.0.0.2", "n2")
 
 
-def test_an_address_reported_at_startup_is_ignored_unless_the_job_starts_straight_from_the_queue():
+def test_the_address_reported_at_startup_is_ignored_for_a_job_that_the_reconciler_starts():
     cluster, start = starting({})
     cluster.succeed(start, BootstrapStarted(7))
 

@@ -117,7 +117,7 @@ def test_a_run_cannot_be_moved_off_its_controller_until_its_outputs_are_fetched(
     assert str(laptop.state) in json.loads(laptop("status", "--json").stdout)["run"]["folder"]
 
 
-def test_gc_forget_through_a_controller_forgets_a_dead_worker_host(laptop):
+def test_gc_command_with_the_forget_flag_drops_the_controllers_record_of_a_dead_worker_host(laptop):
     # given a run that has ended without a host that died
     worker = laptop.lab.host()
     laptop.write(

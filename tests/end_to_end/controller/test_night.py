@@ -98,12 +98,14 @@ class TestSweepThatEndedWithoutTheLaptop:
             sweep.wait = laptop("wait")
             yield sweep
 
-    def test_only_the_task_that_failed_was_started_twice(self, sweep):
+    def test_the_failed_task_is_retried_and_every_other_task_runs_once(self, sweep):
         starts = sorted(sweep.starts.read_text().split())
 
         assert starts == ["task-0", "task-1", "task-2", "task-2", "task-3"]
 
-    def test_ps_says_how_to_fetch_outputs_that_are_still_on_the_controller(self, sweep):
+    def test_ps_command_explains_how_to_fetch_outputs_that_are_still_on_the_controller_host(
+        self, sweep
+    ):
         assert sweep.outputs_before_wait == {}
         assert "`fetch -r sweep` brings its outputs home" in sweep.ps.stderr
 
@@ -174,7 +176,7 @@ def controller_using(clock, laptop):
 
 
 @pytest.mark.timeout(300)
-def test_the_controller_stops_a_rented_job_at_its_budget_and_sends_notifications(
+def test_the_controller_stops_a_cloud_job_and_notifies_the_user_when_the_budget_runs_out(
     laptop, tmp_path, monkeypatch
 ):
     (folder := tmp_path / "cloud").mkdir()

@@ -210,7 +210,9 @@ def test_up_command_fetches_the_results_of_a_run_whose_shutdown_was_interrupted_
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_other_uploads_of_the_project_wait_while_apply_asks_for_confirmation(laptop, go):
+def test_a_second_upload_of_a_project_waits_while_the_apply_command_asks_for_confirmation(
+    laptop, go
+):
     # given an `apply` at its question, which adds a node that is not ready yet
     laptop("up", "-d")
     laptop.write("input", "shown")
@@ -298,7 +300,7 @@ def test_wait_command_starts_a_new_reconciler_and_fetches_the_outputs_after_the_
         (laptop.host.home / ".ssh").unlink()
 
 
-def test_files_rescued_from_an_ec2_job_with_a_missing_output_reach_the_laptop_through_the_controller(
+def test_an_ec2_jobs_undeclared_files_reach_the_laptop_when_a_declared_output_is_missing(
     shared_lab, tmp_path
 ):
     with project_at_ec2(tmp_path / "cloud") as project:

@@ -251,7 +251,7 @@ def test_wait_command_finds_a_detached_run_by_its_name(laptop, run_on_h0, waitin
     assert laptop.outputs("out") == {"job-0": f"{ODD} cifar s3cret"}
 
 
-def test_a_failed_run_is_reported_and_each_ended_run_keeps_its_own_log(laptop, run_on_h0):
+def test_a_succeeded_run_and_a_failed_run_keep_separate_logs_on_the_controller(laptop, run_on_h0):
     laptop(*run_on_h0, "--", "echo", "good")
 
     failed = laptop(*run_on_h0, "--", "sh", "-c", "echo bad; exit 3", code=5)

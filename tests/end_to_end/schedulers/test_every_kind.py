@@ -110,7 +110,7 @@ def table(request, tmp_path, monkeypatch):
         yield text
 
 
-def test_a_gang_job_succeeds_and_files_survive_a_round_trip_on_providers_without_a_scheduler(
+def test_each_provider_without_a_scheduler_can_run_a_gang_and_fetch_uploaded_files_intact(
     table, tmp_path
 ):
     write_code(tmp_path)
@@ -124,7 +124,7 @@ def test_a_gang_job_succeeds_and_files_survive_a_round_trip_on_providers_without
 
 
 @pytest.mark.parametrize("kind", CLUSTERS)
-def test_a_gang_job_succeeds_and_files_survive_a_round_trip_on_a_scheduler_as_a_non_root_user(
+def test_a_non_root_user_can_run_a_gang_and_fetch_uploaded_files_intact_on_each_scheduler(
     kind, tmp_path
 ):
     with alice_on(kind, tmp_path) as alice:

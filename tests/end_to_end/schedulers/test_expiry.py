@@ -123,7 +123,9 @@ def test_a_job_that_succeeded_unattended_keeps_its_result_after_its_allocation_e
     assert (numbers == [*range(1, 20001), 42], alice.left()) == (True, [])
 
 
-def test_gc_removes_the_folder_of_a_forgotten_run_and_keeps_its_outputs(alice):
+def test_gc_command_removes_the_folder_but_keeps_the_outputs_of_a_run_whose_state_was_deleted(
+    alice,
+):
     succeed_unwatched(alice)
     [machines] = paths_under(alice.cluster.home, "cluster-reconciler/machines")
     state = machines.parent

@@ -153,7 +153,9 @@ def test_a_new_reconciler_restarts_no_member_of_a_running_or_partly_finished_slu
 
 
 @pytest.mark.parametrize("provider", ["", "state_dir = '/dev/shm/own'"])
-def test_no_member_starts_its_command_until_every_setup_has_succeeded(alice, provider):
+def test_gang_members_start_their_commands_only_after_setup_has_succeeded_on_all_members(
+    alice, provider
+):
     # given a setup that fails once, with and without a shared disk
     setup = (
         "if [ $RANK = 1 ]; then sleep 2; [ $CLUSTER_RECONCILER_TRY = 2 ]; fi && echo setup >>~/runs"
@@ -283,7 +285,9 @@ def test_a_queued_slurm_gang_with_a_single_member_runs_to_success_without_a_reco
 
 @proof
 @pytest.mark.parametrize("was_gang", [False, True])
-def test_queued_slurm_jobs_are_resubmitted_when_the_together_setting_changes(alice, was_gang):
+def test_queued_slurm_jobs_are_resubmitted_when_their_group_becomes_or_stops_being_a_gang(
+    alice, was_gang
+):
     # given
     keys = f"{PLAIN}\n{HELD}\n"
     write(alice, keys + "together = true" * was_gang)
@@ -306,7 +310,7 @@ def test_queued_slurm_jobs_are_resubmitted_when_the_together_setting_changes(ali
 
 
 @proof
-def test_removing_the_together_setting_restarts_the_nodes_without_the_gangs_environment_variables(
+def test_turning_a_gang_into_independent_jobs_restarts_them_without_the_gangs_env_variables(
     alice,
 ):
     # given

@@ -56,7 +56,7 @@ def queue_two_tasks(alice):
     return submit_and_leave(alice, 2)
 
 
-def test_queued_slurm_jobs_run_setup_and_command_without_a_reconciler_and_results_are_collected_later(
+def test_queued_slurm_jobs_run_without_a_reconciler_and_keep_their_results_for_later(
     alice,
 ):
     # given
@@ -106,7 +106,7 @@ class TestJobsThatEndedWithoutAReconciler:
         assert [row["state"] for row in table["rows"]] == ["finishing", "failed"]
         assert "`wait` collects the results" in table["warnings"][0]
 
-    def test_fetch_names_the_uncollected_job_that_succeeded_and_suggests_the_wait_command(
+    def test_fetch_command_suggests_the_wait_command_for_collecting_a_succeeded_jobs_outputs(
         self, alice
     ):
         said = alice.run("sh", "-c", f"{PROGRAM} fetch 2>&1 || true")
@@ -122,7 +122,7 @@ class TestJobsThatEndedWithoutAReconciler:
 
 
 @pytest.mark.parametrize("top", [pytest.param('unattended = "finish"', marks=proof), ""])
-def test_slurm_records_the_exit_code_of_a_job_that_a_reconciler_follows(alice, top):
+def test_slurm_records_a_jobs_exit_code_when_a_reconciler_is_connected_to_the_job(alice, top):
     # given
     write(
         alice,
@@ -387,7 +387,7 @@ def test_restarting_a_queued_slurm_job_resubmits_it_with_the_current_values_of_i
 
 
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_an_output_added_by_apply_is_reported_missing_if_its_file_predates_the_job(
+def test_a_newly_declared_output_is_reported_missing_if_its_file_is_older_than_the_job(
     alice, is_queued
 ):
     # given
@@ -420,7 +420,7 @@ Node.store_start = store_start
 """
 
 
-def test_a_job_that_slurm_starts_during_the_upload_runs_once(alice):
+def test_a_job_runs_exactly_once_if_slurm_starts_it_while_its_files_are_still_uploading(alice):
     # given
     write(alice, 'copy = "."\ncommand = "echo command >>~/runs"\nrestart = "never"')
     earlier = alice.cluster.jobs("all")
@@ -471,7 +471,9 @@ def test_up_command_fails_for_a_job_that_can_never_start_even_with_a_long_poll_i
 
 
 @proof
-def test_up_command_fails_when_a_held_job_turns_out_to_exceed_the_partitions_time_limit(alice):
+def test_up_command_fails_if_a_slurm_job_released_from_hold_exceeds_the_partitions_time_limit(
+    alice,
+):
     # given a hold, which hides that the time is above the partition's limit
     write(alice, f'{HELD}\ntime = "5h"\ncommand = "true"\nrestart = "never"')
     up = submit(alice)
@@ -524,7 +526,7 @@ detached.launch_in = launch_late
 """
 
 
-def test_wait_command_repeats_no_job_when_another_reconciler_takes_over_first(alice):
+def test_wait_command_does_not_rerun_jobs_if_a_competing_reconciler_finishes_the_run_first(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     run_to_the_end(alice, submit_and_leave(alice))

@@ -46,7 +46,9 @@ def alice(tmp_path):
 
 @needs_lightning
 @pytest.mark.parametrize("launch", LAUNCHES)
-def test_each_launcher_runs_one_distributed_training_across_two_hosts(alice, repository, launch):
+def test_each_way_of_launching_distributed_training_on_slurm_joins_two_hosts_in_one_job(
+    alice, repository, launch
+):
     keys, command = LAUNCHES[launch]
     shutil.copy(repository / "examples/recipes/lightning/train.py", alice.folder)
     alice.write(f"{TRAINS}{keys}\ncommand = '''{command}'''")

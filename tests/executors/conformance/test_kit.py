@@ -20,7 +20,7 @@ from tests.kits.waiting import DEADLINE_S
 ADOPTED = "a_lost_reply_is_adopted"
 
 
-def test_a_correct_provider_passes_all_conformance_laws_that_apply_to_it():
+def test_a_correct_provider_passes_every_applicable_conformance_check():
     held = {law for law in LAWS if outcome(law, Cloud().subject(WithLives)) == "holds"}
 
     assert held == BROKEN.keys() == LAWS.keys() - {TAGS, *BROKEN_PROCESSES}
@@ -28,7 +28,9 @@ def test_a_correct_provider_passes_all_conformance_laws_that_apply_to_it():
 
 @pytest.mark.process
 @pytest.mark.parametrize("law", BROKEN_PROCESSES)
-def test_a_provider_with_a_broken_exec_or_stop_fails_the_matching_conformance_law(law, tmp_path):
+def test_a_provider_that_mishandles_exec_or_stop_requests_fails_the_matching_conformance_check(
+    law, tmp_path
+):
     assert outcome(law, broken_processes.subject(BROKEN_PROCESSES[law], tmp_path)) == "BROKEN"
 
 
@@ -42,14 +44,16 @@ def test_a_provider_with_a_broken_exec_or_stop_fails_the_matching_conformance_la
         "a_before_stop_that_hangs_leaves_time_for_the_signal",
     ],
 )
-def test_conformance_skips_stop_laws_for_a_provider_that_drops_output_during_a_stop(law, tmp_path):
+def test_conformance_checks_of_stopping_are_skipped_if_the_provider_drops_a_stopping_nodes_output(
+    law, tmp_path
+):
     subject = broken_processes.subject(broken_processes.DropsOutputDuringAStop, tmp_path)
 
     with pytest.raises(SkipTest, match="drops what a node prints"):
         check(law, subject)
 
 
-def test_conformance_skips_restart_and_output_laws_for_a_provider_without_those_features():
+def test_conformance_checks_of_restarts_and_outputs_are_skipped_if_the_provider_lacks_them():
     cloud, laws = Cloud(), [law for law, one in BROKEN.items() if issubclass(one, WithLives)]
 
     assert {outcome(law, cloud.subject(Lawful)) for law in laws} == {"skipped"}
@@ -58,9 +62,7 @@ def test_conformance_skips_restart_and_output_laws_for_a_provider_without_those_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("law", BROKEN)
-def test_each_broken_provider_fails_only_the_matching_conformance_law_and_leaks_no_machine(
-    law, monkeypatch
-):
+def test_each_broken_provider_fails_only_the_conformance_check_for_its_bug(law, monkeypatch):
     def at_once(target, args, **_):
         return SimpleNamespace(start=lambda: target(*args))
 
@@ -154,7 +156,7 @@ def test_conformance_check_never_destroys_another_runs_machine_even_if_wrongly_l
     assert list(cloud.machines.values()) == [other]
 
 
-def test_a_conformance_law_that_cannot_be_checked_is_skipped_with_the_reason():
+def test_a_conformance_check_that_cannot_run_is_skipped_with_the_reason():
     subject = Cloud().subject(Lawful, skip={ADOPTED: "not today"})
     one = subject.make()
 
@@ -166,7 +168,7 @@ def test_a_conformance_law_that_cannot_be_checked_is_skipped_with_the_reason():
         check("a_new_object_finds_the_old_machines", replace(subject, make=lambda: one))
 
 
-def test_conformance_check_rejects_an_unknown_law_name_or_a_factory_that_returns_none():
+def test_conformance_kit_rejects_an_unknown_check_name_or_a_provider_factory_that_returns_none():
     with pytest.raises(ValueError, match="there is no law 'typo'"):
         check(ADOPTED, Cloud().subject(Lawful, skip={"typo": "why"}))
     with pytest.raises(TypeError, match="has made a NoneType"):

@@ -44,7 +44,7 @@ class OnlyInMemory(Here):
         (OnlyInMemory, "a_new_object_lists_the_old_machines", "in any object"),
     ],
 )
-def test_conformance_check_catches_common_bugs_in_a_machines_plug_in(kind, law, told):
+def test_conformance_checks_catch_common_bugs_in_a_plug_in_that_supplies_machines(kind, law, told):
     clock = Cloud()
     broken = replace(machines(kind), now=lambda: clock.time, sleep=clock.sleep, time_limit=0.02)
 
@@ -53,7 +53,7 @@ def test_conformance_check_catches_common_bugs_in_a_machines_plug_in(kind, law, 
         check(law, broken)
 
 
-def test_conformance_check_accepts_a_machines_object_directly_as_its_subject():
+def test_a_conformance_check_accepts_a_plug_in_instance_without_a_wrapper():
     here = Here({})
 
     check("a_node_joins", here)
@@ -62,7 +62,7 @@ def test_conformance_check_accepts_a_machines_object_directly_as_its_subject():
 
 
 @pytest.mark.proof
-def test_a_machines_plug_in_whose_list_ignores_tags_fails_only_the_tag_law():
+def test_a_plug_in_that_ignores_tags_when_listing_machines_fails_only_the_tag_conformance_check():
     assert catching(lambda: machines(IgnoresTags)) == [TAGS]
 
 

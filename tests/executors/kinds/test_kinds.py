@@ -118,7 +118,7 @@ def test_a_registered_provider_kind_receives_its_settings_and_masks_secrets_in_e
     }
 
 
-def test_when_a_provider_cannot_be_made_the_others_are_closed(toy):
+def test_a_failure_to_construct_one_provider_closes_the_providers_already_constructed(toy):
     loaded = read(
         f'{FILE}[providers.b]\nkind = "toy"\nzone = "south"\napi_key = "env:UNSET"'
     ).loaded
@@ -151,7 +151,7 @@ def test_provider_settings_stored_by_version_0_2_equal_those_parsed_from_the_sam
     assert ProviderEntry.restored(ProviderEntry, stored) == loaded.providers["ssh"]
 
 
-def test_a_group_setting_is_flagged_as_replacing_nodes_only_if_it_is_part_of_the_node_spec():
+def test_each_group_setting_correctly_declares_whether_changing_it_replaces_nodes():
     marked = Lifecycle(*Lifecycle.__struct_fields__).of_the_command()
     in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
     of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}

@@ -74,7 +74,7 @@ def nodes(text):
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_a_shape_file_written_for_version_0_2_activates_no_newer_option_and_keeps_its_node_digests():
+def test_a_cluster_file_written_for_version_0_2_still_produces_the_same_node_specs():
     specs = nodes(RELEASED)
 
     assert {name: digest_of(spec) for name, spec in specs.items()} == DIGESTS
@@ -134,7 +134,7 @@ def test_every_way_of_requesting_gpus_in_a_shape_file_gives_the_same_gpu_require
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_the_workdir_group_key_does_not_enable_other_opt_in_options():
+def test_setting_a_groups_workdir_does_not_also_enable_the_opt_in_gpu_option():
     [spec] = nodes("[groups.w]\ncommand = 'a'\nworkdir = '.'\nshape.options.gpu = 'all'").values()
 
     assert (ProcessOptions.of(spec.shape.options).workdir, requirement_of(spec)) == (
@@ -143,13 +143,15 @@ def test_the_workdir_group_key_does_not_enable_other_opt_in_options():
     )
 
 
-def test_python_group_arguments_enable_their_opt_in_options_for_any_provider():
+def test_passing_an_opt_in_option_such_as_gpu_to_the_group_class_enables_it_for_any_provider():
     group = Group("w", provider="lab", command="a", gpu=2, copy=".", hosts="a100", ipc="host")
 
     assert group.shape.options["enable"] == "copy gpu hosts ipc"
 
 
-def test_plan_command_shows_the_changed_gpu_key_and_hides_the_internal_enable_option(capsys):
+def test_plan_command_shows_an_added_gpu_setting_without_the_internal_option_that_enables_it(
+    capsys,
+):
     text = "run_id = 7\n[groups.w]\ncommand = 'a'\n"
     old, new = written(text, "old.toml"), written(text + "gpu = 1", "new.toml")
 
@@ -170,7 +172,7 @@ def test_plan_command_shows_the_changed_gpu_key_and_hides_the_internal_enable_op
         ("workdir = '$HOME/a'", "~/a"),
     ],
 )
-def test_slurm_workdir_is_set_by_the_group_key_and_not_by_shape_options_or_chdir(
+def test_only_the_groups_workdir_setting_chooses_the_working_folder_of_a_slurm_job(
     key, folder, capsys
 ):
     [spec] = nodes(f"[groups.w]\ncommand = 'a'\nprovider = 'slurm'\n{key}").values()
@@ -182,7 +184,7 @@ def test_slurm_workdir_is_set_by_the_group_key_and_not_by_shape_options_or_chdir
     ) in capsys.readouterr().out
 
 
-def test_chdir_in_sbatch_gets_a_notice_and_passes_strict_validation(capsys):
+def test_strict_validation_accepts_the_sbatch_chdir_option_with_a_notice(capsys):
     # given a Slurm group with --chdir
     nodes("[groups.w]\ncommand = 'a'\nprovider = 'slurm'\nsbatch = '--chdir=/x'")
 
@@ -207,7 +209,7 @@ def test_validate_command_warns_if_a_dependent_jobs_workdir_lacks_the_earlier_jo
 
 
 @pytest.mark.parametrize(("key", "limit"), [("shape.disk_gb = 10", None), ("disk = 10", "10Gi")])
-def test_pod_storage_is_limited_by_the_disk_key_and_not_by_shape_disk_gb(key, limit):
+def test_a_pods_storage_limit_comes_from_the_disk_setting_and_ignores_the_disk_gb_field(key, limit):
     text = f'[groups.w]\nprovider = "kubernetes"\nimage = "a"\ncommand = "true"\n{key}'
     [group] = load_shape(written(text)).shape.groups
 
@@ -216,7 +218,7 @@ def test_pod_storage_is_limited_by_the_disk_key_and_not_by_shape_disk_gb(key, li
     assert container["resources"]["limits"].get("ephemeral-storage") == limit
 
 
-def test_the_disk_key_reaches_a_plug_in_as_shape_disk_gb():
+def test_a_groups_disk_setting_is_passed_to_a_plug_in_provider_in_the_disk_gb_field():
     text = '[providers.shop]\nkind = "shop:Shop"\n[groups.w]\nprovider = "shop"\ncommand = "true"'
 
     [group] = load_shape(written(f"{text}\ndisk = 50")).shape.groups

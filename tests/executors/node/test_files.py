@@ -47,7 +47,7 @@ def test_the_code_hash_depends_only_on_included_files_and_is_used_as_the_snapsho
     assert code.fingerprint(app, [*left_out, "saved"]) != first
 
 
-def test_only_symlinks_that_leave_the_code_folder_are_listed_as_outside(tmp_path):
+def test_the_list_of_external_symlinks_omits_links_that_point_inside_the_code_folder(tmp_path):
     app = write(tmp_path / "app", {"a.py": "1", "in": "->a.py", "out": "->../x"})
 
     assert copied_files.links_outside(app) == ["out"]
@@ -108,7 +108,7 @@ def test_outputs_count_as_unfetched_until_their_fetch_is_recorded(tmp_path):
     assert not files.has_unfetched(str(node), str(node / "work"))
 
 
-def test_fetch_matches_globs_and_resolves_symlinks_that_leave_the_outputs(tmp_path):
+def test_fetching_by_glob_replaces_a_symlink_to_a_file_outside_the_outputs_with_that_file(tmp_path):
     plain = {"c/1": "one", "c/last": "->1", "d/e/" + "n" * 150 + ".log": "deep"}
     links = {"best": "->store/7", "store/7": "seven", "c/up": "->..", "c/dead": "->none"}
     work, folder = write(tmp_path / "work", plain | links | {".h.log": ""}), tmp_path / "out/n-0"
@@ -246,7 +246,9 @@ def test_fetch_reports_a_full_disk_and_succeeds_once_space_is_freed(tmp_path):
     ]
 
 
-def test_a_restored_checkpoint_is_not_fetched_before_the_command_has_started(tmp_path):
+def test_a_checkpoint_uploaded_to_a_node_counts_as_an_output_only_once_the_command_has_started(
+    tmp_path,
+):
     work = str(write(tmp_path / "work", {"state": "half of it"}))
 
     before = files.outputs_to_fetch(str(tmp_path), work, ["state"])

@@ -95,7 +95,7 @@ def test_an_interrupted_cp_to_a_new_folder_resumes_in_the_middle_of_a_file(folde
     assert described(tmp_path / "new") == described(folder)
 
 
-def test_a_partial_cp_keeps_the_old_target_and_is_discarded_when_the_source_changes(
+def test_an_interrupted_cp_discards_its_partial_copy_if_the_source_changes_before_the_retry(
     folder, tmp_path
 ):
     (tmp_path / "model").write_text("old")
@@ -147,7 +147,7 @@ def test_cp_retry_for_a_modified_file_neither_hashes_nor_resends_other_files(
     assert described(tmp_path / "new") == described(folder)
 
 
-def test_cp_always_copies_a_proc_file_again(tmp_path):
+def test_cp_command_never_skips_a_procfs_file_as_unchanged(tmp_path):
     copy("/proc/sys/kernel/random/uuid", tmp_path)
     first = (tmp_path / "uuid").read_text()
 

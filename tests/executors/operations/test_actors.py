@@ -187,7 +187,7 @@ def test_the_next_operation_can_be_submitted_from_the_result_callback():
     assert (rig.stops, rig.executors.running) == (["executor-g-0-1"], ())
 
 
-def test_executors_retain_no_records_after_500_retired_attempts():
+def test_executors_leak_no_operation_records_after_creating_and_destroying_500_machines():
     """100 000 attempts: `python -m tests.proofs.checks leaks`."""
     rig = inline_rig()
     most = 0

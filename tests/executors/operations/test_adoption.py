@@ -62,7 +62,7 @@ def slow():
 # -- a create without a certain answer ------------------------------------------------------------
 
 
-def test_a_machine_created_before_create_raised_an_exception_is_adopted(attempt):
+def test_a_create_call_that_raises_after_making_a_machine_reuses_that_machine_when_retried(attempt):
     attempt.script.create().fail_after_effect(RuntimeError("connection reset"))
     assert attempt.asks(CREATE, CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, FOUND, FOUND, FOUND]
     reason = "provider memory, create_lease: RuntimeError: connection reset"
@@ -84,7 +84,7 @@ def test_a_machine_that_appears_late_in_listings_is_not_created_twice():
     assert (attempt.world.creations(), attempt.world.doubles) == (1, frozenset())
 
 
-def test_a_machine_that_lookups_do_not_find_counts_as_absent_a_fixed_time_after_its_create_call_failed(
+def test_the_timeout_for_finding_a_possibly_created_machine_starts_when_the_create_call_fails(
     slow,
 ):
     def late(_call, _effect):
@@ -96,7 +96,7 @@ def test_a_machine_that_lookups_do_not_find_counts_as_absent_a_fixed_time_after_
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_a_lookup_begun_too_soon_after_a_failed_create_cannot_rule_out_a_machine_even_if_it_ends_late(
+def test_a_slow_lookup_begun_right_after_a_failed_create_cannot_prove_that_no_machine_exists(
     slow,
 ):
     slow.script.create().fail(RuntimeError())
@@ -112,7 +112,7 @@ def test_a_definitely_refused_create_is_retried_without_a_lookup(attempt):
     assert attempt.story == ["create_lease", "create_lease"]
 
 
-def test_after_a_fatal_create_error_the_machine_counts_as_absent_only_once_listings_had_time_to_update(
+def test_lookups_that_find_no_machine_are_inconclusive_for_a_while_after_a_fatal_create_error(
     slow,
 ):
     slow.script.create().end_attempt()
@@ -137,7 +137,7 @@ def test_a_session_whose_start_reply_was_lost_is_adopted(attempt):
     assert attempt.story == ["create_lease", "start_bootstrap", "find_bootstrap"]
 
 
-def test_a_session_found_after_a_lost_start_reply_is_rejected_if_its_id_belongs_to_another_attempt(
+def test_a_retried_start_call_refuses_to_adopt_a_session_that_belongs_to_another_attempt(
     attempt,
 ):
     others = (2 << 20) + 1
@@ -150,7 +150,7 @@ def test_a_session_found_after_a_lost_start_reply_is_rejected_if_its_id_belongs_
     )
 
 
-def test_retrying_a_nodes_start_call_after_a_lost_reply_reports_a_startup_that_ended_meanwhile(
+def test_a_retried_start_call_reports_that_the_startup_begun_by_the_first_call_has_ended(
     attempt,
 ):
     attempt.script.start().close_early()
@@ -176,7 +176,7 @@ def test_a_node_start_repeated_after_a_failure_gets_a_new_session_id(attempt):
     ids=["lease", "session"],
 )
 @pytest.mark.parametrize("error", [RuntimeError("reset"), SystemExit("killed")], ids=repr)
-def test_after_a_crashed_provider_call_an_empty_lookup_is_trusted_only_once_listings_had_time_to_update(
+def test_lookups_that_find_nothing_are_inconclusive_for_a_while_after_a_provider_call_crashes(
     slow, make, fail, adopt, unseen, absent, error
 ):
     if make is START:
@@ -185,7 +185,7 @@ def test_after_a_crashed_provider_call_an_empty_lookup_is_trusted_only_once_list
     assert slow.asks(make, 9.9, adopt, 0.1, adopt)[1:] == [unseen, absent]
 
 
-def test_a_provider_call_whose_reply_was_lost_stays_ambiguous_while_the_lookup_of_its_result_fails(
+def test_the_outcome_of_a_provider_call_with_a_lost_reply_stays_unknown_while_lookups_fail(
     attempt,
 ):
     attempt.script.create().lose_reply()
@@ -219,7 +219,7 @@ def test_a_machine_found_by_an_endpoint_lookup_is_adopted_instead_of_being_creat
     assert attempt.story == ["lookup_endpoint"]
 
 
-def test_a_fatal_provider_error_ends_the_attempt_during_an_address_lookup_but_not_during_a_destroy(
+def test_a_fatal_provider_error_stays_fatal_for_an_address_lookup_but_is_retryable_for_a_destroy(
     attempt,
 ):
     attempt.script.lookup().end_attempt()
@@ -272,7 +272,7 @@ def test_a_machine_recreated_after_a_destroy_gets_its_own_destroy_call_to_the_pr
     assert attempt.story == ["create_lease", "destroy_lease"] * 2
 
 
-def test_cancel_and_destroy_requests_still_reach_the_provider_until_a_machine_is_confirmed_destroyed(
+def test_cleanup_calls_still_reach_the_provider_while_a_machines_destruction_is_unconfirmed(
     attempt,
 ):
     attempt.script.destroy().unfinished()
@@ -294,7 +294,7 @@ def test_an_unconfirmed_destroy_reports_the_time_since_the_first_request(attempt
 # -- a session ends with its lease ----------------------------------------------------------------
 
 
-def test_session_commands_on_a_destroyed_lease_do_not_call_the_provider(attempt):
+def test_startup_operations_for_a_destroyed_machine_do_not_call_the_provider(attempt):
     answers = attempt.asks(CREATE, START, DESTROY, ADOPT_SESSION, CANCEL, START)
     assert answers[2:] == [DESTROYED, NO_SESSION, CANCELLED, DEFINITE]
     assert attempt.story == ["create_lease", "start_bootstrap", "destroy_lease"]
@@ -322,7 +322,7 @@ def test_looking_for_a_started_command_on_a_deleted_machine_reports_that_the_com
     assert deleted.story[-2:] == ["find_bootstrap", "find_lease"]
 
 
-def test_retrying_a_session_start_does_not_call_find_lease(deleted):
+def test_retrying_a_nodes_start_call_does_not_look_up_its_machine_again(deleted):
     deleted.script.find_session(skip=1).fail(NO_HOST)
     assert deleted.asks(START, START) == [UNSEEN_SESSION, AMBIGUOUS]
     assert deleted.story[-2:] == ["find_bootstrap", "find_bootstrap"]
@@ -334,12 +334,12 @@ def test_an_error_in_cancelling_a_nodes_startup_is_ignored_if_its_machine_no_lon
     assert deleted.story[-2:] == ["cancel_bootstrap", "find_lease"]
 
 
-def test_a_failed_cancel_is_an_error_while_the_machine_still_exists(attempt):
+def test_an_error_in_cancelling_a_nodes_startup_is_reported_if_its_machine_still_exists(attempt):
     attempt.script.cancel().fail(RuntimeError("busy"))
     assert attempt.asks(CREATE, START, CANCEL) == [FOUND, STARTED, DEFINITE]
 
 
-def test_a_failed_find_lease_does_not_count_as_a_deleted_machine(slow):
+def test_a_machine_is_not_assumed_deleted_when_looking_it_up_raises_an_error(slow):
     slow.script.start().fail(RuntimeError("reset"))
     slow.script.find().fail(RuntimeError("throttled"), times=2)
     slow.script.find_session(skip=1).fail(NO_HOST)
@@ -414,7 +414,7 @@ def test_a_provider_call_that_is_interrupted_twice_keeps_the_time_of_the_first_i
     assert before.interrupted(LATER) == after
 
 
-def test_the_wait_for_a_machine_to_appear_starts_at_the_first_lookup_if_its_create_time_is_unknown():
+def test_the_timeout_for_finding_a_machine_of_unknown_age_starts_at_the_first_lookup():
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive

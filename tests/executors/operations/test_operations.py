@@ -181,7 +181,7 @@ def test_a_machine_is_adopted_after_its_create_call_kills_the_executor_actor(rig
     assert rig.world.story() == ["create_lease", "find_lease"]
 
 
-def test_after_a_create_call_crashes_the_time_allowed_for_its_machine_to_appear_counts_from_the_crash():
+def test_the_timeout_for_finding_a_possibly_created_machine_starts_when_the_create_call_crashes():
     rig = Rig(settle=10)
     rig.script.create().fail(SystemExit("killed"))
     rig.run(create(1))

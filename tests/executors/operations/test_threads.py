@@ -60,7 +60,7 @@ def test_operations_of_different_attempts_run_concurrently(threads):
     assert {type(threads.answer_to(effect)) for effect in effects} == {LeaseCreated}
 
 
-def test_a_hanging_create_blocks_only_its_own_attempt_and_its_machine_is_adopted_later(threads):
+def test_a_hanging_create_call_neither_blocks_other_nodes_nor_causes_a_duplicate_machine(threads):
     stuck, submit = threads.create().hang(limit=NEVER), threads.executors.submit
     submit(create(1))
     assert stuck.wait_until_reached(DEADLINE)

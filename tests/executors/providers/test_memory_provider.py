@@ -139,7 +139,9 @@ def test_memory_provider_sessions_can_be_scripted_to_stall_close_or_fail(machine
     assert [machines.start(n) for n in (1, 2, 3)] == [BootstrapObserved(1, WAITING), *ends]
 
 
-def test_memory_provider_reports_an_ended_session_again_on_find_bootstrap(machines):
+def test_memory_provider_repeats_the_failure_report_when_a_failed_node_startup_is_looked_up(
+    machines,
+):
     machines.create()
     machines.start()
     assert machines.end_session(IDENTITY, "out of memory")
@@ -172,7 +174,9 @@ def test_memory_provider_simulates_machine_loss_and_outside_removal(machines):
     assert machines.list_leases(RUN) == ()
 
 
-def test_a_scripted_hang_ends_when_the_script_is_cleared_or_its_limit_passes(machines):
+def test_a_simulated_hang_in_the_memory_provider_ends_when_faults_are_cleared_or_it_times_out(
+    machines,
+):
     stuck = machines.script.create().hang_after_effect(limit=NEVER)
     caller = threading.Thread(target=machines.create)
     with releasing(stuck):

@@ -10,7 +10,7 @@ from cluster_reconciler.executors.providers.run_lock import RunHeld, lock_run
 pytestmark = pytest.mark.process
 
 
-def test_a_closed_run_lock_can_be_retaken_while_a_child_briefly_holds_its_descriptors(
+def test_retaking_a_released_run_lock_waits_for_a_child_process_that_inherited_the_lock(
     tmp_path, monkeypatch
 ):
     lock = lock_run(tmp_path, 7)

@@ -21,11 +21,11 @@ def test_node_status_shows_identical_output_of_several_starts_once():
     assert shown("ab", "ab", "ab") == ["last output, the same in 2 starts before:", "  a", "  b"]
 
 
-def test_node_status_shows_a_minimum_repeat_count_when_many_starts_printed_the_same_output():
+def test_node_status_says_at_least_how_many_earlier_starts_of_the_command_printed_the_same_output():
     assert shown(*["abcd"] * 4)[0] == "last output, the same in at least 2 starts before:"
 
 
-def test_node_status_shows_differing_output_under_a_heading_per_start():
+def test_node_status_shows_the_output_of_each_command_start_separately_when_the_outputs_differ():
     assert shown("b", "ab", "c") == [
         "output of an earlier start (attempt 3, start 1):", "  b",
         "output of an earlier start (attempt 3, start 2):", "  a", "  b",

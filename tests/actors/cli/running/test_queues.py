@@ -64,7 +64,7 @@ def test_cli_stops_waiting_for_startup_when_all_remaining_nodes_are_blocked_by_a
     assert seconds_waited(IN_QUEUE, NodeView("b-0", "b", "lab", state, wait_kind=kind)) == seconds
 
 
-def test_startup_stops_waiting_for_a_groups_tasks_once_any_of_them_has_started(seconds_waited):
+def test_cli_treats_a_job_group_as_started_once_any_of_its_tasks_has_started(seconds_waited):
     begun = NodeView("b-0", "b", "lab", "succeeded", is_job=True, result="succeeded")
     coming = NodeView("b-1", "b", "lab", "starting", is_job=True)
 
@@ -80,7 +80,7 @@ def test_cli_keeps_waiting_for_startup_when_one_job_is_queued_and_another_was_re
     assert awaited_at_start([queued, refused]) == [queued, refused]
 
 
-def test_cli_waits_at_startup_for_a_finishing_job_only_if_that_job_is_being_removed():
+def test_the_cli_startup_wait_skips_a_job_in_the_finishing_state_unless_the_job_is_being_removed():
     leaving = NodeView("b-0", "b", "lab", "finishing", is_job=True)
 
     assert awaited_at_start([leaving]) == []

@@ -27,7 +27,9 @@ def summary_of(log):
     return msgspec.json.decode(trace(log, "--summary", "--json").out, type=TraceSummary)
 
 
-def test_trace_explains_a_stop_caused_by_an_edit_without_showing_secrets(record):
+def test_trace_command_says_that_a_config_edit_stopped_a_node_without_showing_the_edited_secret(
+    record,
+):
     def wanted(password):
         return msgspec.structs.replace(group(count=1), boot=BootSpec(env={"PASSWORD": password}))
 

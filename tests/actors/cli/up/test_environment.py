@@ -17,7 +17,7 @@ ready.output = "got"
 """
 
 
-def test_a_node_of_the_up_command_is_told_its_run_and_group_names_and_inherits_the_open_file_limit(
+def test_up_command_passes_the_run_name_and_group_name_and_open_file_limit_to_its_nodes(
     tmp_path,
 ):
     (tmp_path / "cluster.toml").write_text(SHAPE)

@@ -114,7 +114,7 @@ def test_a_plug_in_that_fails_to_load_exits_2_with_a_single_line_error(
     ("kind", "package", "keys"),
     [("ssh", "asyncssh", 'hosts = ["a.invalid"]'), ("docker", "docker", 'image = "a"')],
 )
-def test_a_missing_extra_is_reported_with_its_install_command(
+def test_a_providers_missing_optional_package_is_reported_with_its_install_command(
     given, capsys, monkeypatch, kind, package, keys
 ):
     given("", keys, kind)

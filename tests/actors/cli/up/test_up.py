@@ -28,7 +28,7 @@ def quiet():
 
 
 class TestOnce:
-    def test_up_with_the_once_flag_prints_an_aligned_node_table_and_drains(self, up_here):
+    def test_up_command_with_the_once_flag_prints_a_node_table_with_aligned_columns(self, up_here):
         code, out, errors = up_here("--once")
         header, row = out.splitlines()
         assert header.split() == ["NODE", "STATE", "RESTARTS", "AGE", "WAITS", "FOR"]
@@ -78,7 +78,9 @@ class TestOnce:
         assert error in errors
         assert report.error is not None
 
-    def test_machines_destroyed_during_close_are_not_reported_as_left(self, up_here):
+    def test_up_command_reports_no_leftover_machines_if_closing_the_cluster_completes_a_failed_drain(
+        self, up_here
+    ):
         code, out, errors = up_here("--once", "--json", drain="fails", close="ends them")
         assert (code, report_of(out).drained, report_of(out).error) == (0, True, None)
         assert "drained: nothing is left" in errors
@@ -109,7 +111,9 @@ class TestSignals:
             assert out.splitlines() == [EVENT]
 
     @pytest.mark.process
-    def test_up_json_prints_a_line_per_event_and_the_report_last(self, run):
+    def test_up_command_with_the_json_flag_prints_one_line_per_event_followed_by_the_final_report(
+        self, run
+    ):
         up = run("--json", "-v")
         up.wait_for("converged")
         up.send(signal.SIGINT)

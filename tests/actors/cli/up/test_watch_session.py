@@ -70,7 +70,7 @@ class TestAnEdit:
             " 1 kept",
         ]
 
-    def test_edits_of_a_watched_file_during_startup_are_all_applied_and_convergence_is_reported_once(
+    def test_watch_mode_reports_convergence_once_after_applying_several_edits_made_during_startup(
         self, watch, heard
     ):
         watched, cluster = watch(converges=False)
@@ -158,7 +158,7 @@ def test_editing_a_watched_cluster_file_before_the_first_convergence_restarts_th
     assert "not all nodes are running in time: 3 of 3" in heard.err
 
 
-def test_the_watch_timeout_no_longer_applies_after_the_first_convergence(converged, clock):
+def test_watch_mode_ignores_the_timeout_flag_once_the_cluster_has_first_converged(converged, clock):
     watched, cluster = converged("--timeout", "100ms")
     cluster.may_converge.clear()
     waits = len(cluster.waits)

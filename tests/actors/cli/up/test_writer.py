@@ -56,7 +56,9 @@ def stalled():
 
 
 @pytest.mark.parametrize("flags", [[], ["--json"]])
-def test_lines_that_nobody_reads_are_dropped_and_counted(stalled, monkeypatch, flags):
+def test_up_command_reports_how_many_lines_it_dropped_while_its_stdout_was_blocked(
+    stalled, monkeypatch, flags
+):
     monkeypatch.setattr(writer, "LINES_MAX", 3)
     screen, output = stalled(*flags)
     for number in range(5):

@@ -34,7 +34,9 @@ def test_ps_lists_runs_of_the_same_name_with_their_own_commands_and_outputs(user
     assert list_runs() == () and len(list_runs(ended=True)) == 2
 
 
-def test_an_id_selects_the_earlier_of_two_runs_with_the_same_name(user, same_name_runs):
+def test_commands_can_select_an_older_run_by_its_id_when_a_newer_run_has_the_same_name(
+    user, same_name_runs
+):
     new, old = same_name_runs
 
     os.chdir("/")
@@ -70,9 +72,7 @@ def ended_service(user):
     return run
 
 
-def test_status_command_finds_an_ended_run_of_services_only_when_given_the_runs_id(
-    user, ended_service
-):
+def test_status_command_needs_the_run_id_to_show_an_ended_run_that_had_no_jobs(user, ended_service):
     status = user.json(f"status {ended_service['id']}")
 
     assert (status["run"]["state"], status["nodes"][0]["state"]) == ("ended", "stopped")

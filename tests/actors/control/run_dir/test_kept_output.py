@@ -323,7 +323,7 @@ def test_an_overlong_log_line_is_truncated_with_a_note(tmp_path):
     assert texts(OutputReader(tmp_path)) == [longest, cut]
 
 
-def test_output_stored_in_the_released_format_can_be_read_and_appended_to(tmp_path):
+def test_node_logs_stored_by_an_earlier_release_can_be_read_and_appended_to(tmp_path):
     (folder := tmp_path / "output" / "w-0").mkdir(parents=True)
     old = {5: "5", 8: "[lines that were not kept: 3]", 9: "9"}
     rows = ([NOW.isoformat(), 1, False, [number, 0], text] for number, text in old.items())
@@ -374,7 +374,7 @@ def test_a_listener_for_node_output_also_receives_lines_published_before_it_was_
     assert tapped == events
 
 
-def test_a_stdout_flood_does_not_evict_stderr_from_the_keepers_buffer():
+def test_a_stdout_flood_does_not_evict_stderr_from_a_nodes_recent_output_buffer():
     recent = RecentOutput()
     recent.add("stderr", "error")
     for _ in range(1000):
@@ -385,7 +385,7 @@ def test_a_stdout_flood_does_not_evict_stderr_from_the_keepers_buffer():
 
 
 @given(st.lists(st.sampled_from(["stdout", "stderr"])), st.integers(0, 9))
-def test_the_keepers_output_buffer_can_be_read_from_any_position(streams, begin):
+def test_a_nodes_recent_output_buffer_can_be_read_from_any_position(streams, begin):
     recent, position, found = RecentOutput(), begin, []
     lines = [
         (stream, streams[: at + 1].count(stream), str(at)) for at, stream in enumerate(streams)

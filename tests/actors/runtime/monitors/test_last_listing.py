@@ -99,7 +99,7 @@ def test_closing_the_cluster_unblocks_a_drain_that_waits_for_a_hanging_check_for
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("finds_right", [False, True])
-def test_a_create_that_returns_another_nodes_machine_never_leaks_a_machine_silently(
+def test_no_machine_leaks_unreported_when_a_providers_create_call_returns_another_nodes_machine(
     made, finds_right
 ):
     # given a create, and perhaps a look, that is answered with the machine of g-0
@@ -123,7 +123,9 @@ def test_a_create_that_returns_another_nodes_machine_never_leaks_a_machine_silen
 
 
 @pytest.mark.parametrize("settle_time", [0, 0.2, 60])
-def test_a_destroyed_machine_still_listed_after_the_settle_time_is_reported_as_left(settle_time):
+def test_a_destroyed_machine_counts_as_leftover_if_the_provider_lists_it_for_longer_than_expected(
+    settle_time,
+):
     provider = MemoryProvider(settle_time=settle_time)
     provider.destroy_lease = lambda *_: True
     cluster = started(provider)
@@ -173,7 +175,7 @@ def test_a_leftover_machine_is_still_reported_when_an_outdated_empty_machine_lis
     assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
 
 
-def test_a_second_drain_halves_the_timeout_for_listing_machines_if_the_first_listing_still_hangs(
+def test_a_repeated_drain_waits_half_as_long_for_a_machine_list_request_that_still_hangs(
     monkeypatch,
 ):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)
@@ -186,7 +188,7 @@ def test_a_second_drain_halves_the_timeout_for_listing_machines_if_the_first_lis
         answer.set()
 
 
-def test_a_huge_listing_error_is_truncated_and_escaped():
+def test_a_huge_error_message_from_listing_machines_is_truncated_and_escaped_in_the_status_warning():
     provider = MemoryProvider()
     with started(provider, count=0) as cluster:
         provider.script.list().fail(OSError("\x1b[2J\n" + "x" * 100_000))

@@ -91,7 +91,7 @@ def test_a_machine_created_or_destroyed_during_a_listing_is_not_reported_as_unkn
     assert checking.list(8) == [[]] * 8
 
 
-def test_a_second_machine_for_the_same_attempt_is_reported_as_unknown():
+def test_a_duplicate_of_a_nodes_machine_in_the_providers_list_is_reported_as_unknown():
     checking = Checking()
     known, lease_id = make(checking.provider, 1)
     _, second = make(checking.provider, 1)

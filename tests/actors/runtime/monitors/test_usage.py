@@ -126,7 +126,7 @@ JOB, GANG = Lifecycle(restart="never"), Lifecycle(together=True)
         (Lifecycle(), 0.0, False, None, False),
     ],
 )
-def test_a_job_on_an_unpaid_machine_is_flagged_as_idle_if_it_prints_nothing_and_uses_no_cpu(
+def test_a_job_on_a_free_of_charge_machine_counts_as_idle_if_it_prints_nothing_and_uses_no_cpu(
     meter, lifecycle, cores, prints, silent_for, is_idle
 ):
     meter.price("free")
@@ -217,7 +217,7 @@ def test_usage_is_cleared_when_the_command_ends_or_the_node_is_unreachable(meter
     assert meter.run(400).usage is None
 
 
-def test_a_decreasing_cpu_counter_gives_no_cpu_usage_and_no_idle_time(meter):
+def test_a_nodes_cpu_usage_is_unknown_after_its_cpu_time_counter_goes_backwards(meter):
     meter.cpu_seconds = 100.0
     meter.run(400)
 
@@ -267,7 +267,9 @@ def test_status_does_not_wait_for_a_hanging_usage_reading_and_drops_stale_usage(
     ("prices", "is_watched", "calls"),
     [("free", False, 10), ("known", False, 30), ("free", True, 120)],
 )
-def test_usage_is_polled_more_often_for_paid_or_watched_nodes(meter, prices, is_watched, calls):
+def test_resource_usage_is_polled_more_often_when_nodes_cost_money_or_a_user_is_viewing_the_status(
+    meter, prices, is_watched, calls
+):
     meter.price(prices)
     meter.run(2)
 

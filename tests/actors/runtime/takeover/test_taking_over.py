@@ -127,7 +127,7 @@ def test_a_new_reconciler_keeps_the_machines_of_unchanged_nodes_even_if_the_stat
     ("listed", "is_kept"),
     [({"digest": "3-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
 )
-def test_a_new_reconciler_replaces_a_machine_for_being_dead_but_not_for_an_unknown_checksum_format(
+def test_a_new_reconciler_replaces_a_dead_machine_but_keeps_a_machine_with_an_unknown_checksum_format(
     run, listed, is_kept
 ):
     run.left_with(nodes(1), store=None)

@@ -57,7 +57,7 @@ def test_the_watcher_reports_nothing_for_an_unchanged_file(looks):
     assert [looks.saw(), looks.saw(SHAPE), looks.saw()] == [[], [], []]
 
 
-def test_the_watcher_reports_new_content_once_after_two_equal_reads(looks):
+def test_the_file_watcher_reports_an_edit_only_after_reading_the_same_content_twice(looks):
     # given a file that is written in two halves
     assert looks.saw(with_count(3)[:20], with_count(3), rests=0) == []
     assert [looks.saw(with_count(4), None), looks.saw()] == [["count 4"], []]

@@ -63,11 +63,11 @@ def test_an_idle_pool_machine_is_shown_with_its_remaining_time_and_price():
     assert with_counts(RUN, WARM.nodes).spare == 1
 
 
-def test_the_notification_that_all_jobs_succeeded_does_not_wait_for_an_idle_pool_machines_release():
+def test_the_success_notification_is_sent_even_while_idle_machines_are_still_kept_for_reuse():
     assert [alert.event for alert in Alerts().of_kept(WARM)] == ["succeeded"]
 
 
-def test_jobs_skipped_after_a_failed_pool_setup_are_notified_as_a_failure():
+def test_a_failure_notification_is_sent_when_jobs_are_skipped_because_a_shared_machines_setup_failed():
     skipped = replace(DONE, state="skipped", result="skipped")
     status = RunStatus(RUN, NOW, nodes=(skipped,), finished=True, failure="w.pool-0: no pip")
 
@@ -101,7 +101,7 @@ def test_two_consecutive_up_commands_that_reuse_one_rented_machine_each_send_a_n
 
 
 @pytest.mark.process
-def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(shop):
+def test_a_local_job_gets_the_environment_variables_of_the_latest_up_command(shop):
     local = 'inherit_env = true\nrestart = "never"\ncommand = "echo $RATE >> FOLDER/rates"'
     shop.write(f'{KEPT}command = "true"\n[groups.here]\nprovider = "process"\n{local}', count=1)
 
@@ -121,7 +121,7 @@ def test_a_local_job_never_runs_with_the_variables_of_an_earlier_up(shop):
         ("provider = 'slurm'", "PATH", False),
     ],
 )
-def test_a_changed_environment_variable_prevents_reusing_an_idle_run_only_if_nodes_inherit_it(
+def test_the_check_for_changed_environment_variables_covers_only_those_that_nodes_inherit(
     tmp_path, monkeypatch, keys, name, counts
 ):
     (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\ncommand = 'true'\n{keys}")

@@ -143,7 +143,9 @@ def test_the_rent_prompt_lists_uploaded_folders_and_env_files(user, shop, monkey
         assert line.replace(" ", "") in shown
 
 
-def test_the_rent_prompt_does_not_wait_to_count_a_huge_upload(tmp_path, monkeypatch):
+def test_the_rental_confirmation_prompt_stops_counting_files_to_upload_after_a_time_limit(
+    tmp_path, monkeypatch
+):
     (tmp_path / "file").write_text("1")
     monkeypatch.setattr(uploads, "COUNT_S", 0.01)
     monkeypatch.setattr(uploads, "_of_input", lambda source: repeat(f"{source}/file"))
@@ -336,7 +338,7 @@ def test_a_gang_that_cannot_get_all_its_machines_releases_them_and_stops_renting
 
 
 @pytest.mark.process
-def test_a_background_run_keeps_retrying_until_undeletable_machines_are_destroyed(user, shop):
+def test_a_background_run_retries_refused_destroy_calls_until_its_machines_are_gone(user, shop):
     # given a service that refuses every destroy
     user("up -d --drain-timeout 1s")
     shop.knobs(undeletable="w")
@@ -498,7 +500,9 @@ def test_ps_command_caps_the_estimated_spend_at_the_budget_when_the_reconciler_i
 
 
 @pytest.mark.process
-def test_down_command_reports_the_spend_of_a_run_killed_at_the_end_of_its_drain(user, shop):
+def test_down_command_reports_the_total_cost_even_if_the_reconciler_died_late_in_its_shutdown(
+    user, shop
+):
     shop.write(JOB, count=0, budget="total = 25")
     user("up -d --keep --yes")
     user.kill()

@@ -143,7 +143,7 @@ def test_a_problem_that_clears_and_returns_causes_a_second_notification_only_aft
     assert night.told == [(0, "no_machines", 0), (10, "no_machines", 1)]
 
 
-def test_a_long_host_outage_is_notified_once_and_a_short_outage_is_not():
+def test_a_host_outage_causes_one_notification_only_if_the_outage_is_long():
     night = Night()
     for minute in range(200):
         is_silent = minute < 8 or minute >= 20
@@ -151,7 +151,7 @@ def test_a_long_host_outage_is_notified_once_and_a_short_outage_is_not():
     assert night.told == [(30, "stalled", 0)]
 
 
-def test_a_paid_machine_that_cannot_be_destroyed_is_notified_during_the_run():
+def test_a_notification_is_sent_mid_run_when_a_paid_machine_cannot_be_destroyed():
     night = Night()
     night.hear(EventKind.DELETING)
     for _ in range(30):
@@ -161,7 +161,9 @@ def test_a_paid_machine_that_cannot_be_destroyed_is_notified_during_the_run():
 
 
 @pytest.mark.parametrize(("hours", "minutes_before"), [(25, 300), (3, 60), (1, 30)])
-def test_a_low_budget_is_notified_early_enough_to_raise_it(hours, minutes_before):
+def test_the_low_budget_notification_is_sent_early_enough_for_the_user_to_increase_the_budget(
+    hours, minutes_before
+):
     def told(minutes):
         spend = SpendView(0.0, 1.0, 1, budget_total=hours, stops_in=minutes * 60.0)
         return [alert.event for alert in of_budget(spend)]

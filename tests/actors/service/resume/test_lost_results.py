@@ -56,7 +56,7 @@ def test_succeeded_jobs_do_not_rerun_when_the_state_file_is_outdated_or_lost(use
     assert all(node["outputs"] for node in user.json("status")["nodes"])
 
 
-def test_status_of_a_run_with_a_dead_reconciler_shows_job_results_that_are_newer_than_the_last_saved_status(
+def test_status_command_shows_the_latest_job_results_when_a_dead_reconciler_left_a_stale_status_file(
     user,
 ):
     folder, early = killed_sweep(user)

@@ -84,7 +84,7 @@ def test_a_job_whose_outputs_were_deleted_does_not_resume_from_another_runs_file
     assert checkpoint() == ["a"] and "starts from scratch" in said
 
 
-def test_a_job_resumes_from_an_outputs_folder_without_an_origin_record(user):
+def test_a_job_resumes_from_an_outputs_folder_that_the_user_created_by_hand(user):
     train(user, "a", code=5)
     shutil.rmtree("outputs/job-0")
     Path("outputs/job-0").mkdir()
@@ -95,7 +95,7 @@ def test_a_job_resumes_from_an_outputs_folder_without_an_origin_record(user):
     assert checkpoint() == ["mine", "a"]
 
 
-def test_a_job_resumes_from_its_earlier_checkpoint_when_the_user_moves_it_back(user):
+def test_a_job_resumes_from_an_older_checkpoint_that_the_user_restored_to_its_outputs_folder(user):
     # given a job whose second checkpoint is bad
     train(user, "a", code=5)
     train(user, "a", "--failed", code=5)
@@ -141,7 +141,9 @@ def test_a_dependent_job_gets_the_outputs_of_its_own_run(user):
     assert "use needs the outputs of make-0" in user("up --failed b.toml", code=2)
 
 
-def test_a_dependent_job_in_a_workdir_neither_reads_nor_overwrites_another_runs_outputs(user):
+def test_a_resumed_job_fails_if_another_run_replaced_its_dependencys_outputs_in_a_shared_workdir(
+    user,
+):
     for name in "ab":
         write_steps(name, 'workdir = "."')
         user(f"up {name}.toml", code=5)
@@ -152,7 +154,7 @@ def test_a_dependent_job_in_a_workdir_neither_reads_nor_overwrites_another_runs_
     assert "holds what run b fetched" in said and Path("outputs/make-0/who").read_text() == "b\n"
 
 
-def test_a_job_that_writes_no_outputs_leaves_an_existing_output_folder_attributed_to_the_earlier_run(
+def test_a_job_that_writes_nothing_does_not_take_ownership_of_an_earlier_runs_outputs_folder(
     user,
 ):
     fix("a")
@@ -164,7 +166,7 @@ def test_a_job_that_writes_no_outputs_leaves_an_existing_output_folder_attribute
     assert origin_of(user, "outputs/job-0")["run"] == "a"
 
 
-def test_origin_command_shows_the_code_and_variables_of_outputs_without_the_state_directory(
+def test_origin_command_shows_what_produced_an_outputs_folder_even_after_the_run_state_is_deleted(
     user, monkeypatch
 ):
     # given a repository with an edit, and a secret in each form
@@ -193,7 +195,9 @@ def test_origin_command_shows_the_code_and_variables_of_outputs_without_the_stat
     assert "has no record" in user("origin code", code=2)
 
 
-def test_identical_outputs_of_two_runs_can_be_resumed_by_both(user):
+def test_two_runs_that_wrote_identical_outputs_to_one_folder_can_both_resume_from_those_outputs(
+    user,
+):
     Path("code").mkdir()
     Path("code/train").write_text("echo step >> ckpt; false")
     run = "run --copy code --outputs ckpt --name"
@@ -244,7 +248,7 @@ def write_sweep(count, script, value=1):
     )
 
 
-def test_a_job_with_an_explicitly_empty_outputs_list_keeps_its_files_without_advice_to_declare_outputs(
+def test_a_job_with_an_empty_outputs_list_gets_no_advice_to_declare_its_outputs(
     user,
 ):
     write_sweep(1, "echo weights > model")
@@ -261,7 +265,7 @@ def older(user):
     return [(node["has_old_code"], node["has_old_command"]) for node in nodes]
 
 
-def test_results_mark_jobs_that_succeeded_with_older_code_or_an_older_command(user):
+def test_status_says_which_jobs_succeeded_before_their_code_or_command_was_edited(user):
     write_sweep(1, "true")
     assert "older" not in user("up")
 
@@ -312,7 +316,7 @@ def test_an_ssh_job_without_outputs_gets_a_warning_and_its_files_stay_on_the_hos
 
 
 @pytest.mark.parametrize(("bound", "value"), [("KEPT_MAX", 1), ("KEPT_BYTES_MAX", 50_000)])
-def test_kept_folders_of_jobs_without_outputs_are_limited_in_number_and_size(
+def test_a_finished_jobs_working_folder_is_deleted_if_keeping_it_would_exceed_the_count_or_size_limit(
     user, monkeypatch, bound, value
 ):
     monkeypatch.setattr(files, bound, value)
@@ -326,7 +330,7 @@ def test_kept_folders_of_jobs_without_outputs_are_limited_in_number_and_size(
 
 
 @pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
-def test_a_job_whose_only_output_is_its_summary_file_has_its_working_folder_kept_after_it_ends(
+def test_a_jobs_working_folder_is_kept_if_its_summary_file_is_its_only_declared_output(
     user, monkeypatch, outputs, kept
 ):
     monkeypatch.setattr(files, "KEPT_MAX", 2)
@@ -339,7 +343,7 @@ def test_a_job_whose_only_output_is_its_summary_file_has_its_working_folder_kept
     assert said.count("were removed with its working folder") == 1
 
 
-def test_kept_folders_of_a_sweep_are_summarised_in_a_single_line(user):
+def test_up_command_prints_one_summary_line_for_all_the_task_working_folders_that_it_kept(user):
     write_sweep(6, "touch small")
 
     said = user("up")

@@ -72,14 +72,14 @@ def test_a_run_is_found_from_its_project_or_start_folder_with_any_file_format(su
     assert [*map(chosen_in, ("a", "a/src", "b", "b/src", "plain"))] == ["job"] * 5
 
 
-def test_a_projects_default_run_can_be_one_started_in_its_folder_but_not_one_of_a_nested_project():
+def test_commands_default_to_a_run_started_in_the_project_folder_but_not_to_a_nested_projects_run():
     write("a/cluster.toml", "b/cluster.toml")
     stored("loose/x.toml", "loose", started_in="a")
     stored("b/inner/cluster.toml", "inner", started_in="b/inner")
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
-def test_a_run_of_a_custom_named_cluster_file_is_the_default_only_in_the_project_where_it_was_started():
+def test_commands_default_to_a_run_of_a_custom_named_file_only_in_the_project_that_started_the_run():
     write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
     stored("a/train.toml", "visitor", started_in="b")
     stored("c/train.toml", "resident", started_in="c/src")
@@ -97,7 +97,7 @@ def test_several_runs_started_in_the_same_folder_are_ambiguous_without_a_name(us
 
 
 @pytest.mark.parametrize("own", ["b/cluster.toml", "b/train.toml"])
-def test_a_project_does_not_default_to_another_projects_run_that_predates_the_end_of_its_own_run(
+def test_commands_do_not_default_to_another_projects_older_run_after_this_projects_run_ends(
     own,
 ):
     stored("a/cluster.toml", "earlier", started_in="b")
@@ -120,7 +120,9 @@ def test_a_folder_outside_any_project_has_no_default_run_once_the_run_started_th
     assert chosen_in("plain") is None
 
 
-def test_down_command_exits_2_and_names_an_older_run_whose_start_folder_is_unknown(user):
+def test_down_command_asks_for_the_run_name_if_an_older_release_did_not_record_where_the_run_started(
+    user,
+):
     write("b/cluster.toml", name="b")
     stored("a/cluster.toml", "old", released=True)
     os.chdir("b")
@@ -141,14 +143,14 @@ def test_down_command_in_a_project_that_is_not_running_mentions_a_job_started_th
     assert "run trial was started here and is still up; `down -r trial` ends it" in user("down")
 
 
-def test_a_folder_whose_run_has_ended_does_not_fall_back_to_the_only_live_run():
+def test_commands_in_a_folder_whose_run_has_ended_do_not_default_to_an_unrelated_live_run():
     archive(stored("c/train.toml", "ended"))
     stored("d/train.toml")
     assert (chosen_in("c"), chosen_in("plain")) == (None, "job")
 
 
 @pytest.mark.parametrize("file", ["a/cluster.toml", "a/cluster.yaml", "a/cluster.json"])
-def test_a_new_project_created_at_a_moved_projects_path_selects_the_old_run_only_if_the_run_names_match(
+def test_a_new_project_at_a_moved_projects_old_path_defaults_to_the_old_run_only_if_run_names_match(
     file,
 ):
     stored(file)
@@ -236,7 +238,9 @@ def test_up_command_warns_if_the_file_is_already_up_under_another_name(user):
     assert "also up as run job" in user("up --once a/cluster.toml")
 
 
-def test_stop_with_an_unreadable_project_file_does_not_treat_a_group_as_a_run_name(user):
+def test_stop_command_reports_an_unreadable_cluster_file_instead_of_guessing_which_run_is_meant(
+    user,
+):
     stored("b/cluster.toml", "api", started_in="b")
     Path("cluster.toml").write_text("oops = ")
     assert "cannot be read" in user("stop api worker", 2)
@@ -268,7 +272,7 @@ def test_nodes_left_by_a_python_program_can_be_taken_over_only_with_that_program
 
 
 @pytest.mark.process
-def test_a_cluster_started_with_the_serve_option_gets_the_same_run_id_as_a_file_with_that_run_name(
+def test_a_run_name_gives_the_same_run_id_in_the_python_api_as_in_a_cluster_file(
     user,
 ):
     user.write("job.toml")

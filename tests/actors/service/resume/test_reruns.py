@@ -113,7 +113,7 @@ def test_run_command_with_the_failed_flag_refuses_a_different_node_count(user):
 
 
 @pytest.mark.process
-def test_a_mistyped_output_path_keeps_the_working_folder(user):
+def test_a_jobs_working_folder_is_kept_when_its_declared_output_path_matches_no_file(user):
     write_jobs(user, "echo weights > model.pt", NEVER + 'outputs = ["modle.pt"]')
 
     kept = user("up").partition("working folder is kept as ")[2].partition(";")[0]
@@ -122,7 +122,7 @@ def test_a_mistyped_output_path_keeps_the_working_folder(user):
 
 
 @pytest.mark.process
-def test_a_job_in_a_workdir_does_not_fetch_previously_fetched_outputs_again(user):
+def test_a_recursive_outputs_pattern_does_not_match_files_fetched_by_an_earlier_run(user):
     line = "mkdir -p outputs/checkpoint-5; echo $$ | tee r.txt > outputs/checkpoint-5/own.txt"
     write_jobs(user, line, NEVER + 'workdir = "."\noutputs = ["**/*.txt"]')
 
@@ -241,7 +241,9 @@ def test_uncommenting_the_outputs_settings_in_a_generated_job_file_makes_the_run
         ('copy = "."\noutputs = ["model.pt"]', False),
     ],
 )
-def test_validate_notes_groups_that_write_the_same_output_file_concurrently(user, second, is_told):
+def test_validate_command_gives_a_notice_when_two_groups_would_write_one_output_file_concurrently(
+    user, second, is_told
+):
     first = NEVER + 'workdir = "."\noutputs = ["model.pt"]\n'
     write_jobs(user, "true", f'{first}[groups.other]\ncommand = "true"\n{NEVER}{second}')
 
@@ -249,7 +251,7 @@ def test_validate_notes_groups_that_write_the_same_output_file_concurrently(user
 
 
 @pytest.mark.process
-def test_logs_command_with_the_all_flag_includes_every_run_of_a_resumed_job(user):
+def test_logs_command_with_the_all_flag_includes_a_jobs_output_from_before_it_was_resumed(user):
     write_jobs(user, "echo step >> saved; wc -l < saved; false", NEVER + 'outputs = ["saved"]')
     user("up", code=5)
 

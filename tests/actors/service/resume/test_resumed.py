@@ -62,7 +62,7 @@ def test_up_command_refuses_to_take_over_a_run_if_doing_so_would_harm_its_runnin
 
 
 @pytest.mark.process
-def test_up_command_ends_the_nodes_of_a_replaced_provider_despite_a_damaged_store(
+def test_up_command_stops_the_old_nodes_after_a_provider_change_even_if_the_state_file_is_damaged(
     user, unattended_commands
 ):
     write_with_provider(user, "new", "there")
@@ -106,7 +106,7 @@ def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
 
 
 @pytest.mark.process
-def test_a_node_of_another_host_sharing_the_home_folder_is_reported_and_left_alone(user):
+def test_up_command_reports_but_keeps_another_hosts_node_found_in_a_shared_state_directory(user):
     user.write(count=1)
     user("up -d --unattended 0")
     user.kill()

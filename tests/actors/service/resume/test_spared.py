@@ -55,7 +55,7 @@ def spared(shape, *runs, continues=False):
     return sorted(with_spared(folders, status, shape)[1])
 
 
-def test_tasks_that_succeeded_before_two_aborted_runs_are_skipped_but_their_dependent_job_reruns(
+def test_resuming_after_two_aborted_runs_reuses_earlier_task_results_but_reruns_the_dependent_job(
     shape,
 ):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b"), success(shape, "best-0")]
@@ -75,13 +75,15 @@ def test_a_previously_succeeded_task_reruns_if_its_code_changed_or_its_outputs_a
 
 
 @pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
-def test_a_previously_succeeded_task_reruns_if_it_failed_or_saved_files_in_a_later_run(shape, left):
+def test_resuming_ignores_a_tasks_old_success_if_a_later_run_of_the_task_failed_or_saved_files(
+    shape, left
+):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
 
     assert spared(shape, first, begun(**left), begun()) == ["t-1"]
 
 
-def test_resuming_an_aborted_repeat_of_a_fully_successful_run_reuses_no_results_of_the_first_run(
+def test_resuming_an_aborted_rerun_ignores_the_results_of_the_fully_successful_run_before_it(
     shape,
 ):
     first = [success(shape, one.node, one.values.get("x")) for one in begun()]
@@ -118,7 +120,9 @@ def test_a_gang_that_succeeded_earlier_reruns_if_only_some_members_succeeded_in_
     assert spared(shape, first, [success(shape, "t-0"), job("t-1"), job("u-0")]) == []
 
 
-def test_a_job_with_the_workdir_setting_reruns_if_it_succeeded_only_before_the_latest_run(shape):
+def test_resuming_ignores_a_success_from_before_the_latest_run_for_a_job_with_the_workdir_setting(
+    shape,
+):
     shape = shape_with("[groups.t]\nJOB\nworkdir = 'code'\ncount = 2")
     first = [success(shape, "t-0", code=None), job("t-1", result="failed")]
 

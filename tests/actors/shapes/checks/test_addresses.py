@@ -24,7 +24,7 @@ def warned(text):
     return [caution.text for caution in read(text).cautions]
 
 
-def test_an_address_reference_causes_no_secret_warning():
+def test_validation_does_not_mistake_a_reference_to_a_nodes_address_for_a_secret():
     assert warned(FILE) == []
 
 
@@ -37,11 +37,11 @@ def test_an_address_of_an_unknown_node_is_reported_with_its_line_and_a_suggestio
     assert why in str(fault)
 
 
-def test_an_invalid_count_causes_no_follow_up_address_error():
+def test_an_invalid_group_count_causes_no_second_error_about_references_to_the_groups_addresses():
     assert len(told(FILE.replace("count = 1", 'count = "one"'))) == 1
 
 
-def test_an_address_cycle_is_reported_with_its_path():
+def test_the_error_for_circular_address_references_lists_the_nodes_in_the_cycle():
     [fault] = read(FILE.replace('"serve"', '"serve"\nenv.W = "address:worker-1"')).faults
     assert (fault.line, fault.found) == (8, "the circle worker-1 -> scheduler-0 -> worker-1")
 
@@ -76,7 +76,7 @@ def test_plan_command_lists_kept_nodes_that_restart_if_an_address_changes():
     ]
 
 
-def test_validation_warns_if_remote_nodes_need_a_local_nodes_address_and_the_process_provider_sets_none():
+def test_validation_warns_when_remote_nodes_must_reach_a_local_node_that_has_no_configured_address():
     text = FILE + 'provider = "lab"\n[providers.lab]\nkind = "ssh"\nhosts = ["a", "b"]\n'
     [warning] = warned(text)
     assert 'set address = "HOST" in [providers.process]' in warning
@@ -99,7 +99,7 @@ def test_local_nodes_receive_the_address_configured_for_their_provider(tmp_path,
         ("address:db:80", 'the whole value must be "address:db-0:80"'),
     ],
 )
-def test_an_address_port_is_validated_and_preserved_in_suggestions(value, text):
+def test_validation_explains_mistakes_in_a_node_address_reference_that_includes_a_port(value, text):
     loading = read(f'[groups.db]\n[groups.w]\nenv.DB = "{value}"')
 
     [found] = loading.faults + loading.cautions
@@ -107,7 +107,7 @@ def test_an_address_port_is_validated_and_preserved_in_suggestions(value, text):
 
 
 @pytest.mark.parametrize("value", ["address:db-0:5432", "address:eu-west-1:99999"])
-def test_an_address_with_a_port_and_an_unknown_group_stays_literal_text(value):
+def test_a_reference_to_the_address_and_port_of_an_unknown_group_is_kept_as_plain_text(value):
     loading = read(f'[groups.w]\nenv.V = "{value}"')
 
     [notice] = loading.cautions
@@ -116,14 +116,16 @@ def test_an_address_with_a_port_and_an_unknown_group_stays_literal_text(value):
     assert loading.loaded.shape.references() == {}
 
 
-def test_the_notice_about_a_literal_address_suggests_the_closest_node():
+def test_validation_suggests_the_closest_node_name_for_a_misspelled_address_reference():
     [notice] = read('[groups.server]\n[groups.w]\nenv.V = "address:sever-0:80"').cautions
 
     assert 'did you mean "address:server-0:80"?' in notice.text
 
 
 @pytest.mark.process
-def test_a_node_receives_a_literal_address_unchanged_beside_a_resolved_address(tmp_path, up):
+def test_a_node_receives_address_references_resolved_for_known_groups_and_unchanged_for_unknown_groups(
+    tmp_path, up
+):
     text = FILE.replace('"serve"', '"exec sleep 600"').replace(" }", ', A = "address:db-0:1" }')
     command = '"echo $A and $TOKEN_SERVER.; exec sleep 600"'
     (tmp_path / "f.toml").write_text(text.replace('"work"', command))

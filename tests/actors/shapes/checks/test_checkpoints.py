@@ -33,9 +33,7 @@ def test_checkpoint_paths_are_added_to_a_groups_outputs(tmp_path):
     ("keys", "shares"),
     [({}, True), ({"restart_on": "same-machine"}, False), ({"workdir": "."}, False)],
 )
-def test_gang_members_share_checkpoints_by_default_but_not_with_a_workdir_or_same_machine_restarts(
-    keys, shares
-):
+def test_checkpoint_sharing_in_a_gang_depends_on_its_workdir_and_restart_settings(keys, shares):
     group = Group("w", command="go", count=2, together=True, checkpoints="ckpt", **keys)
 
     assert group.boot.lifecycle.shares_checkpoints == shares

@@ -37,7 +37,9 @@ def notices(**keys):
         "if true; then false; fi; echo done",
     ],
 )
-def test_the_suggested_fix_makes_a_hidden_shell_failure_fail_the_command(command, shell):
+def test_the_fix_suggested_for_an_ignored_shell_exit_code_makes_the_command_exit_nonzero(
+    command, shell
+):
     def succeeds():
         words = [*shlex.split(shell), "-c", command]
         return subprocess.run(words, capture_output=True, check=False).returncode == 0
@@ -94,14 +96,14 @@ def test_a_shell_command_that_propagates_its_failures_gets_no_notice_about_ignor
         ({"command": "sh -c 'train; report'", "shell": "bash -e"}, "`set -e;`"),
     ],
 )
-def test_a_nested_shell_script_is_checked_for_hidden_failures(keys, remedy):
+def test_validation_detects_ignored_exit_codes_inside_a_nested_shell_script(keys, remedy):
     [notice] = notices(**keys)
 
     assert remedy in notice
 
 
 @pytest.mark.parametrize("command", ["[[" * 20_000, "cat <<a " * 1200], ids=["long", "deep"])
-def test_the_hidden_failure_check_handles_huge_commands_quickly(command):
+def test_the_check_for_ignored_shell_exit_codes_is_fast_on_huge_commands(command):
     began = time.process_time()
 
     assert notices(command=f"echo; {command}") == []
@@ -116,7 +118,7 @@ def test_defining_a_group_in_python_logs_a_warning_if_a_shell_pipe_would_hide_th
     assert ["bash -o pipefail" in line for line in lines] == [True]
 
 
-def test_only_the_setup_of_a_service_is_checked_for_hidden_failures():
+def test_validation_reports_ignored_exit_codes_in_a_services_setup_but_not_in_its_main_command():
     [notice] = notices(restart="always", setup="fetch; build", command="serve | tee log")
 
     assert "`set -e;`" in notice

@@ -91,7 +91,7 @@ def test_input_paths_separate_from_the_copied_code_and_the_output_paths_pass_val
     assert loading(keys).faults == ()
 
 
-def test_an_input_named_like_a_copied_file_is_refused_even_if_scanning_the_input_folders_times_out(
+def test_a_name_clash_between_an_input_and_a_project_file_is_refused_even_if_the_folder_scan_times_out(
     monkeypatch,
 ):
     monkeypatch.setattr(inputs, "SEARCH_S", 0)

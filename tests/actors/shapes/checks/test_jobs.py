@@ -28,7 +28,7 @@ outputs = ["model.pt"]
 """
 
 
-def test_job_keys_become_a_lifecycle_with_paths_relative_to_the_file():
+def test_job_settings_are_loaded_with_their_paths_resolved_relative_to_the_cluster_file():
     loading = read(TRAINING)
 
     [group], folder = loading.loaded.shape.groups, Path(loading.file).parent
@@ -40,7 +40,7 @@ def test_job_keys_become_a_lifecycle_with_paths_relative_to_the_file():
     )  # fmt: skip
 
 
-def test_job_keys_set_to_their_defaults_create_no_lifecycle():
+def test_a_group_with_explicit_default_job_settings_equals_a_group_that_omits_them():
     written = Group(
         "w", command="go", restart="always", restart_on="new-machine", together=False, setup="",
         time_limit=None, outputs=[], after=[], parallel=None, shell="",
@@ -50,7 +50,7 @@ def test_job_keys_set_to_their_defaults_create_no_lifecycle():
     assert written.boot.lifecycle is None
 
 
-def test_any_job_related_setting_makes_a_group_restart_on_the_same_machine_by_default():
+def test_a_group_with_a_setting_such_as_setup_or_outputs_defaults_to_restarting_on_the_same_machine():
     each = dict(restart="never", setup="a", time_limit=9, together=True, outputs="a", after="b")  # noqa: C408
 
     for key, value in each.items():
@@ -173,7 +173,7 @@ def test_plan_command_shows_nodes_restarting_in_place_unless_the_change_needs_a_
     assert sum(node.restarted for node in report.nodes) == report.restarted
 
 
-def test_plan_command_puts_a_dependent_job_in_the_wave_after_its_dependencies():
+def test_plan_command_lists_a_dependent_job_one_phase_after_its_dependencies():
     new = f'{JOB}count = 3\nparallel = 2\nafter = "prepare"\n{PREPARE.replace("go", "again")}'
 
     report = plan_report(read(PREPARE), read(new))

@@ -65,7 +65,7 @@ def test_a_changed_provider_default_replaces_nodes_without_a_reconciler_restart(
     assert (plan.counts.replaced, plan.settings) == (1, ())
 
 
-def test_moving_a_provider_default_into_the_group_is_not_a_change():
+def test_plan_reports_no_change_when_a_setting_moves_from_the_provider_table_to_the_group():
     without_table = read('[groups.w]\nprovider = "docker"\nimage = "a"\ngpus = "1"')
     plan = plan_report(docker('image = "a"\ngpus = 1.0'), without_table)
     assert plan.valid and not plan.changed
@@ -78,7 +78,7 @@ def test_local_paths_are_made_absolute_and_remote_paths_are_unchanged():
     assert loading.loaded.shape.groups[0].shape.options == {"copy": str(Path(loading.file).parent)}
 
 
-def test_a_process_provider_may_have_the_name_of_another_kind():
+def test_a_provider_named_docker_may_be_configured_with_the_process_kind():
     assert docker('kind = "process"').loaded.providers["docker"].kind == "process"
 
 

@@ -37,14 +37,16 @@ def notices(command, **keys):
         ("bash -lc 'torchrun --nnodes 2 --node_rank 0 x.py'", "remove --node-rank,"),
     ],
 )
-def test_a_launcher_that_would_not_join_the_gang_gets_a_notice_with_a_fix(command, remedy):
+def test_validation_suggests_a_fix_when_a_training_launcher_is_not_set_up_for_multiple_nodes(
+    command, remedy
+):
     [notice] = notices(command)
 
     assert remedy in notice
     assert notices(command, count=1) == notices(command, together=False) == []
 
 
-def test_the_suggested_accelerate_flags_match_the_recipe_and_remove_the_notice():
+def test_the_flags_suggested_for_accelerate_launch_match_the_example_cluster_file():
     recipe = tomllib.loads((HERE / "examples/recipes/accelerate/cluster.toml").read_text())
 
     [notice] = notices("accelerate", args=["launch", "x.py"])

@@ -25,7 +25,9 @@ URL = "https://hooks.invalid/T0-letmein"
         ),
     ],
 )
-def test_each_notify_form_parses_to_its_targets_and_changes_no_node(written, targets):
+def test_adding_the_notify_setting_in_any_supported_syntax_leaves_the_nodes_unchanged(
+    written, targets
+):
     old, new = read(GROUP), read(written + GROUP)
     plan = plan_report(old, new)
     assert [*new.loaded.notify] == targets
@@ -75,7 +77,9 @@ def test_a_notify_command_is_not_mistaken_for_a_webhook(line):
     assert read(f'notify = "{line}"{GROUP}').loaded.notify == (NotifyTarget(command=line),)
 
 
-def test_a_notify_reference_whose_value_is_not_a_url_gets_a_warning(monkeypatch):
+def test_validation_warns_when_the_environment_variable_named_in_the_notify_setting_holds_no_url(
+    monkeypatch,
+):
     monkeypatch.setenv("HOOK", "letmein")
     [warning] = read(f'notify = "env:HOOK"{GROUP}').cautions
     assert "env:HOOK holds no URL" in warning.text

@@ -33,7 +33,7 @@ def test_reuse_and_idle_timeout_are_refused_where_machines_cannot_be_shared(tmp_
     assert cause in str(refusal.value)
 
 
-def test_a_setup_command_shared_by_tasks_may_use_a_variable_whose_name_merely_starts_with_a_matrix_key(
+def test_validation_does_not_mistake_a_setup_variable_for_a_matrix_key_that_is_a_prefix_of_its_name(
     tmp_path,
 ):
     keys = f"{REUSED}\nsetup = 'get $all'\nmatrix = {{ a = [1, 2] }}"
@@ -54,7 +54,9 @@ def test_a_setup_command_shared_by_tasks_may_use_a_variable_whose_name_merely_st
         ("ssh", "count = 3\n[providers.ssh]\nhosts = ['a']", False),
     ],
 )
-def test_a_notice_says_when_no_tasks_would_share_a_machine(tmp_path, kind, keys, is_told):
+def test_validation_gives_a_notice_when_machine_reuse_is_enabled_but_each_task_gets_its_own_machine(
+    tmp_path, kind, keys, is_told
+):
     loaded = load_shape(write(tmp_path, f"{REUSED}\nprovider = '{kind}'\n{keys}"))
 
     told = "without parallel, each of the 3 tasks gets its own machine" in str(loaded.warnings)

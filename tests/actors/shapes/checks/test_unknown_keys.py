@@ -41,13 +41,13 @@ def test_an_unknown_key_gives_a_single_error_with_a_hint(lines, text):
     assert text in str(fault)
 
 
-def test_the_error_for_another_tools_top_level_key_names_the_equivalent_key_and_its_table():
+def test_the_error_for_a_top_level_num_nodes_key_suggests_the_count_key_in_a_group_table():
     [fault] = told("num_nodes = 2\n[groups.w]")
 
     assert fault.endswith("here it is called count; move it to [groups.NAME]")
 
 
-def test_key_suggestions_name_real_keys_and_no_hint_rejects_a_real_key():
+def test_hints_for_unknown_cluster_file_keys_are_consistent_with_the_schema():
     tables = json_schema()["$defs"]
     ours = {key for table in tables.values() for key in table["properties"]}
 

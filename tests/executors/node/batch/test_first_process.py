@@ -150,7 +150,7 @@ def test_batch_entrypoint_exits_soon_after_the_node_supervisor_reports_the_machi
         ([b"r259200", b"k", b"i60", b"k"], 72 * 60),
     ],
 )
-def test_batch_entrypoint_adjusts_its_idle_timeout_as_its_clients_request(stack, packets, minutes):
+def test_clients_of_the_batch_entrypoint_can_change_its_idle_timeout(stack, packets, minutes):
     first = program.FirstProcess("waits", 900)
     stack.callback(first.listener.close)
 

@@ -110,7 +110,7 @@ def host(request, tmp_path):
     kill_lease(str(folder), 1)
 
 
-def test_keeper_reports_each_stage_from_verify_to_stop_and_masks_secrets(host):
+def test_keeper_reports_a_nodes_stages_and_output_in_order_with_secrets_masked(host):
     command, ready = f"echo ü $KEY; {SLEEP}", READY | {"command": f"test -e '{host.folder}/up'"}
     node = host.start(command, verify=["true"], ready=ready, env={"KEY": "k3y!"}, secrets=["k3y!"])
     node.until(text="ü ***")
@@ -134,7 +134,7 @@ def test_agent_starts_without_importing_the_typing_module(host):
     assert agent.until(id=1) == {"id": 1}
 
 
-def test_keeper_runs_no_command_if_a_stop_arrives_together_with_the_spec(host):
+def test_keeper_does_not_run_the_command_if_the_start_and_stop_requests_arrive_together(host):
     host.start("touch started", then=STOP).until(stage="ended")
     assert not (host.folder / "work" / "started").exists()
 
@@ -285,7 +285,9 @@ def test_keeper_kills_and_names_background_processes_that_outlast_a_jobs_grace_p
 
 
 @pytest.mark.parametrize("by", ["a stop", "the wall time"])
-def test_a_job_still_succeeds_if_a_stop_interrupts_the_wait_for_its_background_processes(host, by):
+def test_a_job_that_exited_with_0_succeeds_even_if_stopped_while_its_background_processes_run(
+    host, by
+):
     linger = f"while [ -e /proc/$$ ]; do sleep 0.01; done; echo alone; {SLEEP}"
     node = host.start(f"({linger}) &", life=JOB, may_expire=True)
     node.until(text="alone")
@@ -333,7 +335,7 @@ def test_keeper_kills_the_command_60_seconds_after_a_preemption_notice(host, tmp
     assert node.until(stage="ended")["end"].items() >= {"cause": "lost", "is_last": True}.items()
 
 
-def test_job_failure_time_and_reason_come_from_the_exit_not_from_later_background_output(
+def test_background_output_after_a_job_fails_does_not_change_its_failure_time_or_reason(
     host, tmp_path
 ):
     # given a helper that goes on printing after the crash
@@ -368,7 +370,9 @@ def test_job_failure_reason_skips_separator_lines_and_progress_bars(host, script
 
 
 @pytest.mark.parametrize("spec", [{}, {"life": JOB, "is_setup": True}])
-def test_keeper_does_not_warn_of_a_daemon_left_by_a_service_or_setup(host, spec):
+def test_keeper_does_not_warn_when_a_service_or_setup_command_leaves_a_background_process(
+    host, spec
+):
     node = host.start("sleep 99 &", **spec)
 
     node.until(stage="ended")

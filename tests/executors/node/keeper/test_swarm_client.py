@@ -101,7 +101,7 @@ def wire(loop):
     wire.close()
 
 
-def test_swarm_client_sends_hello_then_heartbeats_after_welcome_then_leave(wire):
+def test_swarm_client_sends_heartbeats_only_between_the_welcome_and_leave_messages(wire):
     wire.accept()
     assert wire.silent_for(5 * SHORT_S)  # No heartbeat before the welcome.
 

@@ -60,7 +60,7 @@ def test_a_tree_larger_than_the_upload_cache_is_delivered_without_being_cached(
     assert held(tmp_path) == [100_000]
 
 
-def test_upload_cache_keeps_no_second_copy_on_an_unshared_machine(tmp_path):
+def test_uploads_are_not_cached_on_a_machine_that_only_one_node_uses(tmp_path):
     make(tmp_path, a=1000)
 
     bring(tmp_path, "a", "node", is_shared=False)

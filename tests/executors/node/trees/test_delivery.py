@@ -71,7 +71,9 @@ def test_code_can_be_delivered_again_after_the_node_replaced_a_code_folder_with_
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_delivery_preserves_existing_symlinks_and_folder_permissions(tmp_path, is_cut):
+def test_copying_files_to_a_node_preserves_its_existing_symlinks_and_folder_permissions(
+    tmp_path, is_cut
+):
     write(tmp_path / "from", {"linked/a": "1", "own/b": "2"})
     write(tmp_path / "disk", {"result": "3"})
     (tmp_path / "work/own").mkdir(0o750, parents=True)

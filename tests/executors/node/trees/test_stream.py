@@ -37,7 +37,9 @@ def send(tree, to, cut=None):
     return receiver, len(sent)
 
 
-def test_tree_stream_keeps_sending_blocks_during_a_long_run_of_zeros(tmp_path, monkeypatch):
+def test_a_folder_transfer_does_not_go_silent_while_skipping_a_long_stretch_of_zero_bytes(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
     tree = source(tmp_path, zeros=listing.ZEROS * 12)
 
@@ -72,7 +74,7 @@ def test_a_repeated_folder_transfer_resends_a_file_that_was_modified_at_the_dest
     assert (tmp_path / "to/a").read_bytes() == b"right"
 
 
-def test_tree_stream_omits_zeros_and_compresses_text(tmp_path):
+def test_a_folder_transfer_sends_few_bytes_for_zero_filled_files_and_repetitive_text(tmp_path):
     tree = source(tmp_path, zeros=bytes(4 * listing.PIECE_BYTES), text=b"loss 0.25\n" * 20_000)
 
     _, size = send(tree, tmp_path / "to")

@@ -246,7 +246,7 @@ def fetch_as(run, lease, unreadable=()):
 
 @pytest.mark.parametrize("has_attributes", [True, False])
 @pytest.mark.parametrize("log", ["first", "second try"])
-def test_a_complete_fetch_archives_only_the_differing_files_of_an_earlier_incomplete_download(
+def test_files_from_a_partial_fetch_are_archived_only_if_they_differ_from_the_complete_fetch(
     tmp_path, monkeypatch, log, has_attributes
 ):
     if not has_attributes:
@@ -263,7 +263,7 @@ def test_a_complete_fetch_archives_only_the_differing_files_of_an_earlier_incomp
     assert read(out / "n-0") == read(work) and not (out / "incomplete").exists()
 
 
-def test_fetch_keeps_the_incomplete_folder_of_another_run(tmp_path):
+def test_a_fetch_does_not_remove_the_partly_fetched_outputs_of_another_run(tmp_path):
     write(tmp_path / "work", {"model": "1"})
     fetch_as("a", tmp_path, unreadable=["closed"])
 
@@ -474,7 +474,7 @@ def test_fetch_moves_a_read_only_earlier_result_aside_and_keeps_its_permissions(
     assert (read(earlier), stat.S_IMODE(earlier.stat().st_mode)) == ({"model": "old"}, 0o555)
 
 
-def test_an_unreadable_output_folder_arrives_empty_and_readable_in_the_incomplete_folder(
+def test_fetching_an_unreadable_folder_fails_and_leaves_an_empty_readable_local_copy(
     own_folder,
 ):
     write(own_folder / "work", {"o/log": "1", "o/closed/model": "2"})

@@ -68,7 +68,7 @@ def test_drain_does_not_wait_for_a_docker_image_pull(make, registry):
 
 
 @pytest.mark.proof
-def test_a_docker_image_pull_survives_the_operation_and_endpoint_timeouts(
+def test_a_slow_docker_image_pull_continues_after_its_node_times_out_and_is_retried(
     monkeypatch, make, registry
 ):
     provider = make(image=registry.image)
@@ -164,7 +164,9 @@ def test_a_new_docker_provider_takes_over_a_running_node_without_restarting_its_
 
 
 @pytest.mark.server
-def test_destroying_a_container_from_an_earlier_reconciler_honors_its_stop_time(make, tmp_path):
+def test_a_container_started_by_an_earlier_reconciler_gets_its_grace_period_when_destroyed(
+    make, tmp_path
+):
     command = "trap 'sleep 0.3; echo >/t/saved; exit' TERM; echo on; sleep 1000 & wait"
     first = make(unattended=600, mounts=[f"{tmp_path}:/t"])
     Node(first, command).start().prints("on").provider.close()
@@ -200,7 +202,7 @@ def test_a_new_docker_provider_finishes_an_interrupted_startup_without_repeating
 
 
 @pytest.mark.server
-def test_containers_end_with_a_killed_reconciler(engine, repository):
+def test_containers_exit_when_their_reconciler_is_killed(engine, repository):
     program = (
         "import os; from cluster_reconciler import DockerProvider\n"
         "from tests.kits.docker.docker_kit import Node\n"

@@ -104,7 +104,7 @@ def test_a_gang_retry_uses_the_original_image_even_after_the_tag_is_rebuilt(user
     user("down")
 
 
-def test_the_update_code_method_moves_services_and_unsuccessful_tasks_to_the_rebuilt_image(
+def test_updating_code_restarts_all_nodes_except_succeeded_tasks_on_the_rebuilt_image(
     make, engine, tmp_path, monkeypatch
 ):
     # given a service, and a job that has succeeded, one that has failed and one that runs

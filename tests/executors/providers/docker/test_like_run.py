@@ -146,7 +146,7 @@ def test_out_of_memory_is_reported_only_for_the_container_command_that_hit_the_l
     assert LIMIT in node.live(3, verify_commands=(f"{GREEDY}; true",), ready=ready).end().reason
 
 
-def test_the_suggested_command_prefix_works_for_an_image_whose_entrypoint_sets_path(
+def test_a_command_that_needs_the_images_entrypoint_fails_with_a_suggested_fix_that_works(
     make, engine, tmp_path
 ):
     (tmp_path / "train").write_text(f"#!/bin/sh\necho trains; {IDLE}")

@@ -30,7 +30,7 @@ def hasty_provider():
     return MachinesProvider(hasty_machines(), unattended=60)
 
 
-def test_ec2_list_passes_the_conformance_law_for_tag_filtering(tmp_path):
+def test_listing_ec2_instances_returns_only_those_that_match_every_tag(tmp_path):
     with cloud_in(tmp_path):
         check("list_compares_every_tag", Subject(hasty_machines, shape_of()))
 

@@ -246,7 +246,9 @@ def test_ec2_provider_lists_the_aws_secret_key_among_the_credentials_to_withhold
     assert ec2.account_keys() == [fake_ec2.SECRET]
 
 
-def test_an_ec2_quota_held_by_a_terminating_instance_needs_no_user_action(cloud, ec2):
+def test_an_ec2_quota_error_needs_no_user_action_if_a_terminating_instance_will_free_the_quota(
+    cloud, ec2
+):
     cloud.quotas["g"], cloud.shutdown_time = 4, 600
     assert ec2.destroy(rent(ec2, shape_of("g5.xlarge")))
 

@@ -64,7 +64,7 @@ def test_exec_streams_megabytes_of_input_and_output_simultaneously(node):
         sender.join()
 
 
-def test_exec_with_a_terminal_passes_size_term_resize_and_ctrl_c(node):
+def test_an_interactive_exec_session_forwards_terminal_type_window_size_and_ctrl_c(node):
     with node.start(
         'stty size; echo "$TERM"; read x; stty size; exec sleep 900', Terminal(30, 100, "vt100")
     ) as visit:

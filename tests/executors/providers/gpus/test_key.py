@@ -89,7 +89,7 @@ def test_invalid_gpu_values_are_rejected_without_misleading_hints(loaded, value,
 
 
 @pytest.mark.parametrize("kind", TABLES)
-def test_the_gpu_key_works_in_a_group_and_as_a_provider_default_on_each_kind(loaded, kind):
+def test_each_provider_kind_accepts_the_gpu_setting_per_group_and_as_a_default(loaded, kind):
     assert loaded("gpu = 'A100:2'", kind) == "A100:2"
     assert loaded("", kind, "gpu = 1") == "1"
     assert loaded("gpu = ''", kind, "gpu = 1") is None

@@ -90,7 +90,7 @@ def test_concurrent_claims_on_the_same_gpus_have_a_single_winner(machine, tmp_pa
 
 
 @pytest.mark.process
-def test_a_gpu_claim_is_valid_only_while_its_node_exists(machine, tmp_path):
+def test_a_gpu_stays_reserved_only_while_the_node_that_reserved_it_exists(machine, tmp_path):
     ledger, folders = Ledger(), [tmp_path / name for name in ("keeper", "life", "stray", "none")]
     for folder, uuid in zip(folders, machine.uuids, strict=True):
         assert ledger.take(claim(folder), [uuid])
@@ -174,7 +174,7 @@ def test_a_node_gets_its_own_gpus_back_even_when_the_disk_that_stores_gpu_reserv
 
 
 @pytest.mark.usefixtures("bench")
-def test_a_containers_gpu_claim_stays_while_its_engine_is_unreachable(tmp_path):
+def test_a_containers_gpu_stays_reserved_while_the_docker_engine_is_unreachable(tmp_path):
     ledger, made = Ledger(), {**claim(tmp_path / "node"), "engine": str(tmp_path / "away")}
 
     def leave(**more):

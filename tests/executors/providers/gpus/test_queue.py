@@ -43,7 +43,7 @@ def test_a_node_waits_for_busy_gpus_and_names_the_runs_and_processes_using_them(
 
 
 @pytest.mark.process
-def test_a_service_keeps_its_gpus_between_attempts_until_scaled_away(run):
+def test_a_service_keeps_its_gpus_across_restarts_until_its_group_is_scaled_to_zero(run):
     first, second = run("first", gpu=2), run("second", gpu=2)
     assert [first.ask(0), first.ask(1)] == ["0,1", "2,3"]
 

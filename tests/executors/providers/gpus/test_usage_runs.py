@@ -98,7 +98,7 @@ def test_usage_sampling_continues_without_calling_a_hung_nvidia_smi_again(
         ({"SLURM_JOB_ID": "7"}, []),
     ],
 )
-def test_usage_of_a_node_on_a_dedicated_machine_covers_its_visible_gpus(
+def test_a_node_with_a_machine_to_itself_reports_the_usage_of_every_gpu_it_can_see(
     machine, tmp_path, monkeypatch, env, indexes
 ):
     machine.set(1, **{"utilization.gpu": "[N/A]", "memory.used": "[N/A]"})

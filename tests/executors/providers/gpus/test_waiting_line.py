@@ -57,7 +57,9 @@ def test_freed_gpus_are_reserved_for_a_large_node_or_gang_ahead_of_later_jobs(ru
     assert small.ask(3) == "0"
 
 
-def test_no_gpu_is_reserved_for_a_node_blocked_by_services_or_outside_programs(run, programs):
+def test_a_node_waiting_for_gpus_that_may_never_be_freed_does_not_block_smaller_requests(
+    run, programs
+):
     programs.append("GPU-0, 7, 9000, python")
     service, large = run("service", restart="always"), run("large", gpu=3)
 
@@ -66,7 +68,7 @@ def test_no_gpu_is_reserved_for_a_node_blocked_by_services_or_outside_programs(r
     assert run("small").ask() == "2"
 
 
-def test_a_gpu_reservation_does_not_block_a_node_whose_address_other_nodes_need(run):
+def test_a_node_skips_the_gpu_queue_if_other_nodes_need_its_address(run):
     assert run("holder").ask() == "0"
     assert "4 free GPUs" in run("large", gpu=4).ask()
     named = run("named")
@@ -87,9 +89,7 @@ def test_of_two_large_gpu_requests_the_earlier_is_served_first(run):
     assert early.ask() == "0,1,2,3"
 
 
-def test_the_ignore_gpu_use_setting_assigns_a_gpu_busy_with_an_outside_program_once_no_gpu_is_free(
-    run, programs
-):
+def test_the_ignore_gpu_use_setting_assigns_a_busy_gpu_only_after_the_free_gpus(run, programs):
     programs.append("GPU-0, 7, 9000, python")
     assert run("other", gpu=2).ask() == "1,2"
     sharing = run("sharing", ignore_gpu_use=True)

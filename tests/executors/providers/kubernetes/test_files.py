@@ -59,7 +59,7 @@ def test_kubernetes_docs_show_the_example_role_and_valid_pod_templates(tmp_path)
         ("unattended = '9h'", "spec: {}", None),
     ],
 )
-def test_setting_unattended_to_finish_gives_a_notice_of_how_long_outputs_wait_in_pods(
+def test_a_shape_file_whose_jobs_outlive_the_reconciler_warns_how_long_pods_keep_outputs(
     tmp_path, top, template, limit
 ):
     loading(tmp_path, template)

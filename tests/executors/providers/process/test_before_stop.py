@@ -69,7 +69,9 @@ def test_a_hanging_before_stop_hook_is_killed_in_time_to_send_the_stop_signal(mo
 
 
 @pytest.mark.parametrize(("stop_time", "limit"), [(600, 598), (10, 8), (4, 2), (1, 0.5)])
-def test_before_stop_limit_reserves_the_end_of_stop_time_for_the_command(stop_time, limit):
+def test_the_before_stop_hooks_timeout_leaves_part_of_the_grace_period_for_the_main_command(
+    stop_time, limit
+):
     boot = BootSpec(stop_time=timedelta(seconds=stop_time))
     assert time_before_stop(boot) == timedelta(seconds=limit)
 
@@ -118,7 +120,7 @@ def test_a_forced_stop_kills_a_running_before_stop_hook(new):
 
 
 @pytest.mark.process
-def test_before_stop_hook_runs_when_the_keeper_receives_sigterm(new):
+def test_the_before_stop_hook_runs_when_the_keeper_process_receives_sigterm(new):
     node = started(new(), "echo before")
 
     os.kill(node.pids()["keeper"], signal.SIGTERM)

@@ -59,7 +59,7 @@ def files_of(pid):
 
 
 @ANY_CONTAINMENT
-def test_a_keeper_is_forked_from_the_fork_server_and_counts_as_a_process_of_its_node(
+def test_a_nodes_processes_include_its_forked_keeper_process_but_not_the_fork_server(
     ground, servers
 ):
     node = joined(ground, "a")
@@ -106,7 +106,7 @@ def test_nodes_keep_running_and_starting_after_the_fork_server_is_killed_or_paus
 
 
 @ANY_CONTAINMENT
-def test_a_keeper_starts_without_forking_if_the_fork_server_exits_during_the_request(
+def test_a_keeper_process_is_spawned_directly_if_the_fork_server_exits_during_the_request(
     ground, monkeypatch
 ):
     with monkeypatch.context() as patch:
@@ -116,7 +116,9 @@ def test_a_keeper_starts_without_forking_if_the_fork_server_exits_during_the_req
     assert [is_fork(first), is_fork(joined(ground, "b"))] == [False, True]
 
 
-def test_keepers_start_without_a_fork_server_when_ctypes_is_missing(ground, servers, monkeypatch):
+def test_keeper_processs_start_without_a_fork_server_when_ctypes_is_missing(
+    ground, servers, monkeypatch
+):
     *options, code, name = spawning.ARGUMENTS
     code = f"import sys; sys.modules['_ctypes'] = None; {code}"
     monkeypatch.setattr(spawning, "ARGUMENTS", (*options, code, name))
@@ -183,7 +185,9 @@ ground.close()
 """
 
 
-def test_keepers_forked_for_a_non_root_user_have_no_capabilities(containment, repository):
+def test_keeper_processs_forked_for_a_non_root_user_have_no_linux_capabilities(
+    containment, repository
+):
     if os.geteuid() != 0:
         pytest.skip("the other tests run as such a user")
     if shutil.which("python3", path=os.defpath) is None:

@@ -73,7 +73,7 @@ def test_a_node_beyond_the_open_file_limit_is_refused_with_advice_to_raise_ulimi
 
 
 @pytest.mark.process
-def test_a_killed_keeper_is_detected_without_pidfd_support(ground, monkeypatch):
+def test_a_killed_keeper_process_is_detected_without_pidfd_support(ground, monkeypatch):
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     node = ground.start()
     node.wait_joined()
@@ -100,7 +100,9 @@ def sigchld_ignored():
 
 
 @pytest.mark.process
-def test_an_unshare_failure_is_detected_when_sigchld_is_ignored(sigchld_ignored, monkeypatch):
+def test_a_failing_unshare_program_is_detected_even_when_sigchld_is_ignored(
+    sigchld_ignored, monkeypatch
+):
     monkeypatch.setattr("shutil.which", lambda _name: "/bin/false")
     assert spawning.unshare_command.__wrapped__() is None
 
@@ -114,7 +116,7 @@ def test_a_nodes_exit_code_is_reported_when_sigchld_is_ignored(ground, sigchld_i
 
 @pytest.mark.process
 @pytest.mark.parametrize("part", ["keeper", "shim"])
-def test_a_node_whose_keeper_receives_sigterm_is_reported_as_lost_with_the_signal_as_the_reason(
+def test_a_node_is_reported_lost_with_the_signal_name_when_its_keeper_process_gets_sigterm(
     ground, part
 ):
     node = ground.start()
@@ -124,7 +126,9 @@ def test_a_node_whose_keeper_receives_sigterm_is_reported_as_lost_with_the_signa
 
 
 @pytest.mark.process
-def test_a_frozen_executable_runs_keepers_with_python3_from_the_path(tmp_path, monkeypatch):
+def test_an_application_bundled_as_an_executable_starts_nodes_with_python3_from_the_path(
+    tmp_path, monkeypatch
+):
     (tmp_path / "python3").symlink_to(os.path.realpath(sys.executable))
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     monkeypatch.setattr(sys, "executable", "/bin/false")

@@ -38,7 +38,7 @@ def end_with_log(ground, attempt, text="hello"):
     assert ground.destroy(node)
 
 
-def test_process_provider_finds_and_lists_only_the_leases_that_were_created(ground):
+def test_process_provider_finds_and_lists_a_node_only_after_the_node_is_created(ground):
     provider, node, facts = ground.provider, ground.node(), LeaseFacts(KIND, "any")
     other = ground.create("other")
     assert provider.find_lease(node.identity) is None
@@ -58,7 +58,7 @@ def test_process_provider_finds_and_lists_only_the_leases_that_were_created(grou
     assert provider.list_leases(8) == []
 
 
-def test_starting_a_local_node_whose_folder_is_missing_fails_but_cancelling_and_destroying_it_succeed(
+def test_a_local_node_whose_folder_is_missing_can_be_destroyed_but_not_started(
     ground,
 ):
     node = ground.node()
@@ -68,7 +68,7 @@ def test_starting_a_local_node_whose_folder_is_missing_fails_but_cancelling_and_
     assert ground.destroy(node)
 
 
-def test_locking_a_run_cleans_up_a_partly_removed_lease_folder(ground):
+def test_taking_the_run_lock_finishes_an_interrupted_removal_of_a_node_folder(ground):
     # Given a whole lease, and one whose removal was interrupted by a kill
     whole, half = ground.create(), ground.create(attempt=2)
     (half.directory / "work" / "old").touch()
@@ -106,7 +106,7 @@ def ruined(request, ground):
 
 
 @pytest.mark.process
-def test_destroying_a_corrupted_lease_folder_leaves_other_leases_intact(ground, ruined):
+def test_destroying_a_node_with_a_corrupted_folder_leaves_other_nodes_intact(ground, ruined):
     node, neighbour = ruined
     assert ground.destroy(node)
     assert not os.path.lexists(node.directory)
@@ -116,7 +116,7 @@ def test_destroying_a_corrupted_lease_folder_leaves_other_leases_intact(ground, 
 
 
 @pytest.mark.process
-def test_locking_a_run_moves_a_corrupted_lease_folder_aside(ground, ruined):
+def test_taking_the_run_lock_archives_a_corrupted_node_folder(ground, ruined):
     ground.provider.lock_run(7).close()
     [aside] = ground.kept()
     assert aside.name.startswith(f"run-7-{ruined[0].directory.name}-")
@@ -124,7 +124,7 @@ def test_locking_a_run_moves_a_corrupted_lease_folder_aside(ground, ruined):
     assert ground.listed() == [node.identity for node in ruined]
 
 
-def test_locking_a_run_moves_aside_a_file_at_the_run_folders_path(ground):
+def test_taking_the_run_lock_archives_a_regular_file_found_where_the_run_folder_belongs(ground):
     ground.state_dir.mkdir()
     (ground.state_dir / "run-7").write_text("precious")
     assert ground.listed() == []
@@ -133,7 +133,7 @@ def test_locking_a_run_moves_aside_a_file_at_the_run_folders_path(ground):
     ground.create()
 
 
-def test_describe_node_ignores_unknown_entries_in_the_process_file(ground):
+def test_a_nodes_description_omits_unknown_entries_of_its_processes_json_file(ground):
     node = ground.create()
     told = '{"command": [4, 5], "directory": [1, 2], "\\u001b[31m": [6, 7]}'
     (node.directory / "processes.json").write_text(told)
@@ -143,7 +143,7 @@ def test_describe_node_ignores_unknown_entries_in_the_process_file(ground):
     assert described["command"].endswith("pid 4, started 5")
 
 
-def test_creating_a_lease_on_a_full_disk_fails_and_leaves_no_folder(ground, monkeypatch):
+def test_creating_a_local_node_on_a_full_disk_fails_and_leaves_no_folder(ground, monkeypatch):
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(28, "No space left on device")))
     with pytest.raises(ProviderError, match="No space left on device; make the place writable"):
         ground.create()
@@ -164,7 +164,9 @@ def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bytes_max", "lives"), [(10, 2), *proofs((1000, 5), (1, 1))])
-def test_a_crash_looping_node_evicts_only_its_own_kept_logs(ground, monkeypatch, bytes_max, lives):
+def test_pruning_the_archived_logs_of_a_crash_looping_node_keeps_the_logs_of_other_nodes(
+    ground, monkeypatch, bytes_max, lives
+):
     monkeypatch.setattr(ended, "BYTES_MAX", bytes_max)
     once = ground.create("n-0-0")
     (once.directory / "stderr.log").write_text("worth reading")
@@ -181,7 +183,7 @@ def test_a_crash_looping_node_evicts_only_its_own_kept_logs(ground, monkeypatch,
 
 
 @pytest.mark.parametrize(("machine", "state"), [("lab2", "live"), (None, "dead"), ("", "dead")])
-def test_a_node_folder_from_another_boot_is_listed_as_dead_only_if_it_belongs_to_this_host(
+def test_a_node_with_a_different_boot_id_is_listed_as_dead_only_if_it_ran_on_this_host(
     ground, machine, state
 ):
     node = ground.create()
@@ -249,7 +251,9 @@ def test_a_run_stays_locked_after_its_state_directory_is_removed(ground):
     other.close()
 
 
-def test_a_lock_file_replaced_before_locking_is_reopened(ground, monkeypatch):
+def test_taking_the_run_lock_retries_if_the_lock_file_is_replaced_between_open_and_flock(
+    ground, monkeypatch
+):
     file = ground.state_dir / "run-7.lock"
     flock, calls = fcntl.flock, []
 
@@ -296,7 +300,9 @@ def test_remove_tree_deletes_folders_nested_beyond_the_path_length_and_recursion
     assert remove_tree(tmp_path / ("d" * 40))
 
 
-def test_a_lease_folder_containing_a_mount_point_is_not_removed(ground, monkeypatch):
+def test_destroying_a_local_node_is_refused_while_its_folder_contains_a_mount_point(
+    ground, monkeypatch
+):
     node = ground.create()
     (node.directory / "work" / "precious").touch()
     mounted = str(node.directory / "work" / "data")
@@ -320,7 +326,7 @@ def test_mount_points_with_escaped_spaces_are_parsed_from_mountinfo(tmp_path, mo
 
 
 @pytest.mark.process
-def test_lease_folders_with_mode_zero_can_still_be_listed_and_destroyed(ground):
+def test_a_node_whose_folders_have_no_permissions_can_still_be_listed_and_destroyed(ground):
     node = ground.start("mkdir -p a/b; touch a/b/c; chmod 0 a/b a . .. ../..; exit 3")
     node.wait_lost()
     run = node.directory.parent
@@ -341,14 +347,14 @@ def test_remove_tree_returns_false_if_the_folder_could_not_be_removed(tmp_path, 
     assert not remove_tree(tmp_path / "kept")
 
 
-def test_node_startup_fails_if_the_keeper_log_is_a_named_pipe(ground):
+def test_node_startup_fails_if_the_keeper_processs_log_file_is_a_named_pipe(ground):
     node = ground.create()
     os.mkfifo(node.directory / "keeper.log")
     with pytest.raises(ProviderError, match="the node's processes cannot be started"):
         ground.bootstrap(node)
 
 
-def test_remove_flat_does_not_follow_symlinks(tmp_path):
+def test_removing_a_folder_and_its_listed_files_does_not_follow_symlinks(tmp_path):
     theirs, lease, link = tmp_path / "theirs", tmp_path / "lease", tmp_path / "link"
     for folder in (theirs, lease):
         folder.mkdir()

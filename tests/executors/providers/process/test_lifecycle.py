@@ -68,7 +68,7 @@ def test_a_local_node_is_described_by_its_folders_and_processes(ground):
     }
 
 
-def test_a_node_with_an_empty_command_runs_only_its_keeper_and_joins(ground):
+def test_a_node_with_an_empty_command_joins_the_cluster_with_only_its_helper_processes(ground):
     node = ground.start("", args=("not", "a", "command"))
     node.wait_joined()
     assert sorted(node.pids()) == ["agent", "keeper", "shim"]
@@ -98,7 +98,9 @@ def test_a_running_node_is_unaffected_by_a_duplicate_start_or_by_cancelling_anot
     assert all(identify(pid) for pid in before.values())
 
 
-def test_find_bootstrap_reports_the_failure_of_an_ended_session_again(ground):
+def test_process_provider_repeats_the_failure_report_when_a_failed_node_startup_is_looked_up(
+    ground,
+):
     node = ground.start("exit 3")
     reason = node.wait_lost()
     until(lambda: node.failures == [reason], "the failure")
@@ -191,7 +193,7 @@ def test_all_output_of_a_verify_command_is_reported(ground):
     assert node.said[-1] == "10000"
 
 
-def test_a_joined_node_whose_command_exits_leaves_the_cluster_with_the_exit_code_as_its_reason(
+def test_a_running_node_leaves_the_cluster_and_reports_the_exit_code_when_its_command_exits(
     ground,
 ):
     node = ground.start("while [ ! -e go ]; do sleep 0.01; done; echo bye; exit 5")
@@ -222,7 +224,9 @@ def stubborn_node(ground, command=SLEEP):
     ],
     ids=str,
 )
-def test_sigkill_of_the_command_keeper_or_shim_ends_the_whole_node(ground, stopped, killed):
+def test_killing_a_nodes_command_or_its_supervising_processes_ends_the_whole_node(
+    ground, stopped, killed
+):
     node = stubborn_node(ground)
     pids = node.pids()
     for part in stopped:
@@ -246,7 +250,7 @@ def test_destroying_a_local_node_kills_its_processes_even_if_they_ignore_sigterm
     assert (node.processes(), node.directory.exists(), node.losses) == ([], False, [])
 
 
-def test_a_paused_shim_process_does_not_delay_closing_the_provider(ground):
+def test_a_paused_wrapper_process_of_a_node_does_not_delay_closing_the_provider(ground):
     node = ground.start(stop_time=NEVER)
     node.wait_joined()
     os.kill(node.pids()["shim"], signal.SIGSTOP)

@@ -127,7 +127,7 @@ def test_a_command_that_exits_just_before_a_stop_request_keeps_its_exit_code(new
 
 
 @pytest.mark.process
-def test_a_killed_keeper_marks_the_command_lost_and_a_restart_continues_the_line_numbers(ground):
+def test_a_command_whose_keeper_process_is_killed_is_reported_as_lost_and_can_be_restarted(ground):
     node = live(ground, 1, GATED)
     node.wait_said("up")
     node.wait_joined()
@@ -157,7 +157,7 @@ def test_each_kind_of_local_command_failure_is_reported_with_its_cause(new, boot
 
 
 @pytest.mark.process
-def test_a_new_provider_reports_the_exit_code_and_output_of_a_command_that_ended_unattended(new):
+def test_a_restarted_provider_reports_the_result_of_a_command_that_ended_in_the_meantime(new):
     live(ground := new(60), 4, GATED).wait_joined()
     live(ground, 4, GATED).wait_joined()
     (node := live(new(60), 0, GATED)).wait_joined()
@@ -175,7 +175,7 @@ def test_a_new_provider_reports_the_exit_code_and_output_of_a_command_that_ended
 
 
 @pytest.mark.process
-def test_a_new_provider_can_stop_or_replace_a_command_that_an_earlier_provider_started(new):
+def test_a_restarted_provider_can_stop_or_replace_a_command_that_was_left_running(new):
     ground = new(60)
     nodes = [live(ground, 1, SLEEP, name=name) for name in ("n-0", "n-1")]
     for node in nodes:
@@ -190,7 +190,9 @@ def test_a_new_provider_can_stop_or_replace_a_command_that_an_earlier_provider_s
 
 
 @pytest.mark.process
-def test_a_command_ends_as_orphaned_when_its_foreground_reconciler_is_killed(new, tmp_path):
+def test_killing_a_foreground_reconciler_ends_its_nodes_command_and_marks_it_as_orphaned(
+    new, tmp_path
+):
     program = f"""
 import os, pathlib
 from cluster_reconciler.messages import Lifecycle, LifeSpec
@@ -331,7 +333,7 @@ def test_removing_a_local_node_moves_its_unfetched_outputs_to_the_state_folder_w
 
 
 @pytest.mark.process
-def test_a_job_runs_directly_in_its_workdir_and_fetch_and_destroy_leave_the_files_unchanged(
+def test_files_in_a_user_supplied_workdir_survive_fetching_outputs_and_destroying_the_node(
     new, tmp_path, warnings
 ):
     ground, own = new(), tmp_path / "project"

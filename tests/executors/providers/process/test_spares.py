@@ -42,7 +42,7 @@ def ran(ground, name, command="true", **boot):
     return keeper
 
 
-def test_a_reused_keeper_gives_the_next_task_its_own_folder_environment_and_output(ground):
+def test_a_task_under_a_reused_keeper_process_gets_a_fresh_folder_environment_and_log(ground):
     first = ran(ground, "n-0", "echo one; exit 3", env={"ONLY_FIRST": "1"})
     files = {os.readlink(one.path) for one in os.scandir(f"/proc/{first.pid}/fd")}
     assert not any(str(ground.state_dir) in name for name in files)
@@ -57,7 +57,7 @@ def test_a_reused_keeper_gives_the_next_task_its_own_folder_environment_and_outp
     assert not node.processes() and identify(first.pid) is None
 
 
-def test_a_keeper_is_not_reused_until_its_previous_task_is_destroyed(ground):
+def test_a_keeper_process_is_not_reused_until_its_previous_task_is_destroyed(ground):
     first = live(ground, 1, "true")
     first.wait_end()
     assert stop(ground, first, 1).is_success and not first.processes()
@@ -78,7 +78,7 @@ def test_a_supervisor_process_is_reused_only_for_a_task_of_the_same_group_with_t
 @pytest.mark.parametrize(
     "change", ["renice -n 19 -p 1", "prlimit -p 1 --cpu=999", "mount -t tmpfs none $EMPTY"]
 )
-def test_a_keeper_is_not_reused_after_a_task_changes_its_priority_limits_or_mounts(
+def test_a_keeper_process_is_not_reused_after_a_task_changes_priority_resource_limits_or_mounts(
     ground, tmp_path, change
 ):
     if "mount" in change and os.geteuid():
@@ -90,7 +90,7 @@ def test_a_keeper_is_not_reused_after_a_task_changes_its_priority_limits_or_moun
     assert identify(first.pid) is None
 
 
-def test_a_keeper_is_not_reused_after_exec_into_its_task(ground):
+def test_a_keeper_process_is_not_reused_if_its_task_had_an_exec_session(ground):
     node = live(ground, 1, "until [ -e go ]; do sleep 0.01; done")
     node.wait_joined()
     ground.provider._sessions.get(node.identity).visit()
@@ -101,7 +101,7 @@ def test_a_keeper_is_not_reused_after_exec_into_its_task(ground):
     assert identify(keeper_of(node).pid) is None
 
 
-def test_the_next_task_succeeds_after_a_spare_keeper_is_killed(ground):
+def test_the_next_task_succeeds_after_an_idle_keeper_process_is_killed(ground):
     first = ran(ground, "n-0")
     os.kill(first.pid, signal.SIGKILL)
     os.waitid(os.P_PID, first.pid, os.WEXITED | os.WNOWAIT)
@@ -111,7 +111,9 @@ def test_the_next_task_succeeds_after_a_spare_keeper_is_killed(ground):
 
 
 @pytest.mark.parametrize("by", ["waiting", "a close"])
-def test_a_spare_keeper_is_reaped_after_its_idle_time_or_on_provider_close(ground, monkeypatch, by):
+def test_an_idle_keeper_process_ends_after_a_timeout_or_when_the_provider_closes(
+    ground, monkeypatch, by
+):
     first = ran(ground, "n-0")
 
     monkeypatch.setattr(spares, "WAIT_SECONDS", 0) if by == "waiting" else ground.provider.close()
@@ -119,7 +121,9 @@ def test_a_spare_keeper_is_reaped_after_its_idle_time_or_on_provider_close(groun
     until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
 
 
-def test_a_spare_keeper_exits_with_its_reconciler_even_in_unattended_mode(containment, tmp_path):
+def test_an_idle_keeper_process_exits_with_the_reconciler_even_if_nodes_may_keep_running(
+    containment, tmp_path
+):
     program = (
         f"import os, pathlib, {__name__} as here\n"
         f"ground = here.Ground(pathlib.Path({str(tmp_path)!r}), None, 1000)\n"
@@ -132,7 +136,7 @@ def test_a_spare_keeper_exits_with_its_reconciler_even_in_unattended_mode(contai
     until(lambda: identify(pid) is None, "the end of the spare")
 
 
-def test_a_new_provider_takes_over_a_task_under_a_reused_keeper_without_restarting_the_task(
+def test_a_task_under_a_reused_keeper_process_keeps_running_across_a_provider_restart(
     containment, tmp_path
 ):
     grounds = [Ground(tmp_path, containment, 1000) for _ in range(2)]

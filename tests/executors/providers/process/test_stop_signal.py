@@ -107,7 +107,7 @@ def test_a_main_process_that_ignores_the_signal_is_killed_after_the_stop_time(gr
 
 
 @pytest.mark.process
-def test_stop_signal_is_also_used_when_the_unattended_time_expires(tmp_path):
+def test_a_node_that_times_out_without_a_reconciler_gets_its_configured_stop_signal(tmp_path):
     ground = Ground(tmp_path / "state", Containment.SUBREAPER, unattended=0.2)
     try:
         started(ground, tmp_path, "$MASTER; true", stop_signal="USR1")

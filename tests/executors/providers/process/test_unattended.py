@@ -62,7 +62,7 @@ def change_start(node, change):
     path.write_text(json.dumps(start))
 
 
-def test_a_new_provider_keeps_a_running_local_command_and_reports_its_later_exit(new):
+def test_a_restarted_provider_resumes_monitoring_a_local_command_that_is_still_running(new):
     pids = polite(new()).pids()
 
     ground = new()
@@ -77,7 +77,7 @@ def test_a_new_provider_keeps_a_running_local_command_and_reports_its_later_exit
 
 
 @pytest.mark.parametrize("attached", [True, False])
-def test_a_new_provider_stops_an_unattended_node_gracefully_and_keeps_its_logs(new, attached):
+def test_a_restarted_provider_gracefully_stops_a_node_that_was_left_running(new, attached):
     (node := polite(new())).touch("go")
     ground = new(0)
     if attached:
@@ -89,14 +89,14 @@ def test_a_new_provider_stops_an_unattended_node_gracefully_and_keeps_its_logs(n
     assert (ground.kept()[0] / "stdout.log").read_text() == "up\nterm\nsaved\n"
 
 
-def test_a_new_provider_kills_an_unattended_node_that_ignores_sigterm(new):
+def test_a_restarted_provider_kills_a_leftover_node_that_ignores_sigterm(new):
     node = new().start(STUBBORN + "sleep 1000")
     node.wait_said("stubborn")
     assert new().destroy(node)
     assert not node.processes()
 
 
-def test_a_node_stops_gracefully_after_the_unattended_timeout_set_by_the_last_provider_to_attach(
+def test_a_node_left_without_a_reconciler_stops_after_the_most_recently_configured_timeout(
     new,
 ):
     polite(new()).touch("go")
@@ -105,7 +105,7 @@ def test_a_node_stops_gracefully_after_the_unattended_timeout_set_by_the_last_pr
     assert "saved" in (node.directory / "stdout.log").read_text()
 
 
-def test_a_node_taken_over_by_a_provider_with_a_zero_unattended_timeout_ends_when_the_provider_closes(
+def test_closing_a_provider_ends_an_adopted_node_if_running_unattended_is_now_disabled(
     new,
 ):
     polite(new())
@@ -114,7 +114,7 @@ def test_a_node_taken_over_by_a_provider_with_a_zero_unattended_timeout_ends_whe
     assert not node.processes()
 
 
-def test_a_new_provider_reports_a_command_that_exited_unattended_and_does_not_rerun_it(new):
+def test_a_restarted_provider_does_not_rerun_a_command_that_exited_while_the_provider_was_down(new):
     node, ground = polite(new()), new()
     node.touch("fail")
     listed = lambda: ground.provider.list_leases(7)[0]
@@ -125,7 +125,7 @@ def test_a_new_provider_reports_a_command_that_exited_unattended_and_does_not_re
 
 
 @pytest.mark.parametrize(("protocol", "reason"), [(1, "another command"), (99, "later release")])
-def test_a_new_provider_reports_a_node_as_lost_if_it_runs_another_command_or_a_newer_protocol(
+def test_a_restarted_provider_does_not_adopt_a_node_with_a_different_command_or_newer_protocol(
     new, protocol, reason
 ):
     (old := polite(new())).touch("go")
@@ -136,13 +136,15 @@ def test_a_new_provider_reports_a_node_as_lost_if_it_runs_another_command_or_a_n
     assert (node.joined.is_set(), node.said) == (False, ["up", "term", "saved"])
 
 
-def test_a_local_lease_from_before_a_reboot_is_listed_as_dead(new):
+def test_a_local_node_started_before_a_reboot_is_listed_as_dead(new):
     change_start(polite(new()), lambda start: start["process"].update(boot_id="earlier"))
     assert listed_dead(new()).startswith("its machine has restarted")
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_killed_or_hung_keeper_is_detected_after_a_reconciler_restart(new, monkeypatch, number):
+def test_a_killed_or_hung_keeper_process_is_detected_after_a_reconciler_restart(
+    new, monkeypatch, number
+):
     polite(new()).touch("go")
     for module in (reader, session):
         monkeypatch.setattr(module, "BEAT_SECONDS", 0.05)
@@ -156,7 +158,7 @@ def test_a_killed_or_hung_keeper_is_detected_after_a_reconciler_restart(new, mon
     assert not node.processes()
 
 
-def test_a_graceful_stop_continues_after_its_provider_closes(new):
+def test_a_nodes_graceful_stop_continues_across_a_provider_restart(new):
     old = polite(ground := new())
     (stop := threading.Thread(target=ground.destroy, args=(old,))).start()
     old.wait_said("term")
@@ -171,7 +173,7 @@ def test_a_graceful_stop_continues_after_its_provider_closes(new):
 
 
 @pytest.mark.parametrize("sent", [0, -300, None], ids=["nothing", "half the spec", "all"])
-def test_a_command_whose_start_was_interrupted_runs_exactly_once_when_a_new_provider_takes_over(
+def test_a_command_whose_start_was_interrupted_runs_exactly_once_after_a_provider_restart(
     new, monkeypatch, sent
 ):
     write = KeeperProcess.write
@@ -197,7 +199,7 @@ def test_an_unattended_node_stops_if_its_folder_is_removed(new):
     node.wait_gone()
 
 
-def test_locking_a_run_kills_a_node_whose_identity_file_is_corrupt(new):
+def test_taking_the_run_lock_kills_a_leftover_node_whose_identity_file_is_corrupt(new):
     node = polite(new())
     (node.directory / "identity.json").write_text("{")
     new().provider.lock_run(7).close()

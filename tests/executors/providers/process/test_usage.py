@@ -81,7 +81,9 @@ def test_memory_shared_by_forked_workers_is_counted_once(start, tmp_path, monkey
     assert 60 * MB < measured(tmp_path, keeper)["memory"] < 128 * MB
 
 
-def test_usage_counts_processes_with_the_lease_variable_but_not_the_keeper(start, tmp_path):
+def test_resource_usage_counts_processes_with_the_nodes_env_marker_except_the_keeper_process(
+    start, tmp_path
+):
     env = {LEASE_VARIABLE: str(tmp_path)}
     keeper = start(f"data = b'x' * {64 * MB}\n{WAIT}", env=env)
     assert measured(tmp_path, keeper)["memory"] == 0
@@ -91,7 +93,9 @@ def test_usage_counts_processes_with_the_lease_variable_but_not_the_keeper(start
     assert measured(tmp_path, keeper)["cpu_seconds"] >= 0.18
 
 
-def test_usage_ignores_an_unrelated_process_with_the_keepers_pid(start, tmp_path):
+def test_resource_usage_ignores_an_unrelated_process_that_reuses_the_keeper_processs_pid(
+    start, tmp_path
+):
     other = start(KEEPER, WAIT, cwd="/")
 
     assert measured(tmp_path, other) is None

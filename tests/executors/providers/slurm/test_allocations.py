@@ -42,7 +42,7 @@ def test_a_slurm_gang_listing_gives_each_member_its_attempt_and_host():
     ]
 
 
-def test_a_gang_member_whose_entrypoint_ended_is_dead_while_its_slurm_job_runs():
+def test_a_gang_member_that_exited_is_listed_as_dead_although_the_shared_slurm_job_still_runs():
     made, job = submitted([19, 20, 21])
     found = [*made.machines(job._replace(note=" 2 0;"))]
     assert [(one.alive, one.is_over) for one in found] == [(False, False), (True, False), (False, False)]  # fmt: skip

@@ -28,7 +28,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("leaving", "other", "is_spared"), CASES.values(), ids=CASES)
-def test_a_shared_slurm_job_is_spared_only_while_in_use_or_ending_by_itself(
+def test_a_gangs_slurm_job_is_cancelled_unless_it_is_still_in_use_or_about_to_exit(
     leaving, other, is_spared
 ):
     leases = Mock()

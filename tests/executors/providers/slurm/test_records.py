@@ -115,7 +115,9 @@ def test_a_slurm_job_whose_sbatch_timed_out_is_found_even_if_its_comment_field_w
     assert [one.id for one in process().list(TAGS)] == ["7"]
 
 
-def test_an_ended_slurm_job_keeps_its_cause_after_its_local_record_is_removed(controller, tmp_path):
+def test_the_reason_a_slurm_job_ended_is_still_listed_after_its_local_record_is_removed(
+    controller, tmp_path
+):
     submitted()
     controller.job |= {"state": "TIMEOUT", "comment": "mine"}
     machines = process()

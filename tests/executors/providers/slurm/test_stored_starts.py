@@ -51,7 +51,7 @@ def test_a_slurm_job_queued_through_a_login_host_runs_without_the_reconciler(pro
     assert paths_under(slurm.home, "cr-*") == []
 
 
-def test_without_a_shared_disk_a_queued_slurm_job_is_started_by_the_reconciler_with_a_notice(
+def test_the_reconciler_starts_a_queued_slurm_jobs_command_itself_if_no_disk_is_shared(
     project, slurm
 ):
     # given a state directory that the cluster does not see

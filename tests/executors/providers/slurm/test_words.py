@@ -258,7 +258,7 @@ def test_an_sbatch_refusal_names_the_shape_file_key_to_check(error, advice):
     assert str(failure).endswith(f"; check {advice}")
 
 
-def test_a_disconnect_after_an_sbatch_notice_is_ambiguous_and_not_a_refusal():
+def test_a_disconnect_after_sbatch_prints_a_harmless_message_leaves_the_outcome_unknown():
     failure = failure_of_sbatch(Finished(255, "", "sbatch: using your default account\n"))
     assert failure.error.disposition is Disposition.AMBIGUOUS
 
@@ -287,7 +287,7 @@ def test_a_gang_command_using_srun_without_a_distributed_launcher_gets_a_warning
         ('"""Trains."""\nos.system("""srun -n2 train""")', False),
     ],
 )
-def test_srun_in_a_scripts_code_splits_a_gang_into_jobs_but_srun_in_comments_does_not(
+def test_gang_members_get_separate_slurm_jobs_only_if_their_script_uses_srun_outside_comments(
     tmp_path, script, is_one_job
 ):
     (tmp_path / "serve").write_text(script)

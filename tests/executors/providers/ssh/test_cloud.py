@@ -62,7 +62,7 @@ def test_a_reachable_cloud_machine_missing_from_the_listing_is_not_replaced(lab,
     await_commands(lab.hosts, [1])
 
 
-def test_destroy_stays_unconfirmed_for_a_cloud_machine_not_yet_listed(cloud):
+def test_destroying_a_new_cloud_machine_returns_false_until_the_cloud_lists_the_machine(cloud):
     cloud.settle_time, cloud.is_hiding = 60, True
     provider, identity = MachinesProvider(cloud), AttemptIdentity(1, "w-0", 1)
     handle = provider.create_lease(identity, workers(1).expand()["w-0"]).lease.handle

@@ -47,7 +47,7 @@ def test_copying_code_excludes_gitignored_files_exactly_like_git(tmp_path):
 
 
 @pytest.mark.server
-def test_drain_does_not_wait_for_a_huge_copy_folder_to_be_packed(lab, start, tmp_path):
+def test_draining_a_cluster_does_not_wait_for_a_huge_code_folder_to_be_packed(lab, start, tmp_path):
     lab.host()
     (tmp_path / "app").mkdir()
     run("truncate", "-s", "100G", tmp_path / "app/empty")
@@ -94,7 +94,9 @@ def test_an_ssh_node_whose_state_folder_was_deleted_still_gets_sigterm_and_time_
     until((host.home / "saved").exists, "it saves")
 
 
-def test_a_held_host_lock_fails_new_claims_but_does_not_block_listing(tmp_path, monkeypatch):
+def test_a_host_locked_by_another_process_can_list_its_nodes_but_cannot_add_a_node(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(directories, "LOCK_S", 0.05)
     host = directories.NodeDirectories(str(tmp_path))

@@ -28,7 +28,7 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
     ],
     ids=["same", "renamed", "namesake", "another machine", "never seen", "another state_dir"],
 )
-def test_a_node_left_on_an_unreachable_host_is_listed_for_cleanup_only_on_the_same_machine(
+def test_a_record_of_abandoned_nodes_applies_only_to_the_machine_that_they_ran_on(
     root, login, said, is_there
 ):
     Abandoned(GPU1).store("place", {}, root)
@@ -51,7 +51,9 @@ def give_up(user, lab):
 
 
 @pytest.mark.server
-def test_an_abandoned_host_is_reported_and_cleaned_after_its_provider_is_removed(user, lab):
+def test_nodes_left_on_an_unreachable_host_are_cleaned_up_later_even_if_its_provider_is_removed(
+    user, lab
+):
     host, mend = give_up(user, lab)
     (user.folder / "cluster.toml").write_text(LOCAL)
 
@@ -69,7 +71,7 @@ def test_an_abandoned_host_is_reported_and_cleaned_after_its_provider_is_removed
 @pytest.mark.server
 @pytest.mark.parametrize("verb", ["gc", *proofs("hosts", "down", "up --once")])
 @pytest.mark.parametrize("change", ["list", "state_dir", "alias"])
-def test_an_abandoned_host_that_returns_is_cleaned_up_even_if_the_shape_file_no_longer_lists_it(
+def test_nodes_left_on_an_unreachable_host_are_cleaned_up_later_despite_changed_host_settings(
     user, lab, verb, change
 ):
     host, mend = give_up(user, lab)
@@ -92,7 +94,7 @@ def test_an_abandoned_host_that_returns_is_cleaned_up_even_if_the_shape_file_no_
 
 
 @pytest.mark.server
-def test_gc_forget_drops_an_abandoned_host(user, lab):
+def test_gc_command_with_the_forget_flag_deletes_the_record_of_an_abandoned_host(user, lab):
     give_up(user, lab)
     assert "there are some on h0" in user("gc --forget h9", 2)
 
@@ -101,7 +103,7 @@ def test_gc_forget_drops_an_abandoned_host(user, lab):
 
 
 @pytest.mark.server
-def test_down_command_lists_the_outputs_kept_on_an_abandoned_host_that_has_returned(user, lab):
+def test_down_command_lists_the_outputs_left_on_a_host_that_is_reachable_again(user, lab):
     host, mend = give_up(user, lab)
     mend()
     user("up -d")

@@ -52,7 +52,7 @@ def test_a_host_keeps_its_state_folder_across_renames_and_a_clone_gets_its_own(
     assert [folder_of(**later), folder_of(**later), folder_of()] == [folder, folder, "host-gpu"]
 
 
-def test_a_host_reuses_a_state_folder_from_an_older_release_only_if_it_recognizes_the_folder_as_its_own(
+def test_a_host_reuses_an_older_releases_state_folder_only_if_hostname_node_or_boot_id_match(
     folder_of, tmp_path
 ):
     for name, boot in ("a", "0"), ("b", "0"), ("c", "1"), ("d", "0"):
@@ -75,7 +75,7 @@ def test_a_host_keeps_its_state_folder_when_its_identity_file_is_corrupt(folder_
     ("name", "address", "is_shared", "is_own"),
     [("old (1)", "aa", True, True), ("gpu (1)", "bb", True, False), ("gpu (1)", "bb", False, True)],
 )
-def test_the_local_machine_is_identified_by_hardware_address_if_the_disk_is_shared(
+def test_machines_that_share_a_disk_are_told_apart_by_hardware_address(
     monkeypatch, name, address, is_shared, is_own
 ):
     monkeypatch.setattr(processes, "machine_name", lambda: "gpu (1)")

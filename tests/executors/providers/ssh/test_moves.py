@@ -63,7 +63,9 @@ def test_nodes_fit_on_another_host_only_up_to_its_free_slots_and_gpus(
 
 
 @pytest.mark.server
-def test_the_rest_of_a_gang_keeps_its_files_when_a_host_is_removed(user, lab):
+def test_removing_one_gang_members_host_restarts_the_other_member_in_place_with_its_files(
+    user, lab
+):
     hosts = [lab.host() for _ in range(3)]
     gang = {"count": 2, "together": True, "restart": "never", "command": COUNTS}
     write_project(user.folder, lab, {"rank": gang})

@@ -27,7 +27,7 @@ from tests.kits.waiting import DEADLINE_S, NEVER, NEVER_S, until
 
 
 @pytest.mark.server
-def test_ssh_nodes_spread_evenly_share_a_login_per_host_and_are_cleaned_up(lab, start):
+def test_ssh_nodes_are_spread_evenly_over_hosts_using_one_login_per_host(lab, start):
     hosts = [lab.host(), lab.host()]
 
     with start(workers(24), slots=20) as cluster:

@@ -91,7 +91,9 @@ def test_a_host_power_cut_during_startup_causes_a_single_restart(lab, start):
     assert (restarts(cluster), len(host.places())) == (1, 1)
 
 
-def test_a_node_that_ended_during_a_partition_gives_its_reason_afterwards(lab, start, pings):
+def test_a_nodes_exit_during_a_network_outage_is_reported_with_its_cause_after_reconnecting(
+    lab, start, pings
+):
     host = lab.isolated_host()
     clock = host_clock(host)
     command = "until rm ~/end 2>&-; do sleep 0.1; done; echo full >&2; exit 4"

@@ -75,7 +75,7 @@ def test_a_restarting_node_keeps_its_host_slot_so_that_another_run_cannot_claim_
     assert "next-b" not in ours.listing()
 
 
-def test_slots_of_a_disconnected_agent_stay_reserved_until_its_timeout(tmp_path):
+def test_a_host_slot_stays_reserved_for_a_limited_time_after_the_reconciler_disconnects(tmp_path):
     for name, seconds in ("cr-short", 1e-9), ("cr-long", 600):
         agent = NodeDirectories(str(tmp_path))
         agent.claim(name, {}, 2)
@@ -87,7 +87,7 @@ def test_slots_of_a_disconnected_agent_stay_reserved_until_its_timeout(tmp_path)
     assert found == {"cr-short": (False, False), "cr-long": (False, True)}
 
 
-def test_a_node_limited_only_by_gpus_does_not_count_against_host_slots(tmp_path):
+def test_a_node_placed_without_a_slot_limit_does_not_count_against_the_hosts_slot_limit(tmp_path):
     agent = NodeDirectories(str(tmp_path))
 
     slots = [agent.claim(f"cr-{n}", {}, limit) for n, limit in enumerate((None, None, 1, 1))]
@@ -164,7 +164,7 @@ def test_a_failing_node_keeps_its_slot_while_the_other_hosts_are_full(lab, start
 
 
 @pytest.mark.server
-def test_jobs_wait_for_a_free_slot_without_using_a_try(lab, start):
+def test_waiting_for_a_free_host_slot_does_not_count_as_a_job_failure_or_retry(lab, start):
     host = lab.host()
 
     cluster = start(shape(group("job", 3, "echo ran >> ~/log", restart="never")))
@@ -221,7 +221,9 @@ def test_nodes_on_other_hosts_receive_a_hosts_configured_address(lab, start):
 
 
 @pytest.mark.server
-def test_a_node_in_its_backoff_keeps_its_gpu_while_its_reconciler_is_away(lab, start, tmp_path):
+def test_a_node_waiting_to_restart_keeps_its_gpu_while_no_reconciler_is_running(
+    lab, start, tmp_path
+):
     machine, home = Machine(tmp_path / "machine", [A100] * 2), tmp_path / "lab/h0"
     host = lab.host(
         f"SetEnv HOME={home} PATH={machine.bin}:{os.path.dirname(PYTHON)}:/usr/bin:/bin"

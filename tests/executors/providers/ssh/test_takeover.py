@@ -63,7 +63,7 @@ def test_a_new_reconciler_moves_a_node_whose_host_was_removed_from_the_host_list
     assert_clean(hosts[:1])
 
 
-def test_a_new_reconciler_waits_for_an_unreachable_node_as_long_as_the_previous_timeouts_require(
+def test_a_new_reconciler_honours_the_timeouts_that_an_unreachable_node_was_started_with(
     lab, resume
 ):
     lab.host(), lab.host()

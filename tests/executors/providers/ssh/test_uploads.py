@@ -95,7 +95,7 @@ def test_apply_command_uploads_only_the_edited_file(user, lab):
     assert (seen.parent / "weights").read_bytes() == NOISE
 
 
-def test_a_slow_upload_outlasts_join_timeout_shows_progress_and_resumes_after_a_disconnect(
+def test_a_slow_upload_completes_despite_exceeding_the_join_timeout_and_being_disconnected(
     user, lab, pings, monkeypatch
 ):
     clock = SteppedClock()
@@ -164,7 +164,7 @@ def test_an_upload_too_large_for_the_host_disk_is_refused_before_the_transfer(us
     assert line.sent < 3 * MB
 
 
-def test_tasks_succeed_when_the_host_disk_has_no_room_for_a_cached_second_copy(user, lab):
+def test_tasks_succeed_when_the_host_disk_is_too_small_to_also_cache_their_code(user, lab):
     lab.small_host(20)
     not_cached = 'test -z "$(find ../../cache -type f -size +1000k)"'
     command = f"cmp weights {app(user.folder)}/weights && {not_cached}"

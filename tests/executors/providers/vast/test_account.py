@@ -78,7 +78,7 @@ def taken_over(fake, account, count=1):
 
 
 @pytest.mark.parametrize("restricted", [[], [KEY], [NEW]])
-def test_a_vast_machine_is_not_reported_gone_under_another_accounts_key(fake, restricted):
+def test_listing_or_destroying_a_vast_machine_fails_with_another_accounts_api_key(fake, restricted):
     fake.restricted = restricted
     later, [machine] = taken_over(fake, account=2)
 
@@ -99,7 +99,7 @@ def test_a_deleted_vast_machine_is_recognized_as_gone_with_a_new_api_key_of_the_
     assert not [*tmp_path.glob("state/*/vast/*")]
 
 
-def test_a_restricted_vast_key_that_lists_one_known_machine_is_trusted_to_confirm_that_another_is_gone(
+def test_a_restricted_vast_key_can_confirm_a_deletion_if_it_sees_another_machine_of_the_run(
     fake,
 ):
     fake.restricted = [KEY, NEW]
@@ -110,9 +110,7 @@ def test_a_restricted_vast_key_that_lists_one_known_machine_is_trusted_to_confir
     assert later.destroy(gone) and later.destroy(left)
 
 
-def test_the_vast_key_that_rented_a_machine_can_confirm_it_is_gone_without_reading_the_account(
-    fake, tmp_path
-):
+def test_a_restricted_vast_key_can_confirm_the_deletion_of_a_machine_that_it_rented(fake, tmp_path):
     fake.restricted = [KEY]
     machine = rent(machines_of(fake))
     fake.answer("DELETE", f"/api/v0/instances/{machine}/", {}, {}, KEY)

@@ -182,7 +182,7 @@ def test_a_rented_vast_machine_is_listed_with_its_tags_price_and_port_mappings(f
     assert [vast.destroy(machine.id), vast.destroy(machine.id), vast.list({})] == [True, True, []]
 
 
-def test_repeating_a_vast_rental_whose_reply_was_lost_reports_the_offer_as_gone(fake, vast):
+def test_retrying_a_vast_rental_after_a_lost_reply_fails_because_the_offer_is_taken(fake, vast):
     order, fake.loses = Order("name", TAGS, ANY, vast.offers(ANY)[0]), {"create": 1}
 
     assert error_of(vast.rent, order).error.disposition is Disposition.AMBIGUOUS
@@ -226,7 +226,9 @@ def test_resuming_a_stopped_vast_machine_fails_until_the_account_has_credit(fake
     until(lambda: vast.list({})[0].address, "it has an address")
 
 
-def test_a_missing_ssh_key_blocks_vast_offers_but_not_destroy(fake, vast, tmp_path):
+def test_a_missing_ssh_key_prevents_listing_vast_offers_but_not_destroying_a_machine(
+    fake, vast, tmp_path
+):
     rental = running(fake, vast)
     provider = VastProvider(ssh_key=tmp_path / "missing", **fake.settings())
 
@@ -481,7 +483,7 @@ def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, cou
     ("finishes", "options", "days"),
     [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
 )
-def test_the_finishes_jobs_option_selects_vast_offers_lasting_a_week_unless_min_duration_is_set(
+def test_vast_offers_must_last_a_week_by_default_if_jobs_may_outlive_the_reconciler(
     fake, finishes, options, days
 ):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]
@@ -493,7 +495,7 @@ def test_the_finishes_jobs_option_selects_vast_offers_lasting_a_week_unless_min_
     assert cheapest.id == str(1000 + days)
 
 
-def test_vast_group_keys_become_shape_fields_and_options():
+def test_a_vast_groups_settings_are_parsed_into_its_machine_requirements():
     keys = 'disk = 50\nports = [80, "81"]\nmin_duration = "48h"\nmin_reliability = 0.9\nspot = true'
 
     [group] = read(file(keys)).loaded.shape.groups

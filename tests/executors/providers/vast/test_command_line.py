@@ -31,7 +31,7 @@ def project(tmp_path):
         yield made
 
 
-def test_vast_jobs_run_on_the_cheapest_available_offers_deliver_their_outputs_and_leave_no_machine(
+def test_up_command_runs_jobs_to_completion_on_the_cheapest_available_vast_offers(
     project,
 ):
     fake = project.fake
@@ -192,7 +192,9 @@ def test_a_job_continues_from_its_checkpoint_when_its_offline_vast_host_returns(
     assert not fake.existing()
 
 
-def test_a_shorter_fetch_timeout_replaces_a_kept_offline_vast_machine(project):
+def test_shortening_the_fetch_timeout_replaces_an_offline_vast_machine_kept_for_its_outputs(
+    project,
+):
     rental = kept_offline_rental(project)
 
     project.write(f"{OFFLINE_JOB}\nfetch_timeout = '3s'", *OFFLINE_SETTINGS)
@@ -204,7 +206,7 @@ def test_a_shorter_fetch_timeout_replaces_a_kept_offline_vast_machine(project):
     assert not project.fake.existing()
 
 
-def test_abandoning_outputs_destroys_a_kept_offline_vast_machine(project):
+def test_down_command_with_the_abandon_outputs_flag_destroys_an_offline_vast_machine(project):
     kept_offline_rental(project)
 
     assert project.run("down", "--abandon-outputs")[0] == 0
@@ -349,7 +351,7 @@ def test_up_command_fails_before_renting_on_a_wrong_key_no_credit_or_no_matching
     assert not project.fake.rentals
 
 
-def test_the_cheapest_vast_host_is_avoided_after_tasks_fail_only_there(project):
+def test_a_vast_host_on_which_tasks_keep_failing_is_avoided_even_though_it_is_the_cheapest(project):
     project.fake.host_env = {500: {"IS_BROKEN": "yes"}}
     job = "command = 'test -z \"$IS_BROKEN\"'\nrestart = 'on-failure'\ncount = 6\nparallel = 2"
     project.write(f"{TORCH}{job}", "retry = { initial_delay = '20ms' }")

@@ -85,7 +85,7 @@ def test_a_gpu_memory_requirement_excludes_the_next_smaller_card_size(fake, gpu,
     assert [one.host for one in machines_of(fake).offers(group(gpu=gpu).shape)] == ["501"]
 
 
-def test_a_vast_search_for_several_gpu_models_is_postponed_unless_the_rate_limit_has_room_for_all(
+def test_a_vast_search_for_two_gpu_models_is_throttled_if_the_rate_limit_allows_one_request(
     fake,
 ):
     vast, listed = machines_of(fake, 1), group(gpu=["4090", "L40S:2"])
@@ -152,7 +152,9 @@ def test_changing_max_traffic_price_or_exclude_hosts_restarts_no_node(keys):
 
 
 @pytest.mark.parametrize(("enable", "hosts"), [("", "500 501 502 503"), ("memory", "500 501 502")])
-def test_vast_cpus_and_memory_shape_options_apply_only_when_enabled(fake, enable, hosts):
+def test_cpus_and_memory_options_filter_vast_offers_only_if_the_enable_option_turns_them_on(
+    fake, enable, hosts
+):
     options = {"cpus": "64", "memory": "48g", "enable": enable}
 
     offers = machines_of(fake).offers(DesiredNodeShape("a", options=options))
@@ -160,7 +162,7 @@ def test_vast_cpus_and_memory_shape_options_apply_only_when_enabled(fake, enable
     assert [one.host for one in offers] == hosts.split()
 
 
-def test_an_older_vast_file_keeps_its_digests_and_gets_warnings_for_ignored_options(fake):
+def test_a_vast_shape_file_from_an_older_release_still_yields_the_same_node_spec_hashes(fake):
     loading = read(RELEASED)
 
     specs = loading.loaded.shape.expand()

@@ -12,9 +12,7 @@ SHELLS = ["busybox", *(pytest.param(one, marks=pytest.mark.proof) for one in ("s
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_files_with_which_a_failed_command_filled_shared_memory_are_removed_before_the_retry(
-    make, engine, shell
-):
+def test_a_failed_commands_shared_memory_files_are_removed_before_the_retry(make, engine, shell):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     node = Lives(make(shm_size="2m", user="1234"), image=image)
     assert node.live(LifeSpec(1, is_setup=True), "echo set >'/dev/shm/a b'").end().is_success

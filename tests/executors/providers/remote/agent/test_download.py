@@ -99,7 +99,9 @@ def forge(path, text):
         ({f"d/{n}": "" for n in range(send.SMALL_PATHS_MAX)}, 1),
     ],
 )
-def test_only_small_outputs_are_fetched_without_a_separate_login(machine, tmp_path, made, logins):
+def test_a_fetch_opens_a_separate_ssh_connection_unless_the_outputs_are_small(
+    machine, tmp_path, made, logins
+):
     write(machine.work, made)
     machine.has_link = True
 
@@ -189,7 +191,7 @@ def test_incremental_fetch_does_not_follow_symlinks_in_the_previous_copy(machine
     assert (machine.sent, machine.hashed) == ([2, 1], [])
 
 
-def test_successive_hard_linked_fetches_neither_send_nor_hash_unchanged_files(
+def test_a_repeated_fetch_hard_links_unchanged_files_without_sending_or_hashing_them(
     machine, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(send, "COARSE_NS", -(10**9))  # No file is recent.

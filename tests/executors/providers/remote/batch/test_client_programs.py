@@ -60,7 +60,7 @@ def test_client_programs_get_literal_arguments_and_no_excluded_environment_varia
 
 
 @pytest.mark.server
-def test_client_program_output_written_after_its_exit_is_still_captured(programs):
+def test_output_that_a_child_prints_after_a_scheduler_command_exits_is_still_captured(programs):
     done = programs.run(["sh", "-c", "(while kill -0 $$; do :; done 2>&-; echo last) & echo first"])
 
     assert done == Finished(0, "first\nlast\n", "")
@@ -78,7 +78,9 @@ def test_running_a_scheduler_command_that_is_not_installed_raises_an_error_for_t
 
 
 @pytest.mark.server
-def test_a_timed_out_client_program_is_killed_and_its_outcome_is_ambiguous(programs):
+def test_a_scheduler_command_that_times_out_is_killed_and_its_outcome_is_reported_as_unknown(
+    programs,
+):
     seconds = f"1000.{os.getpid()}"
 
     with pytest.raises(NoAnswer, match=r"`sleep` has not answered within 0\.05 s") as raised:
@@ -89,14 +91,14 @@ def test_a_timed_out_client_program_is_killed_and_its_outcome_is_ambiguous(progr
 
 
 @pytest.mark.process
-def test_client_programs_run_in_their_own_session_out_of_reach_of_ctrl_c():
+def test_scheduler_commands_run_in_their_own_process_session_so_ctrl_c_cannot_reach_them():
     done = Programs().run([sys.executable, "-IS", "-c", "import os; print(os.getsid(0))"])
 
     assert int(done.stdout) != os.getsid(0)
 
 
 @pytest.mark.server
-def test_the_number_of_concurrent_client_programs_is_limited(programs, tmp_path):
+def test_the_number_of_scheduler_commands_running_at_once_is_limited(programs, tmp_path):
     script = 'cd "$0"; touch $$; sleep 0.02; ls | wc -l; rm $$'
 
     with ThreadPoolExecutor(12) as threads:

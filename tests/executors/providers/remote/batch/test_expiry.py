@@ -48,7 +48,9 @@ def test_a_job_is_stopped_early_enough_before_its_wall_time_to_exit_and_have_its
     assert Allocation(0, limit, stop_time).last_stop == limit - early
 
 
-def test_a_keeper_resumed_from_suspension_waits_for_an_updated_wall_time_before_stopping(tmp_path):
+def test_a_keeper_process_resumed_from_suspension_waits_briefly_before_enforcing_the_wall_time(
+    tmp_path,
+):
     wall_time, thawed = WallTime(str(tmp_path)), time.monotonic() + HOUR
     plan_stop(str(tmp_path), -1)
 
@@ -133,7 +135,7 @@ def test_at_the_wall_time_a_whole_gang_resumes_if_any_member_saved_outputs(site)
 
 
 @pytest.mark.process
-def test_extending_or_removing_the_wall_time_updates_the_keepers_planned_stop(site):
+def test_extending_or_removing_the_wall_time_updates_the_jobs_scheduled_stop(site):
     site.batch.time_left = HOUR
     with site.running(WAITS):
         site.await_starts(1)

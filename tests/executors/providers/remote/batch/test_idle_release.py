@@ -50,7 +50,7 @@ def test_no_command_result_is_read_from_a_pods_truncated_or_malformed_terminatio
 
 
 @pytest.mark.process
-def test_a_job_that_succeeds_unattended_releases_its_machine_and_a_new_reconciler_fetches_its_outputs(
+def test_a_job_that_succeeds_while_no_reconciler_runs_frees_its_machine_without_losing_outputs(
     jobs,
 ):
     command = f"{WAITS}; echo 42 > state"
@@ -168,7 +168,7 @@ def test_a_pod_keeps_the_checkpoint_of_a_command_stopped_by_the_unattended_timeo
 
 
 @pytest.mark.process
-def test_an_unattended_pod_with_no_output_files_exits_without_waiting_for_the_fetch_timeout(pods):
+def test_a_pod_with_no_reconciler_and_no_output_files_exits_without_waiting_for_a_fetch(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=HOUR)
 

@@ -160,7 +160,9 @@ def test_at_the_schedulers_submit_limit_only_one_node_of_the_group_retries_and_o
 
 
 @pytest.mark.slow
-def test_nodes_beyond_a_submit_limit_get_machines_when_there_is_room(tmp_path, hasty):
+def test_nodes_blocked_by_the_schedulers_submit_limit_are_queued_once_the_limit_is_lifted(
+    tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path, is_full=True)
     scheduler.refuses = lambda _name: "the submit limit is reached" * (len(scheduler.held()) >= 2)
     with running(scheduler, workers(6)) as cluster:
@@ -311,7 +313,7 @@ def test_exit_code_zero_during_preemption_does_not_count_as_success(
 
 
 @pytest.mark.process
-def test_a_job_that_exits_normally_succeeds_and_releases_its_scheduler_machine(tmp_path):
+def test_a_successful_job_returns_its_machine_to_the_batch_scheduler(tmp_path):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1, "true", lifecycle=Lifecycle(restart="never"))) as cluster:
         (job,) = cluster.wait_finished(DEADLINE_S).nodes
@@ -320,7 +322,9 @@ def test_a_job_that_exits_normally_succeeds_and_releases_its_scheduler_machine(t
 
 
 @pytest.mark.process
-def test_a_machine_listed_as_evicted_is_lost_even_while_still_reachable(tmp_path, hasty):
+def test_a_node_fails_when_the_scheduler_lists_its_still_reachable_machine_as_evicted(
+    tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -331,7 +335,9 @@ def test_a_machine_listed_as_evicted_is_lost_even_while_still_reachable(tmp_path
 
 
 @pytest.mark.process
-def test_the_loss_of_a_machine_that_waits_for_its_gang_is_noticed(tmp_path, hasty):
+def test_a_gang_members_cancelled_machine_is_reported_while_another_member_is_still_queued(
+    tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path, is_full=True)
     gang = Lifecycle(restart="on-failure", together=True)
     with running(scheduler, workers(2, lifecycle=gang)) as cluster:

@@ -67,7 +67,7 @@ def test_rental_requests_are_spaced_to_match_the_clouds_rate_limit_so_that_all_a
     assert cloud.refusals == 0
 
 
-def test_a_run_is_given_up_at_startup_only_when_none_of_its_rented_machines_can_start(monkeypatch):
+def test_startup_is_aborted_only_when_none_of_the_rented_machines_can_start(monkeypatch):
     monkeypatch.setattr(provisioning_errors, "GRACE_S", 0)
     monkeypatch.setattr(provisioning_errors, "LOOK_S", 0)
     monkeypatch.setattr(listing, "AGE_S", 0.05)
@@ -138,7 +138,7 @@ def test_a_rate_limited_drain_continues_past_its_timeout_while_making_progress(m
     ("deleted", "wasted"),
     [((), 0), ((3,), 0), ((3, 4), 0), (range(3, 20, 2), 0), (range(3, 17), orders.TURNS_MAX)],
 )
-def test_the_rental_rate_limiter_gives_the_time_slots_of_deleted_nodes_to_the_nodes_still_waiting(
+def test_deleted_nodes_give_up_their_turns_in_the_rate_limited_rental_queue(
     paused_clock, deleted, wasted
 ):
     queue = orders.Throttle(SimpleNamespace(seconds=4.5, free_at=0))
@@ -374,7 +374,7 @@ def test_plug_in_proxy_masks_secrets_in_the_doctor_findings_and_errors_of_a_plug
         assert raised.value.error.needs_user
 
 
-def test_doctor_command_checks_a_plug_in_without_diagnose_by_listing_its_machines():
+def test_doctor_command_falls_back_to_listing_machines_if_a_plug_in_has_no_diagnose_method():
     cloud = Cloud()
     with providing(cloud) as provider:
         [good] = provider.diagnose([])
@@ -400,7 +400,7 @@ def test_a_provider_with_the_owner_setting_finds_its_machines_even_from_a_new_st
     assert found == [0, 1, 0]
 
 
-def test_a_known_bad_host_is_rented_only_as_a_last_resort_when_the_group_has_no_other_machine(
+def test_a_known_bad_host_is_rented_only_if_the_group_has_no_machine_and_no_other_offer(
     paused_clock,
 ):
     cloud, told = Seller(stock=2), Told()

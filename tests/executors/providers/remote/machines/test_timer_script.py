@@ -78,7 +78,7 @@ def test_the_node_supervisor_postpones_a_machines_shutdown_only_up_to_the_latest
     assert orders.read_text() == torn
 
 
-def test_a_machine_holding_unfetched_outputs_shuts_down_early_only_if_it_can_power_off_and_keep_them(
+def test_a_finished_jobs_machine_shuts_down_early_only_if_its_outputs_survive_the_shutdown(
     tmp_path, monkeypatch
 ):
     orders, mark = tmp_path / "orders", tmp_path / "owed"
@@ -98,7 +98,7 @@ def test_a_machine_holding_unfetched_outputs_shuts_down_early_only_if_it_can_pow
     assert (end_after(300), end_after(None)) == (300, HOUR)
 
 
-def test_a_request_to_postpone_shutdown_within_the_time_limit_is_ignored_if_no_limit_is_set(
+def test_the_shutdown_timer_ignores_an_extension_that_requires_an_upper_limit_if_none_is_set(
     tmp_path, monkeypatch
 ):
     (orders := tmp_path / "orders").touch()

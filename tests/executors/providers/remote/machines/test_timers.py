@@ -107,7 +107,7 @@ class Stopping(Cloud):
     ],
     ids=["a time limit", "only a budget", "spot", "no self_stop"],
 )
-def test_a_machines_disk_is_kept_after_its_job_ends_unattended_only_if_it_can_power_itself_off(
+def test_a_disk_is_preserved_after_an_unattended_job_only_if_the_machine_can_power_itself_off(
     machines, keys, lasts, keeps_disk, after
 ):
     spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
@@ -118,7 +118,7 @@ def test_a_machines_disk_is_kept_after_its_job_ends_unattended_only_if_it_can_po
         assert provider.left_alone(spec) == Alone(True, keeps_disk, timedelta(seconds=after))
 
 
-def test_renting_for_a_job_that_may_finish_unattended_requires_a_time_limit_or_a_budget():
+def test_a_job_allowed_to_outlive_its_reconciler_needs_a_time_limit_or_budget_to_rent_a_machine():
     spec = shape(restart="never").expand()["w-0"]
 
     provider = MachinesProvider(Stopping(), finishes_jobs=True)

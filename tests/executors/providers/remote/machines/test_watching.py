@@ -400,7 +400,7 @@ def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_sti
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
-def test_only_one_booting_machine_is_treated_as_gone_if_the_provider_suddenly_lists_no_machines(
+def test_a_suddenly_empty_machine_list_marks_only_one_of_several_booting_machines_as_gone(
     paused_clock, monkeypatch
 ):
     monkeypatch.setattr(listing, "AGE_S", 0)
@@ -450,7 +450,7 @@ def test_a_new_reconciler_replaces_all_vanished_machines_after_a_single_shared_g
         cluster.wait_converged(DEADLINE_S)
 
 
-def test_nodes_are_replaced_one_at_a_time_if_the_provider_suddenly_lists_none_of_their_machines():
+def test_a_suddenly_empty_machine_list_causes_nodes_to_be_replaced_only_one_at_a_time():
     missing, nodes = MissingLeases(timedelta(0)), [attempt(n) for n in range(20)]
 
     def told(second, known, listed=()):
@@ -502,7 +502,7 @@ def test_replacing_a_machine_because_its_command_exited_warns_and_suggests_the_r
 
 
 @pytest.mark.process
-def test_small_undeclared_files_are_rescued_when_a_declared_output_is_missing(
+def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(download, "RESCUE_BYTES_MAX", 100)
@@ -519,7 +519,7 @@ def test_small_undeclared_files_are_rescued_when_a_declared_output_is_missing(
 
 @pytest.mark.process
 @pytest.mark.parametrize(("seconds", "found"), [(60, ["weights\n"]), (-1, [])])
-def test_files_of_a_job_without_outputs_are_rescued_within_a_time_limit(
+def test_files_of_a_job_that_declares_no_outputs_are_fetched_anyway_if_time_allows(
     monkeypatch, seconds, found
 ):
     monkeypatch.setattr(download, "UNDECLARED_S", seconds)
@@ -552,7 +552,9 @@ def test_a_job_whose_only_output_is_its_summary_file_has_its_other_files_saved_t
 
 @pytest.mark.process
 @pytest.mark.parametrize("abandons", [False, True])
-def test_drain_cancels_a_stalled_file_rescue_and_keeps_the_completed_files(monkeypatch, abandons):
+def test_draining_cancels_a_stalled_fetch_of_undeclared_files_but_keeps_those_already_fetched(
+    monkeypatch, abandons
+):
     is_stalled, write = threading.Event(), Receiver._write
 
     def stall_at_the_large_file(receiver, descriptor, offset, data):

@@ -60,7 +60,7 @@ def warnings():
 
 
 @pytest.mark.parametrize("verb", [["status", "-r", "train"], ["down"], *proofs(["up", "-d"])])
-def test_a_background_run_warns_when_its_ssh_agent_dies_and_uses_the_agent_of_the_next_cli_command(
+def test_a_background_run_whose_ssh_agent_died_uses_the_agent_of_the_next_cli_command(
     lab, key, typed, verb
 ):
     with agent_with(key) as old:
