@@ -1,0 +1,146 @@
+"""The lasting record of a job: how it ended, and what it was made from.
+
+Records are stored with the outputs, so fields may be added with a default, but never changed.
+"""
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from hashlib import sha256
+from typing import Literal
+
+from msgspec import Struct
+
+TaskKey = tuple[str, str | tuple[tuple[str, str], ...]]
+"""Identifies a task across the starts of a run: its group, and its sorted `matrix` values as they
+were written.  Without a `matrix`, the node's name takes the place of the values.
+"""
+
+Outcome = Literal["started", "succeeded", "failed", "stopped", "skipped"]
+
+
+def task_key(group: str, node: str, values: Mapping[str, str]) -> TaskKey:
+    """Return the key that identifies this task, whichever number its node has."""
+    return group, tuple(sorted(values.items())) if values else node
+
+
+class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """Digests of what a group gives each of its jobs.
+
+    An empty value means that the group has no such thing.  None means unknown, which never counts
+    as unchanged.
+    """
+
+    code: str | None = None
+    """The fingerprint of the files in `copy`.  It is unknown for a `workdir`."""
+    command: str | None = None
+    """A digest of the command, with its variables, setup and image."""
+    env_file: str | None = None
+    """A digest of those variables in `env_file` that are not secret."""
+    inputs: dict[str, str | None] | None = None
+    """The fingerprint of each input's content, by the input's name."""
+
+
+class EarlierStep(Struct, frozen=True, gc=False):
+    """What a job got from one group in its `after`.  The size does not grow with that group."""
+
+    tasks: str
+    """A digest of which tasks the group had."""
+    results: str | None = None
+    """A digest of those tasks' results, or None if any was unknown."""
+
+
+class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """Everything that a job was given when its command started."""
+
+    after: dict[str, EarlierStep] | None = None
+    """What the job got from each group of jobs in its `after`, or None if that is unknown."""
+    checkpoint: Fingerprints | None = None
+    """What the checkpoint that the job continued from was made from.  It is None if the job
+    started from scratch.
+    """
+
+
+class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """What is known about one execution of a task.  Its texts hold no secrets."""
+
+    id: str
+    """Identifies the execution.  A later record with the same id supersedes this record."""
+    result_id: str = ""
+    """Identifies what a successful job produced.  A rerun that gives identical files keeps it.  If
+    it is empty, `id` takes its place.
+    """
+    run: str = ""
+    start: str = ""
+    """Identifies the start of the run in which the job ran."""
+    group: str
+    node: str
+    values: dict[str, str] = {}
+    attempt: int = 0
+
+    outcome: Outcome
+    cause: str = ""
+    exit_code: int | None = None
+    began_at: datetime | None = None
+    ended_at: datetime | None = None
+    duration: float | None = None
+    """The seconds for which the command ran."""
+    cost: float | None = None
+    """The estimated US dollars spent on the job's machines."""
+
+    outputs: str = ""
+    """The folder that the outputs were fetched to, relative to `outputs_to`."""
+    missing_outputs: tuple[str, ...] = ()
+    fetch: str = ""
+    """The id of the fetch, by which the folder is found after a move to `earlier/`."""
+    fetched_at: datetime | None = None
+    checkpoint: str = ""
+    """The folder with the latest copy of the checkpoints, relative to `outputs_to`."""
+    checkpoint_at: datetime | None = None
+    is_torn: bool = False
+    """Whether the checkpoint files in `outputs` may be only partly written."""
+
+    numbers: dict[str, str | bool | int | float | None] = {}
+    """The values in the job's `summary` file."""
+    summary_fault: str = ""
+    """Why the `summary` file could not be used."""
+
+    provider: str = ""
+    image: str = ""
+    setup: str = ""
+    command: str = ""
+    args: tuple[str, ...] = ()
+    env: dict[str, str] = {}
+    env_file: tuple[str, ...] = ()
+    inputs: dict[str, str] = {}
+    count: int = 0
+    source: str = ""
+    """The folder that held the job's code: its `copy` or `workdir`."""
+    commit: str = ""
+    is_dirty: bool = False
+    """Whether tracked files in `copy` differed from the commit."""
+
+    made_from: MadeFrom = MadeFrom()
+
+    @property
+    def task(self) -> TaskKey:
+        """Return the key of the task that this job executed."""
+        return task_key(self.group, self.node, self.values)
+
+
+def earlier_step(tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord]) -> EarlierStep:
+    """Summarize the results of all tasks of a group, for a job that comes after that group.
+
+    The order of the tasks does not matter, and neither do the numbers of a matrix's nodes.
+    """
+    results = {ascii(task): _result_of(records.get(task)) for task in tasks}
+    is_known = all(results.values())
+    pairs = (f"{task}{result!a}" for task, result in results.items())
+    return EarlierStep(_digest(results), _digest(pairs) if is_known else None)
+
+
+def _result_of(record: JobRecord | None) -> str:
+    return (record.result_id or record.id) if record and record.outcome == "succeeded" else ""
+
+
+def _digest(lines: Iterable[str]) -> str:
+    return sha256("\n".join(sorted(lines)).encode()).hexdigest()[:16]
