@@ -1,0 +1,283 @@
+"""Decides whether each task is done, stale or not done, and which tasks a start must run.
+
+`assess` compares what each result was made from with what its group would get now.  Staleness is
+always shown, but `to_run` repeats a stale task only on request.
+"""
+
+from collections.abc import Container, Iterable, Iterator, Mapping
+from enum import Enum
+from graphlib import TopologicalSorter
+from typing import Protocol
+
+from msgspec import Struct
+
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.records import (
+    EarlierStep,
+    Fingerprints,
+    JobRecord,
+    MadeFrom,
+    TaskKey,
+    earlier_step,
+    task_key,
+)
+from cluster_reconciler.messages.verdicts import (
+    AfterStep,
+    Change,
+    CodeChanged,
+    CommandChanged,
+    Difference,
+    Done,
+    EnvFileChanged,
+    InputChanged,
+    NotDone,
+    OldCheckpoint,
+    OutputsGone,
+    Part,
+    Reason,
+    Stale,
+    Verdict,
+)
+
+
+class Wanted(Struct, frozen=True):
+    """The tasks that a group of jobs should have, and how they depend on other tasks."""
+
+    tasks: tuple[TaskKey, ...]
+    after: tuple[str, ...] = ()
+    is_gang: bool = False
+
+    @property
+    def is_matrix(self) -> bool:
+        """Return whether the tasks are the rows of a `matrix`."""
+        return bool(self.tasks) and not isinstance(self.tasks[0][1], str)
+
+
+class Assessment(Struct, frozen=True):
+    """The verdict on every wanted task."""
+
+    groups: dict[str, Wanted]
+    """The groups, each behind those that it comes after."""
+    verdicts: dict[TaskKey, Verdict]
+
+
+class Mode(Enum):
+    """Which tasks a start runs: those that are not done, or the stale ones too."""
+
+    RESUME = "resume"
+    STALE = "stale"
+
+
+class Differences(Protocol):
+    """Names the files behind two fingerprints.  A dictionary will do."""
+
+    def get(self, old_and_new: tuple[str, str], /) -> Difference | None:
+        """Return the files that differ between these fingerprints, or None if they are unknown."""
+
+
+class _Step(Struct, frozen=True):
+    """The present results of a group that other groups come after."""
+
+    gives: EarlierStep
+    is_stale: bool
+
+
+_GONE = OutputsGone()
+_NEVER_RUN = NotDone()
+
+
+def wanted_in(shape: ClusterShape) -> dict[str, Wanted]:
+    """Return the tasks of each group of jobs in the shape."""
+    return {
+        group.group_id: Wanted(
+            tuple(task_key(group.group_id, *task) for task in shape.tasks_of(group).items()),
+            group.after,
+            group.boot.lifecycle.together,
+        )
+        for group in shape.groups
+        if group.boot.lifecycle and group.boot.lifecycle.is_job
+    }
+
+
+def assess(
+    wanted: Mapping[str, Wanted],
+    current: Mapping[str, Fingerprints],
+    records: Mapping[TaskKey, JobRecord],
+    gone: Container[str] = (),
+    differences: Differences | None = None,
+) -> Assessment:
+    """Judge each wanted task by its record.
+
+    `current` has the present fingerprints of each group; those of a missing group are unknown.
+    `gone` has the ids of the records whose outputs have been removed.  Raises ValueError if `after`
+    forms a cycle, which no valid shape does.
+    """
+    groups = _in_order(wanted)
+    followed = {name for group in groups.values() for name in group.after}
+    files: Differences = {} if differences is None else differences
+    steps: dict[str, _Step] = {}
+    verdicts: dict[TaskKey, Verdict] = {}
+    for name, group in groups.items():
+        before = {step: steps[step] for step in group.after}
+        now = _Present(current.get(name, Fingerprints()), before, files)
+        own = dict(_verdicts(group.tasks, records, gone, now))
+        verdicts |= own
+        if name in followed:
+            # Removed outputs may be tidying.  What was made from them still holds.
+            is_stale = any(type(v) is Stale and v.reasons != (_GONE,) for v in own.values())
+            steps[name] = _Step(earlier_step(group.tasks, records), is_stale)
+    return Assessment(groups, verdicts)
+
+
+def to_run(assessment: Assessment, mode: Mode) -> set[TaskKey]:
+    """Return the tasks that a start in this mode must run.
+
+    Even without `Mode.STALE`, a successful task runs again if a member of its gang runs, if a step
+    before it runs, or if a `matrix` before it has other rows or results.  A task whose outputs are
+    gone runs again for a step that needs them.
+    """
+    groups, verdicts = assessment.groups, assessment.verdicts
+    running: dict[str, set[TaskKey]] = {}
+    for name, group in groups.items():
+        follows = any(running[step] for step in group.after)
+        due = {task for task in group.tasks if follows or _is_due(verdicts[task], mode, groups)}
+        running[name] = _with_gang(due, group)
+    # This pass repeats no later step, because outputs that are only made again may be identical.
+    needed: set[str] = set()
+    for name, group in reversed(groups.items()):
+        if name in needed:
+            lacking = {task for task in group.tasks if _lacks_outputs(verdicts[task])}
+            running[name] |= _with_gang(lacking, group)
+        if running[name]:
+            needed.update(group.after)
+    return {task for tasks in running.values() for task in tasks}
+
+
+def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
+    """Sort the groups by `after`, and drop the names in `after` that are not among them."""
+    after = {
+        name: tuple(step for step in group.after if step in wanted)
+        for name, group in wanted.items()
+    }
+    order = TopologicalSorter(after).static_order()
+    return {name: Wanted(wanted[name].tasks, after[name], wanted[name].is_gang) for name in order}
+
+
+def _is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
+    if not isinstance(verdict, Stale):
+        return isinstance(verdict, NotDone)
+    return mode is Mode.STALE or any(
+        type(reason) is AfterStep and reason.why != "stale" and groups[reason.group].is_matrix
+        for reason in verdict.reasons
+    )
+
+
+def _with_gang(tasks: set[TaskKey], group: Wanted) -> set[TaskKey]:
+    return set(group.tasks) if tasks and group.is_gang else tasks
+
+
+def _lacks_outputs(verdict: Verdict) -> bool:
+    return isinstance(verdict, Stale) and _GONE in verdict.reasons
+
+
+class _Present(Struct, frozen=True):
+    """What the jobs of one group would be made from if they started now."""
+
+    now: Fingerprints
+    steps: dict[str, _Step]
+    differences: Differences
+
+    def compare(self, made: MadeFrom) -> Done | Stale:
+        """Judge a result that was made from `made`."""
+        reasons: list[Reason] = [*self._changes(made)]
+        unknown = [*self._unknown(made)]
+        if made.checkpoint is not None:
+            older = (change for change in self._changes(made.checkpoint) if change not in reasons)
+            if changes := tuple(older):
+                reasons.append(OldCheckpoint(changes))
+            if set(self._unknown(made.checkpoint)).difference(unknown):
+                unknown.append("checkpoint")
+        reasons += self._changed_steps(made.after)
+        if reasons:
+            return Stale(tuple(reasons))
+        if any(made.after is None or made.after[name].results is None for name in self.steps):
+            unknown.append("after")
+        files = self._difference(made.code, self.now.code)
+        return Done(tuple(unknown), files.added if files else ())
+
+    def _changes(self, old: Fingerprints) -> Iterator[Change]:
+        files = self._difference(old.code, self.now.code)
+        if files is not None and (files.changed or files.removed or not files.added):
+            yield CodeChanged(files)
+        if _differs(old.command, self.now.command):
+            yield CommandChanged()
+        if _differs(old.env_file, self.now.env_file):
+            yield EnvFileChanged()
+        # An input that was added or removed changes the command's digest.
+        for name, fingerprint in (self.now.inputs or {}).items():
+            files = self._difference((old.inputs or {}).get(name), fingerprint)
+            if files is not None:
+                yield InputChanged(name, files)
+
+    def _difference(self, old: str | None, new: str | None) -> Difference | None:
+        """Return the files that differ, or None unless the fingerprints are known to differ."""
+        if old is None or new is None or old == new:
+            return None
+        return self.differences.get((old, new)) or Difference()
+
+    def _unknown(self, old: Fingerprints) -> Iterator[Part]:
+        now, inputs = self.now, old.inputs or {}
+        if _is_unknown(old.code, now.code):
+            yield "code"
+        if _is_unknown(old.command, now.command):
+            yield "command"
+        if _is_unknown(old.env_file, now.env_file):
+            yield "env_file"
+        if now.inputs is None:
+            if old.inputs != {}:
+                yield "inputs"
+        elif any(None in (inputs.get(name), new) for name, new in now.inputs.items()):
+            yield "inputs"
+
+    def _changed_steps(self, after: Mapping[str, EarlierStep] | None) -> Iterator[AfterStep]:
+        for name, step in self.steps.items():
+            got = EarlierStep(step.gives.tasks) if after is None else after.get(name)
+            if step.gives.results is None:
+                yield AfterStep(name, "not_done")
+            elif got is None or got.tasks != step.gives.tasks:
+                yield AfterStep(name, "other_tasks")
+            elif _differs(got.results, step.gives.results):
+                yield AfterStep(name, "other_results")
+            elif step.is_stale:
+                yield AfterStep(name, "stale")
+
+
+def _verdicts(
+    tasks: Iterable[TaskKey],
+    records: Mapping[TaskKey, JobRecord],
+    gone: Container[str],
+    now: _Present,
+) -> Iterator[tuple[TaskKey, Verdict]]:
+    compared: MadeFrom | None = None
+    verdict: Done | Stale = Done()
+    for task in tasks:
+        record = records.get(task)
+        if record is None or record.outcome == "skipped":
+            yield task, _NEVER_RUN
+            continue
+        if record.made_from != compared:  # Neighbours in a sweep are mostly made from the same.
+            compared, verdict = record.made_from, now.compare(record.made_from)
+        reasons = verdict.reasons if isinstance(verdict, Stale) else ()
+        if record.outcome != "succeeded":
+            yield task, NotDone(reasons)
+        else:
+            yield task, Stale((*reasons, _GONE)) if record.id in gone else verdict
+
+
+def _differs(old: str | None, new: str | None) -> bool:
+    return None not in (old, new) and old != new
+
+
+def _is_unknown(old: str | None, new: str | None) -> bool:
+    """Return whether a fingerprint is missing for something that the group has."""
+    return None in (old, new) and "" not in (old, new)

@@ -1,0 +1,197 @@
+"""The rule that says which tasks are done, stale or not done, and which of them a start runs."""
+
+import pytest
+from msgspec.structs import asdict, replace
+
+from cluster_reconciler.decider.freshness import Mode, Wanted, assess, to_run
+from cluster_reconciler.messages.records import (
+    EarlierStep,
+    Fingerprints,
+    JobRecord,
+    MadeFrom,
+    earlier_step,
+    task_key,
+)
+from cluster_reconciler.messages.verdicts import (
+    AfterStep,
+    CodeChanged,
+    CommandChanged,
+    Difference,
+    Done,
+    EnvFileChanged,
+    InputChanged,
+    NotDone,
+    OldCheckpoint,
+    OutputsGone,
+    Stale,
+)
+
+NOW = Fingerprints(code="now", command="now", env_file="now", inputs={"data": "now"})
+BARE = Fingerprints(code="", command="now", env_file="", inputs={})
+ADDED = Difference(added=("table.csv",))
+EDITED = Difference(changed=("train.py",), added=("table.csv",))
+RENAMED = Difference(added=("new.py",), removed=("old.py",))
+FILES = {("added", "now"): ADDED, ("edited", "now"): EDITED, ("renamed", "now"): RENAMED}
+
+PREP, BEST = task_key("prep", "prep-0", {}), task_key("best", "best-0", {})
+ONE, TWO, NEW = (task_key("trial", "", {"lr": lr}) for lr in "123")
+
+
+def made(base=NOW, **changes):
+    return MadeFrom(**asdict(base) | {"after": {}} | changes)
+
+
+def stale(*reasons):
+    return Stale(reasons)
+
+
+def success(task, made_from):
+    return JobRecord(id=str(task), group=task[0], node="", outcome="succeeded", made_from=made_from)
+
+
+class Pipeline:
+    """A finished run of `prep`, a matrix `trial` after it, and `best` after that."""
+
+    def __init__(self, *, is_gang=False):
+        self.wanted = {
+            "best": Wanted((BEST,), ("trial",)),
+            "trial": Wanted((ONE, TWO), ("prep",), is_gang),
+            "prep": Wanted((PREP,)),
+        }
+        self.current, self.records, self.gone = dict.fromkeys(self.wanted, NOW), {}, set()
+        for group in reversed(self.wanted.values()):
+            got = {
+                name: earlier_step(self.wanted[name].tasks, self.records) for name in group.after
+            }
+            self.records |= {task: success(task, made(after=got)) for task in group.tasks}
+
+    def amend(self, task, **fields):
+        self.records[task] = replace(self.records[task], **fields)
+
+    def set_rows(self, *tasks):
+        self.wanted["trial"] = replace(self.wanted["trial"], tasks=tasks)
+
+    def remove_outputs(self, *tasks):
+        self.gone |= {self.records[task].id for task in tasks}
+
+    def verdict(self, task):
+        return assess(self.wanted, self.current, self.records, self.gone).verdicts[task]
+
+    def runs(self, mode=Mode.RESUME):
+        return to_run(assess(self.wanted, self.current, self.records, self.gone), mode)
+
+
+@pytest.mark.parametrize(
+    ("made_from", "now", "verdict"),
+    [
+        (made(), NOW, Done()),
+        (made(code="unlisted"), NOW, stale(CodeChanged())),
+        (made(code="edited"), NOW, stale(CodeChanged(EDITED))),
+        (made(code="renamed"), NOW, stale(CodeChanged(RENAMED))),
+        (made(code="added"), NOW, Done(added=("table.csv",))),
+        (made(command="old", env_file="old"), NOW, stale(CommandChanged(), EnvFileChanged())),
+        (made(inputs={"data": "added"}), NOW, stale(InputChanged("data", ADDED))),
+        (made(checkpoint=NOW), NOW, Done()),
+        (made(checkpoint=made(code="added")), NOW, Done()),
+        (made(checkpoint=made(command="old")), NOW, stale(OldCheckpoint((CommandChanged(),)))),
+        (made(checkpoint=NOW), replace(NOW, command="new"), stale(CommandChanged())),
+        (made(checkpoint=Fingerprints()), NOW, Done(("checkpoint",))),
+        (made(code=None), replace(NOW, code=None), Done(("code",))),
+        (made(), replace(NOW, inputs={"data": None}), Done(("inputs",))),
+        (MadeFrom(), NOW, Done(("code", "command", "env_file", "inputs"))),
+        (made(), Fingerprints(), Done(("code", "command", "env_file", "inputs"))),
+        (MadeFrom(command="now"), BARE, Done()),
+        (made(BARE), Fingerprints(), Done(("command",))),
+    ],
+)
+def test_a_success_is_judged_by_what_it_was_made_from(made_from, now, verdict):
+    records = {PREP: success(PREP, made_from)}
+
+    assessment = assess({"prep": Wanted((PREP,))}, {"prep": now}, records, (), FILES)
+
+    assert assessment.verdicts == {PREP: verdict}
+    assert not to_run(assessment, Mode.RESUME)
+    assert bool(to_run(assessment, Mode.STALE)) == isinstance(verdict, Stale)
+
+
+def test_reordered_rows_change_nothing():
+    run = Pipeline()
+    run.set_rows(TWO, ONE)
+    assert not run.runs(Mode.STALE)
+
+
+@pytest.mark.parametrize("outcome", ["started", "failed", "stopped", "skipped"])
+@pytest.mark.parametrize(("is_gang", "due"), [(False, {ONE, BEST}), (True, {ONE, TWO, BEST})])
+def test_an_unfinished_task_runs_with_its_gang_and_the_steps_after_it(outcome, is_gang, due):
+    run = Pipeline(is_gang=is_gang)
+    run.amend(ONE, outcome=outcome)
+    assert run.verdict(ONE) == NotDone()
+    assert run.verdict(BEST) == stale(AfterStep("trial", "not_done"))
+    assert run.runs() == due
+
+
+def test_an_unfinished_task_names_what_has_changed_since_its_last_try():
+    run = Pipeline()
+    run.amend(PREP, outcome="stopped", made_from=made(command="old"))
+    assert run.verdict(PREP) == NotDone((CommandChanged(),))
+
+
+def test_staleness_reaches_all_later_steps_but_repeats_them_only_on_request():
+    run = Pipeline()
+    run.current["prep"] = replace(NOW, command="new")
+    assert run.verdict(BEST) == stale(AfterStep("trial", "stale"))
+    assert (run.runs(), run.runs(Mode.STALE)) == (set(), {PREP, ONE, TWO, BEST})
+
+
+def test_a_new_result_of_a_plain_step_repeats_later_steps_only_on_request():
+    run = Pipeline()
+    run.amend(PREP, id="again")
+    assert run.verdict(ONE) == stale(AfterStep("prep", "other_results"))
+    assert (run.runs(), run.runs(Mode.STALE)) == (set(), {ONE, TWO, BEST})
+
+
+def test_a_new_result_in_a_matrix_repeats_the_step_after_it():
+    run = Pipeline()
+    run.amend(ONE, id="again")
+    assert run.runs() == {BEST}
+
+
+def test_a_rerun_with_identical_files_makes_nothing_stale():
+    run = Pipeline()
+    run.amend(PREP, id="again", result_id=run.records[PREP].id)
+    assert not run.runs(Mode.STALE)
+
+
+@pytest.mark.parametrize(("rows", "due"), [((ONE,), {BEST}), ((ONE, TWO, NEW), {NEW, BEST})])
+def test_an_edited_matrix_repeats_the_step_after_it(rows, due):
+    run = Pipeline()
+    run.set_rows(*rows)
+    assert run.runs() == due
+
+
+def test_a_step_that_is_new_in_after_makes_the_result_stale():
+    run = Pipeline()
+    run.wanted["best"] = Wanted((BEST,), ("trial", "prep"))
+    assert run.verdict(BEST) == stale(AfterStep("prep", "other_tasks"))
+
+
+@pytest.mark.parametrize("got", [None, {"prep": EarlierStep(earlier_step([PREP], {}).tasks)}])
+def test_a_result_that_does_not_know_its_earlier_steps_says_so(got):
+    run = Pipeline()
+    run.amend(ONE, made_from=made(after=got))
+    assert (run.verdict(ONE), run.verdict(TWO)) == (Done(("after",)), Done())
+
+
+def test_removed_outputs_that_no_step_needs_are_made_again_only_on_request():
+    run = Pipeline()
+    run.remove_outputs(ONE)
+    assert (run.verdict(ONE), run.verdict(BEST)) == (stale(OutputsGone()), Done())
+    assert (run.runs(), run.runs(Mode.STALE)) == (set(), {ONE, BEST})
+
+
+@pytest.mark.parametrize(("is_gang", "trials"), [(False, {ONE}), (True, {ONE, TWO})])
+def test_removed_outputs_are_made_again_for_the_steps_that_need_them(is_gang, trials):
+    run = Pipeline(is_gang=is_gang)
+    run.remove_outputs(PREP, ONE)
+    run.amend(BEST, outcome="failed")
+    assert run.runs() == {PREP, *trials, BEST}
