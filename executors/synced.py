@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 SINGLY_MAX = 32
@@ -17,6 +18,23 @@ def write_synced(path: Path | str, flags: int, data: bytes) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def write_whole(path: Path | str, data: bytes) -> None:
+    """Create a file and its folder, or raise OSError.  Nobody sees the file partly written, even
+    after a crash or if several processes write it at once.
+    """
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    new = f"{path}.{os.urandom(6).hex()}.new"
+    try:
+        with open(new, "xb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(new, path)
+    finally:
+        with suppress(OSError):
+            os.unlink(new)
 
 
 def sync_folder(path: Path | str, *, is_optional: bool = False) -> None:

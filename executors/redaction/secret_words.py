@@ -99,13 +99,19 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
         if is_reference(value) or looks_like_secret(value, name)
     }
     if boot.env_file:
-        of_files = {name: env[name] for name in env.keys() - boot.env.keys()}
-        text = "\0".join(of_files.values())
-        pulled_in = [item for item in environment().items() if item[1] in text]  # By `${NAME}`.
-        for name, value in (*of_files.items(), *pulled_in):
-            if looks_like_secret(LITERAL + value, name):
-                named.update((value, *_PASSWORD.findall(value)))
+        named |= secrets_among({name: env[name] for name in env.keys() - boot.env.keys()})
     return tuple(sorted(named.union(literal_secrets(boot))))
+
+
+def secrets_among(variables: Mapping[str, str]) -> set[str]:
+    """Return what looks like a secret in the variables of `.env` files."""
+    text = "\0".join(variables.values())
+    pulled_in = [item for item in environment().items() if item[1] in text]  # By `${NAME}`.
+    secrets: set[str] = set()
+    for name, value in (*variables.items(), *pulled_in):
+        if looks_like_secret(LITERAL + value, name):
+            secrets.update((value, *_PASSWORD.findall(value)))
+    return secrets
 
 
 def literal_secrets(boot: BootSpec) -> tuple[str, ...]:

@@ -1,0 +1,170 @@
+"""Hashes the content of one file or folder of `inputs`, without reading unchanged files again.
+
+Only names and contents count, so a copy of the data has the same fingerprint.
+"""
+
+import hashlib
+import os
+import stat
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from cluster_reconciler.executors import fingerprints
+from cluster_reconciler.executors.copied_files import raise_if_set
+from cluster_reconciler.executors.listings import Listing
+from cluster_reconciler.executors.node.trees.listing import version_of
+from cluster_reconciler.executors.synced import write_whole
+
+SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins"})
+"""The names of what changes through mere use of the data."""
+SAVED_BYTES_MIN, OPENING_BYTES = 2**20, 2**14
+"""Hashes are saved once this much has been read.  Opening a file counts as OPENING_BYTES."""
+SAVE_S, UNUSED_S = 30.0, 90 * 86400
+MANY_FILES, REUSE_FACTOR = 2000, 10
+"""A scan of many files stays valid for this many times as long as listing them took.  Otherwise
+a sweep of short tasks would do little else than scan.
+"""
+
+_Hashes = dict[bytes, tuple[tuple[int, ...], str]]
+"""The `stat` values and the hash of each file, by its relative path."""
+
+
+class Scan(msgspec.Struct, frozen=True):
+    """The content of an input at one moment."""
+
+    fingerprint: str
+    listing: Listing
+    changed_at: float
+    """The Unix time of the latest change to any of its files or folders."""
+
+
+class HashedInput:
+    """Scans one input in a thread of its own, which all callers share.  It is thread-safe."""
+
+    def __init__(self, source: str, cache: Path | None, stop: threading.Event) -> None:
+        """Prepare to scan `source`.  Other processes find its hashes in the folder `cache`."""
+        self._source, self._stop = source, stop
+        self._file = cache and cache / hashlib.sha256(os.fsencode(source)).hexdigest()[:32]
+        self._hashes: _Hashes = {}
+        self._unsaved_bytes, self._reading_s, self._saved_at = 0, 0.0, time.monotonic()
+        self._changed = threading.Condition()
+        self._began: float | None = None
+        """When the scan that is in progress began."""
+        self._latest: Scan | None = None
+        self._valid_until = float("-inf")
+
+    def scan(self, asked_at: float, wait_s: float | None) -> Scan | None:
+        """Return the content as of the monotonic time `asked_at`, or None if it cannot be read.
+
+        Raises TimeoutError once a scan has taken `wait_s`, and that scan continues.  So only the
+        first callers wait for huge data.
+        """
+        with self._changed:
+            while self._valid_until < asked_at:
+                if self._stop.is_set():
+                    return None
+                if self._began is None:
+                    began = time.monotonic()
+                    threading.Thread(
+                        target=self._run, args=(began,), name="input-hashes", daemon=True
+                    ).start()
+                    self._began = began
+                left = None if wait_s is None else self._began + wait_s - time.monotonic()
+                if not self._changed.wait(left):
+                    raise TimeoutError
+            return self._latest
+
+    def join(self, seconds: float) -> None:
+        """Wait until no scan is in progress, but no longer than this, since a disk may hang."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._began is None, seconds)
+
+    def _run(self, began: float) -> None:
+        scan, valid_until, self._reading_s = None, began, 0.0
+        try:
+            with suppress(OSError, ValueError):  # The start of a job reports unreadable data.
+                self._hashes = self._hashes or self._load()
+                scan = self._read()
+                if len(scan.listing) > MANY_FILES:
+                    now = time.monotonic()
+                    valid_until = now + REUSE_FACTOR * (now - began - self._reading_s)
+            self._save()
+        finally:
+            with self._changed:
+                self._latest, self._valid_until, self._began = scan, valid_until, None
+                self._changed.notify_all()
+
+    def _read(self) -> Scan:
+        listing, changed_at = {}, os.stat(self._source).st_ctime
+        for path, full_path in _walk(self._source):
+            raise_if_set(self._stop)
+            with suppress(FileNotFoundError):
+                info = os.lstat(full_path)
+                # A local job reads through a link, and data sets are often folders of links.
+                if stat.S_ISLNK(info.st_mode) and os.path.isfile(full_path):
+                    info = os.stat(full_path)
+                if stat.S_ISREG(info.st_mode):
+                    listing[path], info = self._hash(os.fsencode(path), full_path, info)
+                elif stat.S_ISLNK(info.st_mode):
+                    listing[path] = f"-> {os.readlink(full_path)}"
+                changed_at = max(changed_at, info.st_ctime)
+        for gone in self._hashes.keys() - map(os.fsencode, listing):
+            del self._hashes[gone]
+        total = hashlib.sha256(b"input\0")
+        for path in sorted(listing):
+            total.update(os.fsencode(f"{path}\0{listing[path]}\0"))
+        return Scan(total.hexdigest()[:16], listing, changed_at)
+
+    def _hash(self, key: bytes, path: str, info: os.stat_result) -> tuple[str, os.stat_result]:
+        """Return a file's hash, and its `stat` values after any reading."""
+        version, digest = self._hashes.get(key, ((), ""))
+        if version == version_of(info):
+            return digest, info
+        began = time.monotonic()
+        is_settled = abs(time.time_ns() - info.st_ctime_ns) > fingerprints.SETTLED_NS
+        digest = fingerprints.digest_of(path, self._stop).hex()[:32]
+        if is_settled:
+            self._hashes[key] = version_of(info), digest
+            self._unsaved_bytes += info.st_size + OPENING_BYTES
+        if time.monotonic() > self._saved_at + SAVE_S:
+            self._save()
+        self._reading_s += time.monotonic() - began
+        return digest, os.stat(path)
+
+    def _load(self) -> _Hashes:
+        if self._file is not None:
+            with suppress(OSError, msgspec.DecodeError):
+                os.utime(self._file)
+                return msgspec.msgpack.decode(self._file.read_bytes(), type=_Hashes)
+        return {}
+
+    def _save(self) -> None:
+        """Save the hashes if that is worthwhile, and remove those of inputs long unused."""
+        if self._file is None or self._unsaved_bytes < SAVED_BYTES_MIN:
+            return
+        self._unsaved_bytes, self._saved_at = 0, time.monotonic()
+        with suppress(OSError, OverflowError):
+            self._file.parent.parent.mkdir(0o700, parents=True, exist_ok=True)
+            self._file.parent.mkdir(0o700, exist_ok=True)
+            write_whole(self._file, msgspec.msgpack.encode(self._hashes))
+            for other in self._file.parent.iterdir():
+                if other.stat().st_mtime < time.time() - UNUSED_S:
+                    other.unlink()
+
+
+def _walk(source: str) -> Iterator[tuple[str, str]]:
+    """Yield the relative and full path of `source` and of everything in it."""
+    yield "", source
+    waiting = [("", source)] if os.path.isdir(source) else []
+    while waiting:
+        prefix, folder = waiting.pop()
+        with suppress(FileNotFoundError), os.scandir(folder) as entries:
+            for entry in (entry for entry in entries if entry.name not in SKIPPED):
+                yield prefix + entry.name, entry.path
+                if entry.is_dir(follow_symlinks=False):
+                    waiting.append((f"{prefix}{entry.name}/", entry.path))

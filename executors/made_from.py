@@ -1,0 +1,299 @@
+"""Computes the fingerprints of what a group gives its jobs: code, variables and data.
+
+The same code serves the start of a job and the later question whether its result is current.  It
+reads files, so the driver's thread must not call it.  Whatever cannot be read is unknown (None).
+"""
+
+import hashlib
+import os
+import stat
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.executors import code, fingerprints, listings
+from cluster_reconciler.executors.input_hashes import HashedInput, Scan
+from cluster_reconciler.executors.listings import Listing
+from cluster_reconciler.executors.node.trees.listing import Tree
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers import started_files
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.redaction.secret_references import (
+    ReferenceUnresolved,
+    mask,
+    resolve_env,
+)
+from cluster_reconciler.executors.redaction.secret_words import secrets_among
+from cluster_reconciler.messages import BootSpec, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.records import Fingerprints, MadeFrom
+from cluster_reconciler.messages.spec_changes import COPY
+from cluster_reconciler.messages.verdicts import Difference
+
+WAIT_S = 2.0
+CACHE = "input-hashes"
+REMEMBERED_FILES_MAX = 3 * listings.FILES_MAX
+MIXED = "+"
+"""Joins the fingerprints of an input before and after a job during which it changed.  No data ever
+has the joined fingerprint, so the result stays stale even if the change is undone.
+"""
+
+
+class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """All that is needed to fingerprint a group, also without its shape file."""
+
+    command: str | None = None
+    """The digest of the group's command."""
+    copy: str = ""
+    left_out: tuple[str, ...] = ()
+    """The patterns and absolute paths that are not copied."""
+    left_out_paths: tuple[str, ...] = ()
+    """The paths from `left_out` while they are relative, to tell them from patterns."""
+    has_workdir: bool = False
+    env_file: tuple[str, ...] = ()
+    env_names: tuple[str, ...] = ()
+    """The variables that override those of `env_file`."""
+    inputs: dict[str, str] = {}
+
+    def relative_to(self, folder: str) -> "Sources":
+        """Return these sources with the paths inside the project `folder` made relative."""
+
+        def relative(path: str) -> str:
+            return os.path.relpath(path, folder) if Path(path).is_relative_to(folder) else path
+
+        return replace(
+            self._with_paths(relative),
+            left_out=tuple(entry for entry in self.left_out if not os.path.isabs(entry)),
+            left_out_paths=tuple(map(relative, filter(os.path.isabs, self.left_out))),
+        )
+
+    def under(self, folder: str) -> "Sources":
+        """Undo `relative_to` for a project that is now in `folder`."""
+
+        def absolute(path: str) -> str:
+            return os.path.abspath(os.path.join(folder, path))
+
+        left_out = (*self.left_out, *map(absolute, self.left_out_paths))
+        return replace(self._with_paths(absolute), left_out=left_out, left_out_paths=())
+
+    def _with_paths(self, convert: Callable[[str], str]) -> "Sources":
+        return replace(
+            self,
+            copy=self.copy and convert(self.copy),
+            env_file=tuple(map(convert, self.env_file)),
+            inputs={name: convert(path) for name, path in self.inputs.items()},
+        )
+
+
+def sources_of(
+    spec: RunNodeGroupSpec | LogicalNodeSpec, command: str | None, left_out: Sequence[str] = ()
+) -> Sources:
+    """Return the sources of a group or node whose command has the digest `command`."""
+    boot = spec.boot
+    return Sources(
+        command=command,
+        copy=spec.shape.options.get(COPY, ""),
+        left_out=tuple(left_out),
+        has_workdir=bool(spec.shape.options.get("workdir")),
+        env_file=tuple(boot.env_file),
+        env_names=tuple(sorted(boot.env)) if boot.env_file else (),
+        inputs=dict(boot.lifecycle.inputs) if boot.lifecycle else {},
+    )
+
+
+def without_paths(boot: BootSpec) -> BootSpec:
+    """Return `boot` without the locations of its inputs and `.env` files.
+
+    A digest of the result survives a move of the project.  The contents have their own digests.
+    """
+    lifecycle = boot.lifecycle
+    lifecycle = lifecycle and replace(lifecycle, inputs=dict.fromkeys(lifecycle.inputs, ""))
+    return replace(boot, env_file=(), lifecycle=lifecycle)
+
+
+class Fingerprinter:
+    """Fingerprints groups, and remembers the listings behind the results.  It is thread-safe."""
+
+    def __init__(self, report: Callable[[str], object] = lambda _line: None) -> None:
+        """Pass lines for the user to `report`, in the thread of the call that causes them."""
+        self._report = report
+        self._stop, self._lock = threading.Event(), threading.Lock()
+        self._inputs: dict[str, HashedInput] = {}
+        self._reported_slow: set[str] = set()
+        self._listings: dict[str, Listing] = {}
+        """The listings by fingerprint, the least recently computed first."""
+        self._cache: Path | None = None
+        with suppress(ProviderError):
+            self._cache = default_state_dir() / CACHE
+
+    def now(
+        self, sources: Sources, snapshot: str = "", wait_s: float | None = WAIT_S
+    ) -> Fingerprints:
+        """Return the current fingerprints.  The code is that of `snapshot`, if one is given.
+
+        An input that takes longer than `wait_s` is unknown, and is hashed on in the background.
+        """
+        scans = {name: self._scan(path, wait_s) for name, path in sources.inputs.items()}
+        return Fingerprints(
+            code=self._code(sources, snapshot),
+            command=sources.command,
+            env_file=_env_digest(sources),
+            inputs={name: scan.fingerprint if scan else None for name, scan in scans.items()},
+        )
+
+    def after_job(
+        self, node: str, sources: Sources, given: MadeFrom, began_at: datetime, *, is_linked: bool
+    ) -> MadeFrom:
+        """Correct what a job was `given` at its start, now that its command has ended.
+
+        An input that was not hashed in time is filled in if it has not changed since.  With
+        `is_linked` the job has used the originals, so a change to them is reported and recorded.
+        """
+        if not given.inputs:
+            return given
+        inputs = dict(given.inputs)
+        for name, before in given.inputs.items():
+            if name not in sources.inputs or (before and (not is_linked or MIXED in before)):
+                continue
+            scan = self._scan(sources.inputs[name], WAIT_S)
+            if scan is None or scan.fingerprint == before:
+                continue
+            if before is None and scan.changed_at < began_at.timestamp():
+                inputs[name] = scan.fingerprint
+            elif is_linked and (files := self._rewritten(sources.inputs[name], before, scan)):
+                inputs[name] = f"{before or ''}{MIXED}{scan.fingerprint}"
+                self._report(
+                    f"{node}: its input {files} changed while it ran, so its result is stale; "
+                    "a local job gets your original, so let it write to another folder"
+                )
+        return replace(given, inputs=inputs)
+
+    def keep(self, results: str, given: Fingerprints) -> None:
+        """Store the listings behind these fingerprints in the folder `results`, if possible."""
+        for joined in filter(None, (given.code, *(given.inputs or {}).values())):
+            for name in joined.split(MIXED):
+                listing = self._listings.get(name)
+                if listing is not None and not os.path.exists(listings.path_of(results, name)):
+                    with suppress(OSError):  # Only the names of changed files are lost.
+                        listings.write(results, name, listing)
+
+    def differences(
+        self, results: Sequence[str], pairs: Iterable[tuple[Fingerprints, Fingerprints]]
+    ) -> dict[tuple[str, str], Difference]:
+        """Name the files that differ in these pairs of recorded and current fingerprints.
+
+        A pair is left out if a listing is neither remembered nor in the folders `results`.
+        """
+        compared: set[tuple[str | None, str | None]] = set()
+        for recorded, current in pairs:
+            checkpoint = recorded.checkpoint if isinstance(recorded, MadeFrom) else None
+            for given in filter(None, (recorded, checkpoint)):
+                compared.add((given.code, current.code))
+                for name, fingerprint in (given.inputs or {}).items():
+                    compared.add((fingerprint, (current.inputs or {}).get(name)))
+        found = {}
+        for old, new in compared:
+            if old and new and old != new:
+                names = old.split(MIXED, 1) if MIXED in old else (old, new)
+                before, after = (self._listing(results, name) for name in names)
+                if before is not None and after is not None:
+                    found[old, new] = listings.difference(before, after)
+        return found
+
+    def close(self) -> None:
+        """Stop all hashing.  The next process continues with the files that are left."""
+        self._stop.set()
+        for hashed in [*self._inputs.values()]:
+            hashed.join(WAIT_S)
+
+    def _rewritten(self, source: str, before: str | None, scan: Scan) -> str:
+        """Name the files of an input that were changed or removed, or return "" if none were."""
+        listing = self._listings.get(before or "")
+        if listing is None:
+            return source
+        difference = listings.difference(listing, scan.listing)
+        paths = difference.changed + difference.removed
+        more = f" (and {len(paths) - 1} more)" if len(paths) > 1 else ""
+        return f"{Path(source, paths[0])}{more}" if paths else ""
+
+    def _scan(self, source: str, wait_s: float | None) -> Scan | None:
+        asked_at = time.monotonic()
+        with suppress(OSError, ValueError, RuntimeError):  # Also a timeout, or no free thread.
+            real = os.path.realpath(source)
+            hashed = self._inputs.setdefault(real, HashedInput(real, self._cache, self._stop))
+            try:
+                scan = hashed.scan(asked_at, WAIT_S if wait_s is None else wait_s)
+            except TimeoutError:
+                with self._lock:
+                    is_new = real not in self._reported_slow
+                    self._reported_slow.add(real)
+                if is_new:
+                    self._report(f"still reading the input {source}, to know when it changes")
+                scan = hashed.scan(asked_at, wait_s)
+            if scan:
+                self._remember(scan.fingerprint, scan.listing)
+            return scan
+        return None
+
+    def _code(self, sources: Sources, snapshot: str) -> str | None:
+        if snapshot:
+            name = code.fingerprint_in(snapshot)
+            if name not in self._listings:
+                with suppress(ProviderError):
+                    self._remember(name, _listing_of(code.saved_tree(snapshot), sources.copy))
+            return name
+        if not sources.copy:
+            return None if sources.has_workdir else ""
+        with suppress(ProviderError, ValueError):
+            started_files.recall()
+            name, tree = code.tree_in(sources.copy, sources.left_out, stop=self._stop)
+            self._remember(name, _listing_of(tree, sources.copy))
+            return name
+        return None
+
+    def _listing(self, results: Sequence[str], name: str) -> Listing | None:
+        listing = self._listings.get(name)
+        return listings.read(results, name) if listing is None else listing
+
+    def _remember(self, name: str, listing: Listing) -> None:
+        with self._lock:
+            # Other threads read the dict without the lock, so it is replaced as a whole.
+            kept = {other: files for other, files in self._listings.items() if other != name}
+            while len(kept) > 256 or sum(map(len, kept.values())) > REMEMBERED_FILES_MAX:
+                del kept[next(iter(kept))]
+            self._listings = kept | {name: listing}
+
+
+def _listing_of(tree: Tree, folder: str) -> Listing:
+    """Return the listing of a tree of code that was read from `folder`."""
+    real, listing = os.path.realpath(folder), {}
+    keys = {entry.path: entry.key for entry in tree.entries}
+    for entry in tree.entries:
+        if stat.S_ISLNK(entry.mode):
+            listing[entry.path] = f"-> {entry.link}"
+        elif os.path.join(real, entry.path) in fingerprints.shape_files:
+            listing[entry.path] = listings.NOT_COUNTED
+        elif stat.S_ISREG(entry.mode):
+            mark = " x" if entry.mode & stat.S_IXUSR else ""
+            listing[entry.path] = keys[entry.link or entry.path] + mark
+    return listing
+
+
+def _env_digest(sources: Sources) -> str | None:
+    """Return a digest of the variables of `env_file` that reach the job and are not secret."""
+    try:
+        variables = resolve_env({}, sources.env_file)
+    except (ReferenceUnresolved, ValueError):
+        return None
+    secrets = secrets_among(variables) if variables else set()
+    plain = sorted(
+        (name, mask(value, secrets))
+        for name, value in variables.items()
+        if name not in sources.env_names and value not in secrets
+    )
+    return hashlib.sha256(ascii(plain).encode()).hexdigest()[:16] if plain else ""

@@ -1,0 +1,194 @@
+"""The fingerprints of a group's code, variables and data, on real files."""
+
+import os
+import shutil
+import threading
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.executors import code, fingerprints, input_hashes, listings
+from cluster_reconciler.executors.made_from import Fingerprinter, Sources
+from cluster_reconciler.messages.records import Fingerprints, MadeFrom
+from cluster_reconciler.messages.verdicts import Difference
+
+SOURCES = Sources(
+    copy=".",
+    left_out_paths=("data", ".env", "outputs"),
+    env_file=(".env",),
+    env_names=("OVERRIDDEN",),
+    inputs={"data": "data"},
+)
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    folder = tmp_path / "project"
+    (folder / "data").mkdir(parents=True)
+    for name in ("train.py", "data/a.csv", "data/b.csv"):
+        (folder / name).write_text(name)
+    (folder / ".env").write_text("LR=1\nHF_TOKEN=first\nOVERRIDDEN=1\nURL=/get/${HF_TOKEN}\n")
+    return folder
+
+
+@pytest.fixture
+def lines():
+    return []
+
+
+@pytest.fixture
+def fingerprinter(project, lines):
+    with closing(Fingerprinter(lines.append)) as made:
+        yield made
+
+
+def recorded(project, snapshot=""):
+    """Fingerprint the project and store the listings, as another process would."""
+    with closing(Fingerprinter()) as other:
+        given = other.now(SOURCES.under(str(project)), snapshot, wait_s=None)
+        other.keep(f"{project}/outputs", given)
+        return given
+
+
+def test_a_copy_of_the_project_has_the_same_fingerprints(project, tmp_path):
+    before = recorded(project)
+
+    copy = shutil.copytree(project, tmp_path / "copy", copy_function=shutil.copyfile)
+    (copy / "data/__pycache__").mkdir()
+    (copy / "data/__pycache__/a.pyc").touch()
+
+    assert recorded(copy) == before
+    assert all([before.code, before.env_file, before.inputs["data"]])
+    assert SOURCES.under(str(copy)).relative_to(str(copy)) == SOURCES
+
+
+def test_stored_listings_name_the_files_that_differ(project, fingerprinter, tmp_path):
+    left_out = SOURCES.under(str(project)).left_out
+    old = recorded(project, code.snapshot(project, tmp_path / "snapshots", left_out))
+
+    (project / "table.csv").touch()
+    (project / "data/a.csv").write_text("other")
+    (project / "data/b.csv").rename(project / os.fsdecode(b"data/\xff\n"))
+    new = recorded(project)
+
+    assert fingerprinter.differences([f"{project}/outputs"], [(old, new)]) == {
+        (old.code, new.code): Difference(added=("table.csv",)),
+        (old.inputs["data"], new.inputs["data"]): Difference(
+            ("a.csv",), (r"\udcff\n",), ("b.csv",)
+        ),
+    }
+
+
+def test_a_shape_file_that_only_one_side_knows_is_no_difference():
+    assert listings.difference({"a.toml": listings.NOT_COUNTED}, {"a.toml": "1"}) == Difference()
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "[]", '{"version":2,"files":{}}', '{"version":1,"files":{"a":[]}}', '{"\\udcff":1}'],
+)
+def test_a_damaged_or_newer_listing_is_unknown(project, text):
+    name = recorded(project).code
+
+    Path(listings.path_of(f"{project}/outputs", name)).write_text(text)
+
+    assert listings.read([f"{project}/outputs"], name) is None
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "counts"),
+    [("LR=1", "LR=2", True), ("first", "second", False), ("DEN=1", "DEN=2 # note", False)],
+)
+def test_only_plain_variables_that_reach_the_job_count(project, old, new, counts):
+    before, file = recorded(project), project / ".env"
+
+    file.write_text(file.read_text().replace(old, new))
+
+    assert (recorded(project) != before) is counts
+
+
+def test_an_edit_behind_a_link_to_a_file_changes_the_input(project):
+    (project / "data/link").symlink_to("../train.py")
+    (project / "data/loop").symlink_to(".")
+    os.mkfifo(project / "data/pipe")
+    before = recorded(project)
+
+    (project / "train.py").write_text("other")
+
+    assert recorded(project).inputs != before.inputs
+
+
+def test_what_cannot_be_read_is_unknown(project, fingerprinter):
+    missing = SOURCES.under(f"{project}/missing")
+
+    assert fingerprinter.now(missing) == Fingerprints(inputs={"data": None})
+    assert fingerprinter.now(Sources(has_workdir=True)) == Fingerprints(env_file="", inputs={})
+
+
+def test_the_next_process_reads_only_the_data_that_has_changed(project, monkeypatch):
+    monkeypatch.setattr(fingerprints, "SETTLED_NS", -1)
+    (project / "data/large").write_bytes(bytes(input_hashes.SAVED_BYTES_MIN))
+    recorded(project)
+    read = []
+    monkeypatch.setattr(fingerprints, "digest_of", lambda path, _stop: read.append(path) or b"")
+
+    (project / "data/a.csv").write_text("other")
+    recorded(project)
+
+    assert read == [f"{project}/data/a.csv"]
+
+
+def test_slow_data_is_unknown_reported_once_and_stoppable(
+    project, fingerprinter, lines, monkeypatch
+):
+    is_reading, has_stopped = threading.Event(), threading.Event()
+
+    def endless(_path, stop):
+        is_reading.set()
+        stop.wait()
+        has_stopped.set()
+        raise InterruptedError
+
+    monkeypatch.setattr(fingerprints, "digest_of", endless)
+    sources = Sources(inputs={"data": f"{project}/data"})
+
+    answers = [fingerprinter.now(sources, wait_s=0).inputs for _ in range(2)]
+    assert is_reading.wait(60)
+    fingerprinter.close()
+
+    assert answers == [{"data": None}] * 2
+    assert lines == [f"still reading the input {project}/data, to know when it changes"]
+    assert has_stopped.wait(60)
+
+
+@pytest.mark.parametrize(("hours", "is_known"), [(1, True), (-1, False)])
+def test_a_late_hash_counts_if_the_data_is_older_than_the_job(
+    project, fingerprinter, hours, is_known
+):
+    began_at = datetime.now(UTC) + timedelta(hours=hours)
+    sources, given = SOURCES.under(str(project)), MadeFrom(inputs={"data": None})
+
+    after = fingerprinter.after_job("t-0", sources, given, began_at, is_linked=False)
+
+    assert after.inputs == (recorded(project) if is_known else given).inputs
+
+
+@pytest.mark.parametrize(
+    ("file", "is_linked", "is_marked"),
+    [("a.csv", True, True), ("a.csv", False, False), ("cache", True, False)],
+)
+def test_a_job_is_marked_if_a_linked_file_was_rewritten_while_it_ran(
+    project, fingerprinter, lines, file, is_linked, is_marked
+):
+    sources = SOURCES.under(str(project))
+    given = MadeFrom(inputs=fingerprinter.now(sources, wait_s=None).inputs)
+
+    (project / "data" / file).write_text("other")
+    after = fingerprinter.after_job("t-0", sources, given, datetime.now(UTC), is_linked=is_linked)
+
+    assert (f"t-0: its input {project}/data/{file} changed" in "".join(lines)) is is_marked
+    once_undone = fingerprinter.differences([], [(after, given)])
+    assert [*once_undone.values()] == [Difference((file,))] * is_marked
