@@ -20,6 +20,8 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.synced import sync_folder, write_synced
 
 ATTRIBUTE, BESIDE, EARLIER = "user.cluster-reconciler.origin", ".origins", "earlier"
+RESULTS = ".results"
+"""The subfolder of `outputs_to` with the lasting records of jobs."""
 IDS_MAX = 20
 
 Listing = Callable[[str], list[str]]
@@ -87,7 +89,7 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
 
     If the folder is still at a temporary path, `beside` is its final path.
     """
-    record = msgspec.json.encode(_as_text(msgspec.to_builtins(origin)))
+    record = msgspec.json.encode(as_text(msgspec.to_builtins(origin)))
     with suppress(OSError, AttributeError):
         return os.setxattr(folder, ATTRIBUTE, record)
     path = _file_of(folder, beside)
@@ -111,12 +113,12 @@ def drop_file(folder: str, *, beside: str = "") -> None:
         os.unlink(_file_of(folder, beside))
 
 
-def _as_text(value: object) -> object:
+def as_text(value: object) -> object:
     """Escape the non-UTF-8 bytes in all strings of a value, so that it can be written as JSON."""
     if isinstance(value, dict):
-        return {_as_text(key): _as_text(item) for key, item in value.items()}
+        return {as_text(key): as_text(item) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return [*map(_as_text, value)]
+        return [*map(as_text, value)]
     return value.encode(errors="backslashreplace").decode() if isinstance(value, str) else value
 
 
@@ -208,7 +210,7 @@ class Stamp:
 
 def job_of(origin: Origin) -> object:
     """Return a key that is equal for all folders that the same job has produced."""
-    return _as_text((origin.run, origin.file, origin.run_id, origin.node))
+    return as_text((origin.run, origin.file, origin.run_id, origin.node))
 
 
 def placing(stamp: Stamp | None, staged: str, folder: str) -> AbstractContextManager[None]:

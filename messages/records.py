@@ -76,6 +76,10 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     node: str
     values: dict[str, str] = {}
     attempt: int = 0
+    life: int = 0
+    """The number of the node's life in which the command last started."""
+    replaces: str = ""
+    """The id of the task's result in the same start that `apply` or `restart` has undone."""
 
     outcome: Outcome
     cause: str = ""
@@ -93,6 +97,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     fetch: str = ""
     """The id of the fetch, by which the folder is found after a move to `earlier/`."""
     fetched_at: datetime | None = None
+    files: str = ""
+    """A digest of the fetched files, by which a copy of their folder is recognized."""
     checkpoint: str = ""
     """The folder with the latest copy of the checkpoints, relative to `outputs_to`."""
     checkpoint_at: datetime | None = None
@@ -101,6 +107,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     numbers: dict[str, str | bool | int | float | None] = {}
     """The values in the job's `summary` file."""
+    not_finite: dict[str, str] = {}
+    """The numbers that JSON cannot express, such as "nan".  Only the stored form has entries."""
     summary_fault: str = ""
     """Why the `summary` file could not be used."""
 

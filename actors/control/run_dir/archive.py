@@ -35,6 +35,7 @@ _KEPT = {
     "reconciler.log.1",
     "untold",
     "continuation",
+    "store.json.start",
 }
 
 

@@ -15,8 +15,8 @@ from cluster_reconciler import ClusterShape, Group, connect
 from cluster_reconciler.actors.cli.output import as_json
 from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.run_dir import summaries
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
+from cluster_reconciler.actors.records import summary as summary_file
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import origins
@@ -215,8 +215,8 @@ def test_results_command_escapes_formulas_and_control_characters_per_output_form
 def test_results_table_never_shows_another_runs_summary_file_after_the_outputs_folder_is_replaced(
     monkeypatch,
 ):
-    reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summaries._numbers_in
-    monkeypatch.setattr(summaries, "_numbers_in", lambda text: reads.append(text) or read(text))
+    reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summary_file._numbers_in
+    monkeypatch.setattr(summary_file, "_numbers_in", lambda text: reads.append(text) or read(text))
     assert table_of(ours, reader=reader) == table_of(ours, reader=reader)
     assert len(reads) == 1
 

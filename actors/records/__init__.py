@@ -1,0 +1,1 @@
+"""Writes and reads the lasting records of jobs.  See docs/reference/records.md."""

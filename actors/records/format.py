@@ -1,0 +1,166 @@
+"""The format of a file of records: JSON lines, each with a version and a checksum.
+
+A new field with a default needs no new version, unless an older release would do harm by ignoring
+the field.
+"""
+
+import math
+import re
+from datetime import UTC, datetime
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.executors.origins import as_text
+from cluster_reconciler.messages.matrix import Row
+from cluster_reconciler.messages.records import JobRecord
+
+VERSION = 1
+SUFFIX = ".jsonl"
+LINE_START = b'{"version":'
+_ID = re.compile(r"\w[\w-]{0,99}", re.ASCII)
+
+
+class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A group of jobs, as the run last had it.  Paths inside the project are relative to that."""
+
+    name: str
+    provider: str = ""
+    tasks: dict[str, Row] = {}
+    """The values of each wanted task, by the name of its node."""
+    rows: tuple[Row, ...] = ()
+    """Every row that the `matrix` has had, at the number of its node."""
+    after: tuple[str, ...] = ()
+    together: bool = False
+    outputs: tuple[str, ...] = ()
+    outputs_to: str = ""
+    summary: str = ""
+    command: str = ""
+    """The digest of the command."""
+    copy: str = ""
+    workdir: str = ""
+    left_out: tuple[str, ...] = ()
+    env_file: tuple[str, ...] = ()
+    env_names: tuple[str, ...] = ()
+    inputs: dict[str, str] = {}
+
+
+class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One start of a run, from `up` to the run's end, however many reconcilers have kept it."""
+
+    id: str
+    run: str
+    """The run's name, or its number if it has no name."""
+    run_id: int = 0
+    is_named: bool = False
+    project: str = ""
+    """The folder of the shape file, or in which `run` was called, relative to the records' home."""
+    file: str = ""
+    """The name of the shape file.  It is empty for the subcommand `run`."""
+    began_at: datetime
+    ended_at: datetime | None = None
+    is_continuation: bool = False
+    """Whether this start took over the results of earlier starts."""
+    groups: tuple[GroupRecord, ...] = ()
+    spent: float | None = None
+    budget_total: float | None = None
+    is_spent: bool = False
+
+
+class BadLine(Exception):
+    """A line is torn, edited, or has a value that no writer produces."""
+
+
+class NewerLine(BadLine):
+    """A line has a format version that this release cannot read."""
+
+
+class _Versioned(Struct, gc=False):
+    version: int
+
+
+class _Line(_Versioned, omit_defaults=True, gc=False):
+    checksum: int
+    start: msgspec.Raw = msgspec.Raw()
+    job: msgspec.Raw = msgspec.Raw()
+
+
+_LINE, _JOB = msgspec.json.Decoder(_Line), msgspec.json.Decoder(JobRecord)
+
+
+def start_name(at: datetime, unique: str) -> str:
+    """Return the id for a start at this time.  Ids sort by time."""
+    return f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{unique}"
+
+
+def encoded(record: StartRecord | JobRecord) -> bytes:
+    """Return the record as one line, with its line break."""
+    if isinstance(record, JobRecord):
+        floats = ((name, n) for name, n in record.numbers.items() if isinstance(n, float))
+        if not_finite := {name: str(n) for name, n in floats if not math.isfinite(n)}:
+            record = replace(record, not_finite=not_finite)
+    try:
+        body = msgspec.json.encode(record)
+    except UnicodeError:  # A path has bytes that are not UTF-8.
+        body = msgspec.json.encode(as_text(msgspec.to_builtins(record)))
+    kind = b"job" if isinstance(record, JobRecord) else b"start"
+    return b'%b%d,"checksum":%d,"%b":%b}\n' % (LINE_START, VERSION, crc32(body), kind, body)
+
+
+def decoded(content: bytes) -> StartRecord | JobRecord:
+    """Parse and check one line, which may come from anybody.  Raises BadLine."""
+    try:
+        try:
+            line = _LINE.decode(content)
+        except msgspec.ValidationError:  # A newer format may have nothing but the version.
+            line = _Line(msgspec.json.decode(content, type=_Versioned).version, -1)
+        if line.version > VERSION:
+            raise NewerLine
+        if crc32(line.job or line.start) != line.checksum:
+            raise BadLine
+        if line.job:
+            return _checked_job(_JOB.decode(line.job))
+        return _checked_start(msgspec.json.decode(line.start, type=StartRecord))
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        raise BadLine from None
+
+
+def _checked_job(job: JobRecord) -> JobRecord:
+    _check_times(job.began_at, job.ended_at, job.fetched_at, job.checkpoint_at)
+    if not (is_inside(job.outputs) and is_inside(job.checkpoint)):
+        raise BadLine
+    if (job.start and not _ID.fullmatch(job.start)) or "\0" in job.node:
+        raise BadLine
+    if not (0 <= job.attempt < 2**62 and abs(job.duration or 0) < 1e10):
+        raise BadLine
+    if job.not_finite:
+        numbers = job.numbers | {name: float(text) for name, text in job.not_finite.items()}
+        return replace(job, numbers=numbers, not_finite={})
+    return job
+
+
+def _checked_start(start: StartRecord) -> StartRecord:
+    _check_times(start.began_at, start.ended_at)
+    paths = [start.project, start.file]
+    for group in start.groups:
+        paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
+        if group.summary.startswith("/") or ".." in group.summary.split("/"):
+            raise BadLine
+        paths += group.summary, group.workdir, *group.left_out
+    if not _ID.fullmatch(start.id) or "/" in start.file or "\0" in "".join(paths):
+        raise BadLine
+    return start
+
+
+def _check_times(*times: datetime | None) -> None:
+    """Refuse times that could not be compared with others, or converted to local time."""
+    for at in times:
+        if at is not None and (at.tzinfo is None or not 1970 <= at.year < 9999):
+            raise BadLine
+
+
+def is_inside(path: str) -> bool:
+    """Return whether the path is empty, or names something below the folder that it starts from."""
+    return not path or ("\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")))

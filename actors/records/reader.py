@@ -1,0 +1,242 @@
+"""Reads the records in some homes, and finds the folders and logs that belong to them.
+
+The files may be damaged or come from a colleague.  A bad line costs only itself, and no path that
+is returned for a job leads out of its home.
+"""
+
+import os
+import stat
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cache, cached_property
+from pathlib import Path
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.records.contents import digest_of
+from cluster_reconciler.actors.records.format import (
+    LINE_START,
+    SUFFIX,
+    BadLine,
+    GroupRecord,
+    NewerLine,
+    StartRecord,
+    decoded,
+)
+from cluster_reconciler.actors.records.homes import absolute, logs_folder
+from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.origins import RESULTS
+from cluster_reconciler.executors.text import printable, some
+from cluster_reconciler.messages.records import JobRecord, TaskKey
+
+LINE_BYTES_MAX = 64 * 1024 * 1024
+_NEVER = datetime.fromtimestamp(0, UTC)
+
+
+class Start(Struct):
+    """One start of a run, with the records of its jobs."""
+
+    record: StartRecord
+    project: str
+    """The present path of the project's folder."""
+    jobs: dict[str, JobRecord]
+    """The last record with each id, in the order in which those were written."""
+
+    @property
+    def file(self) -> str:
+        """Return the present path of the shape file, or "" if the run had none."""
+        return absolute(self.record.file, self.project)
+
+    def latest(self) -> dict[TaskKey, JobRecord]:
+        """Return the last record of each task."""
+        return {job.task: job for job in self.jobs.values()}
+
+
+class Content(Struct):
+    """What one file of records holds."""
+
+    start: StartRecord | None = None
+    jobs: dict[str, JobRecord] = {}
+    faults: list[str] = []
+
+
+def read_file(path: str) -> Content:
+    """Read the usable lines of a file, and describe the others.  A missing file is empty."""
+    content, damaged, newer = Content(), [], []
+    try:
+        for number, line in enumerate(_lines(path), 1):
+            try:
+                records = [decoded(line)]
+            except NewerLine:
+                records = []
+                newer.append(str(number))
+            except BadLine:
+                records = [*_salvaged(line)]
+                damaged += [str(number)] if line.strip() else []
+            for record in records:
+                if isinstance(record, StartRecord):
+                    content.start = record
+                else:
+                    content.jobs.pop(record.id, None)
+                    content.jobs[record.id] = record
+    except (FileNotFoundError, NotADirectoryError):
+        pass
+    except OSError as error:
+        content.faults.append(printable(f"{path} cannot be read: {error.strerror}"))
+    for numbers, cause, advice in (
+        (damaged, "is torn or edited", "restore the file, or delete what is damaged"),
+        (newer, "was written by a newer release", "upgrade cluster-reconciler"),
+    ):
+        if numbers:
+            where = f"line{'s' * (len(numbers) > 1)} {some(numbers, 3)}"
+            text = f"{path} {cause} at {where}, so only the other records are used; {advice}"
+            content.faults.append(printable(text))
+    return content
+
+
+def _lines(path: str) -> Iterator[bytes]:
+    if not stat.S_ISREG(os.stat(path).st_mode):  # A pipe or a device might never end.
+        raise OSError(0, "it is no regular file")
+    with open(path, "rb", buffering=256 * 1024) as file:
+        while line := file.readline(LINE_BYTES_MAX):
+            yield line
+
+
+def _salvaged(line: bytes) -> Iterator[StartRecord | JobRecord]:
+    """Yield the intact records in a bad line, since damage to a line break joins two lines."""
+    for piece in line.split(LINE_START)[1:]:
+        for candidate in (piece, piece[:-1]):
+            with suppress(BadLine):
+                yield decoded(LINE_START + candidate)
+                break
+
+
+class Records:
+    """The records of some homes.  What is looked up on disk is remembered, so read anew later."""
+
+    def __init__(self, starts: list[Start], faults: list[str], homes: dict[str, str]) -> None:
+        """Hold these starts, oldest first.  `homes` has the home of each job record, by its id."""
+        self.starts, self.faults, self._homes = starts, faults, homes
+        self._listed, self._real = cache(origins.names_in), cache(os.path.realpath)
+        self._digest, self._versions = cache(digest_of), cache(self._read_versions)
+
+    def home_of(self, job: JobRecord) -> str:
+        """Return the folder that the record's paths are relative to."""
+        return self._homes[job.id]
+
+    def outputs_of(self, job: JobRecord) -> str | None:
+        """Return the folder that holds the job's outputs now, or None if there is none.
+
+        The label of a folder decides.  A copy has lost its label, so there the content decides.
+        """
+        if not job.outputs:
+            return None
+        folder = f"{self.home_of(job)}/{job.outputs}"
+        versions = self._versions(self.home_of(job), folder)
+        for candidate, fetches in versions.items():
+            if job.fetch in fetches:
+                return candidate
+        # The user may have added files to the folder of the latest fetch.
+        is_in_place = versions.get(folder) == () and self._last_fetched.get(folder) == job.id
+        if job.files and not (is_in_place and len(versions) == 1):
+            for candidate in versions:
+                if self._digest(candidate) == job.files:
+                    return candidate
+        return folder if is_in_place else None
+
+    def checkpoint_of(self, job: JobRecord) -> str | None:
+        """Return the folder with the job's last copy of checkpoints, or None if there is none."""
+        home = self.home_of(job)
+        folder = f"{home}/{job.checkpoint}"
+        return folder if job.checkpoint and self._is_folder_in(home, folder) else None
+
+    def logs_of(self, job: JobRecord) -> Path | None:
+        """Return the folder in which an `OutputReader` finds the job's log, or None."""
+        folder = logs_folder(home := self.home_of(job), job.start)
+        return Path(folder) if self._is_folder_in(home, folder) else None
+
+    def job_in(self, folder: str) -> JobRecord | None:
+        """Return the latest record of the job whose outputs or checkpoints are in this folder."""
+        folder = os.path.realpath(folder)
+        name = os.path.basename(folder)
+        for job in reversed(self._by_fetch):
+            outputs = self.outputs_of(job) if name.startswith(job.outputs) else None
+            found = outputs, self.checkpoint_of(job)
+            if folder in map(os.path.realpath, filter(None, found)):
+                return job
+        return None
+
+    @cached_property
+    def _by_fetch(self) -> list[JobRecord]:
+        jobs = (job for start in self.starts for job in start.jobs.values())
+        return sorted(jobs, key=lambda job: job.fetched_at or _NEVER)
+
+    @cached_property
+    def _last_fetched(self) -> dict[str, str]:
+        """Return the id of the record that was last fetched to each folder."""
+        return {f"{self.home_of(job)}/{job.outputs}": job.id for job in self._by_fetch}
+
+    def _read_versions(self, home: str, folder: str) -> dict[str, tuple[str, ...]]:
+        """Return the folder and its versions in `earlier/`, each with the ids in its label."""
+        versions = {}
+        for candidate in origins.versions_of(folder, self._listed):
+            if origin := origins.read(candidate):
+                versions[candidate] = origin.ids
+            elif self._is_folder_in(home, candidate):
+                versions[candidate] = ()
+        return versions
+
+    def _is_folder_in(self, home: str, folder: str) -> bool:
+        real = self._real(folder if os.path.islink(folder) else os.path.dirname(folder))
+        return f"{real}/".startswith(os.path.join(self._real(home), "")) and os.path.isdir(folder)
+
+
+def read(homes: Iterable[str], only: str = "") -> Records:
+    """Read the records in these homes, of all starts or of the start with the id `only`."""
+    starts: dict[str, Start] = {}
+    faults: list[str] = []
+    job_homes: dict[str, str] = {}
+    for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
+        for name in [only + SUFFIX] if only else _files_in(f"{home}/{RESULTS}", faults):
+            content = read_file(f"{home}/{RESULTS}/{name}")
+            faults += content.faults
+            if not (content.start or content.jobs):
+                continue
+            record = content.start or _guessed_start(name, [*content.jobs.values()])
+            found = Start(record, absolute(record.project or ".", home), content.jobs)
+            if (start := starts.setdefault(record.id, found)) is not found:
+                start.jobs |= content.jobs
+                if content.start and not start.record.ended_at:
+                    start.record, start.project = record, found.project
+            job_homes |= dict.fromkeys(content.jobs, home)
+    ordered = sorted(starts.values(), key=lambda start: (start.record.began_at, start.record.id))
+    return Records(ordered, faults, job_homes)
+
+
+def _files_in(folder: str, faults: list[str]) -> list[str]:
+    try:
+        # A copy from macOS leaves files called `._NAME`.
+        return sorted(n for n in os.listdir(folder) if n.endswith(SUFFIX) and n[0] != ".")
+    except (FileNotFoundError, NotADirectoryError):
+        pass
+    except OSError as error:
+        faults.append(printable(f"{folder} cannot be read: {error.strerror}"))
+    return []
+
+
+def _guessed_start(name: str, jobs: list[JobRecord]) -> StartRecord:
+    """Reconstruct a start from its jobs, because all of the start's own lines are damaged."""
+    start, run = name.removesuffix(SUFFIX), jobs[-1].run
+    tasks: dict[str, dict[str, dict[str, str]]] = {}
+    for job in jobs:
+        tasks.setdefault(job.group, {})[job.node] = job.values
+    return StartRecord(
+        id=printable(start),
+        run=run,
+        is_named=not run.isdecimal(),
+        project="..",
+        began_at=max(job.began_at or _NEVER for job in jobs),
+        is_continuation=any(job.start != start for job in jobs),
+        groups=tuple(GroupRecord(name=group, tasks=nodes) for group, nodes in tasks.items()),
+    )

@@ -1,0 +1,107 @@
+"""Appends to the file of one start, and keeps the notes on that start beside the run's store."""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records.format import SUFFIX, StartRecord, encoded
+from cluster_reconciler.actors.records.reader import read_file
+from cluster_reconciler.executors.origins import RESULTS
+from cluster_reconciler.executors.synced import sync_files, sync_folder, write_synced
+from cluster_reconciler.messages.records import JobRecord
+
+START, KEPT = ".start", ".kept"
+"""The suffixes of two files beside a run's store: its start's line, and what `hand_over` wrote."""
+
+
+class RecordFile:
+    """The file of one start in one home.  It has a single writer, and is not thread-safe."""
+
+    def __init__(self, home: str, start: str) -> None:
+        self.home, self.path = home, f"{home}/{RESULTS}/{start}{SUFFIX}"
+        self._lines: dict[str, StartRecord | JobRecord] = {}
+        self._unwritten: dict[str, StartRecord | JobRecord] = {}
+        self._size = -1
+        self._is_new = self.is_unsynced = False
+
+    def add(self, record: StartRecord | JobRecord, *, is_written: bool = False) -> None:
+        """Queue a record for `write`.  The `project` of a start must be an absolute path."""
+        if isinstance(record, StartRecord):
+            record = replace(record, project=os.path.relpath(record.project, self.home))
+        for lines in (self._lines,) if is_written else (self._lines, self._unwritten):
+            lines.pop(record.id, None)
+            lines[record.id] = record
+
+    def write(self) -> None:
+        """Append the queued records, or raise OSError and keep them queued.
+
+        If somebody has removed or shortened the file, all records are written again.
+        """
+        if not self._unwritten:
+            return
+        if not os.path.exists(self.path):
+            os.makedirs(os.path.dirname(self.path), exist_ok=True)
+            self._is_new = True
+        descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o666)
+        try:
+            size = os.fstat(descriptor).st_size
+            lines = self._lines if size < max(self._size, 1) else self._unwritten
+            data = b"".join(map(encoded, lines.values()))
+            if size not in {0, self._size} and os.pread(descriptor, 1, size - 1) != b"\n":
+                data = b"\n" + data  # A crash has torn the last line.
+            _append_whole(descriptor, size, data)
+        finally:
+            os.close(descriptor)
+        self._unwritten, self._size, self.is_unsynced = {}, size + len(data), True
+
+    def sync(self) -> None:
+        """Write the queued records and flush the file to disk, or raise OSError."""
+        self.write()
+        if self.is_unsynced:
+            try:
+                sync_files([self.path])
+                for folder in Path(self.path).parents[:2] if self._is_new else ():
+                    sync_folder(folder, is_optional=True)
+            except OSError:
+                self._unwritten = dict(self._lines)  # The system may have dropped any of them.
+                raise
+            self._is_new = self.is_unsynced = False
+
+
+def _append_whole(descriptor: int, size: int, data: bytes) -> None:
+    """Append all of the data or none, so that a full disk leaves no torn line."""
+    try:
+        while data:
+            data = data[os.write(descriptor, data) :]
+    except OSError:
+        os.ftruncate(descriptor, size)
+        raise
+
+
+def hand_over(store: Path, records: Iterable[JobRecord]) -> None:
+    """Give the run that is about to start the records that it continues from.  Raises OSError."""
+    _replace(f"{store}{KEPT}", records)
+
+
+def note_start(store: Path, start: StartRecord) -> None:
+    """Note beside the store which start it belongs to, for a takeover.  Raises OSError."""
+    _replace(f"{store}{START}", [start])
+
+
+def noted_start(store: Path) -> StartRecord | None:
+    """Return the start that this store belongs to, with an absolute `project`, or None."""
+    return read_file(f"{store}{START}").start
+
+
+def start_id(store: Path) -> str:
+    """Return the id of the start that this store belongs to, or "" if it has no records."""
+    start = noted_start(store)
+    return start.id if start else ""
+
+
+def _replace(path: str, records: Iterable[StartRecord | JobRecord]) -> None:
+    write_synced(f"{path}.new", os.O_CREAT | os.O_TRUNC, b"".join(map(encoded, records)))
+    os.replace(f"{path}.new", path)
+    sync_folder(os.path.dirname(path), is_optional=True)
