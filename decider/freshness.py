@@ -72,7 +72,10 @@ class Differences(Protocol):
     """Names the files behind two fingerprints.  A dictionary will do."""
 
     def get(self, old_and_new: tuple[str, str], /) -> Difference | None:
-        """Return the files that differ between these fingerprints, or None if they are unknown."""
+        """Return the files that differ between these fingerprints, or None if they are unknown.
+
+        An empty difference means that the two versions count as the same.
+        """
 
 
 class _Step(Struct, frozen=True):
@@ -220,10 +223,14 @@ class _Present(Struct, frozen=True):
                 yield InputChanged(name, files)
 
     def _difference(self, old: str | None, new: str | None) -> Difference | None:
-        """Return the files that differ, or None unless the fingerprints are known to differ."""
+        """Return the files that differ, as far as they can be named.
+
+        Return None if the two versions are the same, or cannot be compared.
+        """
         if old is None or new is None or old == new:
             return None
-        return self.differences.get((old, new)) or Difference()
+        files = self.differences.get((old, new))
+        return None if files == Difference() else files or Difference()
 
     def _unknown(self, old: Fingerprints) -> Iterator[Part]:
         now, inputs = self.now, old.inputs or {}

@@ -11,11 +11,11 @@ from cluster_reconciler.actors.cli.output import aligned
 from cluster_reconciler.actors.control.api.costs import why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import jobs_of, short_path, tally, why_unsuccessful
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
-from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.matrix import row_text
 
 ROWS_MAX = 20
@@ -26,8 +26,6 @@ FAILED_MAX = 10
 """The most failed jobs that are still listed individually when a long results table merges its
 rows.
 """
-
-NAMED_MAX = 10
 
 _COLUMNS = ("NODE", "STATE", "EXIT CODE", "DURATION", "OUTPUTS")
 
@@ -53,13 +51,7 @@ def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
             yield f"    {printable(row[0].error)}"
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
-    successes = [node for node in jobs if node.result == "succeeded"]
-    for difference, names in (
-        ("older code", [node.node for node in successes if node.has_old_code]),
-        ("an older command or env", [node.node for node in successes if node.has_old_command]),
-    ):
-        if names:
-            yield printable(f"{len(names)} succeeded with {difference}: {some(names, NAMED_MAX)}")
+    yield from map(printable, stale_lines(jobs, with_remarks=not condensed))
 
 
 def result_text(status: RunStatus) -> str:

@@ -32,6 +32,7 @@ ADDED = Difference(added=("table.csv",))
 EDITED = Difference(changed=("train.py",), added=("table.csv",))
 RENAMED = Difference(added=("new.py",), removed=("old.py",))
 FILES = {("added", "now"): ADDED, ("edited", "now"): EDITED, ("renamed", "now"): RENAMED}
+FILES["equivalent", "now"] = Difference()
 
 PREP, BEST = task_key("prep", "prep-0", {}), task_key("best", "best-0", {})
 ONE, TWO, NEW = (task_key("trial", "", {"lr": lr}) for lr in "123")
@@ -85,6 +86,7 @@ class Pipeline:
     ("made_from", "now", "verdict"),
     [
         (made(), NOW, Done()),
+        (made(code="equivalent"), NOW, Done()),
         (made(code="unlisted"), NOW, stale(CodeChanged())),
         (made(code="edited"), NOW, stale(CodeChanged(EDITED))),
         (made(code="renamed"), NOW, stale(CodeChanged(RENAMED))),

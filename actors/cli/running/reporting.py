@@ -12,6 +12,7 @@ from cluster_reconciler.actors.control import errors
 from cluster_reconciler.actors.control.api.costs import budget_advice
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import ErrorReport, RunEvent, RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
 from cluster_reconciler.actors.control.client.selection import hint, rerun_of
 from cluster_reconciler.actors.control.client.waiting import in_queues, remains_of
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
@@ -144,6 +145,7 @@ def print_summary(status: RunStatus, options: Options, output: Output) -> int:
         output.data(as_json(status))
     elif not options.quiet:
         output.data("\n".join([tables.headline(status), *tables.cost_lines(status.run)]))
+        output.inform_escaped(*stale_lines(status.nodes))
         _print_queued(status, output)
     return exit_codes.DONE
 

@@ -261,6 +261,8 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
         "missing outputs": ", ".join(node.missing_outputs),
         "code": "older than `copy` or the image's tag" if node.has_old_code else "",
         "command": "older than its group's" if node.has_old_command else "",
+        "stale": "; ".join(node.stale or ()),
+        "remarks": "; ".join(node.remarks),
         "cause": node.error if node.result else None,
         "last failure": None if node.result == "failed" else failure or node.error,
         "provider": node.provider,

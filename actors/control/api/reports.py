@@ -253,6 +253,12 @@ class NodeView(Struct, frozen=True, gc=False):
     """
     starts_alone: bool = False
     """Whether the node is in a scheduler's queue and will start even without a reconciler."""
+    stale: tuple[str, ...] | None = None
+    """The reasons why a successful job's result is out of date.  It is empty if none is known, and
+    None if the job has not succeeded or was not judged.
+    """
+    remarks: tuple[str, ...] = ()
+    """For a result that is not stale: what could not be checked, and which files are new."""
 
     @property
     def is_service(self) -> bool:

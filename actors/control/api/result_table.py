@@ -38,6 +38,8 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     """The rows, each with every column.  A missing or unknown value is None."""
     warnings: tuple[str, ...] = ()
     """The reasons why the rows may be out of date."""
+    stale: tuple[str, ...] = ()
+    """The names of the jobs whose results are stale.  Their notes say why."""
 
     def sorted_by(self, *columns: str, descending: bool = False) -> "ResultTable":
         """Return the table sorted by these columns, with later columns breaking ties.
@@ -63,6 +65,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         """
         others = tuple(name for name in self.settings if name not in settings)
         columns = tuple(name for name in self.columns if name not in settings)
+        stale = set(self.stale)
         alike: dict[tuple[Cell, ...], list[dict[str, Cell]]] = {}
         for row in self.rows:
             key = group_of(str(row["node"])), *(row[name] for name in others)
@@ -70,7 +73,9 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
 
         def merged(key: tuple[Cell, ...], rows: list[dict[str, Cell]]) -> dict[str, Cell]:
             done = [row for row in rows if row["state"] == "succeeded"]
-            notes = dict.fromkeys(str(row["note"]) for row in done if row["note"])
+            notes = [*dict.fromkeys(str(row["note"]) for row in done if row["note"])]
+            if 0 < (old := sum(row["node"] in stale for row in done)) < len(done):
+                notes.insert(0, f"mixed mean of {old} stale and {len(done) - old} current")
             return {
                 **{name: _mean([row[name] for row in done]) for name in columns},
                 **dict(zip(("node", *others), key, strict=True)),

@@ -12,6 +12,7 @@ from itertools import islice
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
 from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable, is_same
+from cluster_reconciler.actors.control.api.stale_jobs import notes_of
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.summary import NUMBERS_MAX, Summary, is_current, read_summary
 from cluster_reconciler.executors import origins
@@ -62,8 +63,7 @@ class Summaries:
                 "" if is_lacking else summary.fault,
                 f"only {NUMBERS_MAX} columns of summaries are shown"
                 * (not left_out.isdisjoint(summary.numbers)),
-                "ran with older code" * (job.has_old_code and bool(job.result)),
-                "ran with an older command or env" * job.has_old_command,
+                *notes_of(job),
             )
             return {
                 "node": job.node,
@@ -79,7 +79,12 @@ class Summaries:
         number_columns = tuple(numbers.values())
         columns = ("node", *setting_columns, "state", "duration", "cost", *number_columns, "note")
         return ResultTable(
-            status.run.name, columns, setting_columns, number_columns, tuple(map(row, jobs))
+            status.run.name,
+            columns,
+            setting_columns,
+            number_columns,
+            tuple(map(row, jobs)),
+            stale=tuple(job.node for job in jobs if job.stale),
         )
 
     def _of(self, jobs: Iterable[NodeView], groups: dict[str, GroupView]) -> dict[str, Summary]:
