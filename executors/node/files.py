@@ -500,7 +500,7 @@ def has_unfetched(folder: str, work: str) -> bool:
         missing = _unmatched(work, paths)
         if is_owed and len(missing) < len(paths):
             return True
-        is_suspect = may_be_mistyped(missing) and _has_succeeded(folder)
+        is_suspect = _has_missed_results(folder, paths, missing)
     except OSError:
         return is_owed
     return is_suspect and bool(left_behind(folder, work))
@@ -572,9 +572,9 @@ def strays(folder: str, work: str) -> list[tuple[str, int]]:
     """Return the path and size of each file that a successful command created and that the user may
     have forgotten or mistyped in `outputs`.
     """
-    missing, files = _unmatched(work, _declared(folder)["paths"]), []
-    is_suspect = (may_be_mistyped(missing) and _has_succeeded(folder)) or _declares_nothing(folder)
-    if not is_suspect:
+    paths, files = _declared(folder)["paths"], []
+    missing = _unmatched(work, paths)
+    if not (_has_missed_results(folder, paths, missing) or _declares_nothing(folder)):
         return []
     for path in left_behind(folder, work, STRAYS_MAX):
         with suppress(OSError):
@@ -592,12 +592,28 @@ def _has_succeeded(folder: str) -> bool:
     return isinstance(end, dict) and end.get("code") == 0
 
 
-def may_be_mistyped(missing: Sequence[str]) -> bool:
-    """Return whether any of these unmatched `outputs` is a literal path, which suggests a typo.
+def _has_missed_results(folder: str, paths: Sequence[str], missing: Sequence[str]) -> bool:
+    """Return whether the command has succeeded, but its outputs may name the wrong files."""
+    life = read_life(folder) if missing else None
+    results = life.get("results", paths) if life else paths
+    return may_be_mistyped(paths, missing, results) and _has_succeeded(folder)
 
-    A glob is allowed to match nothing.
+
+def may_be_mistyped(paths: Sequence[str], missing: Sequence[str], results: Sequence[str]) -> bool:
+    """Return whether the `missing` entries of the outputs `paths` suggest a typo.
+
+    A glob may match nothing, provided that another entry besides the summary matches.  `results`
+    are the entries that are known not to be the summary.
     """
-    return any(not set(pattern) & set("*?[") for pattern in missing)
+    unmatched = [path for path in missing if not path.startswith(ALL_MADE)]
+    matched = [path for path in paths if path not in missing and not path.startswith(ALL_MADE)]
+    has_result = len(matched) > 1 or any(path in results or _is_glob(path) for path in matched)
+    return any(not (has_result and _is_glob(path)) for path in unmatched)
+
+
+def _is_glob(pattern: str) -> bool:
+    """Return whether the pattern has a wildcard that is not escaped, as in `[*]`."""
+    return bool(set(re.sub(r"\[[*?[]\]", "", pattern)) & set("*?["))
 
 
 def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:

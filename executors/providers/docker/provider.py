@@ -15,7 +15,6 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.images import Image, ImagePins
 from cluster_reconciler.executors.inside import Request
-from cluster_reconciler.executors.node.files import may_be_mistyped
 from cluster_reconciler.executors.provider import (
     BootstrapContext,
     ListedLease,
@@ -301,7 +300,7 @@ class DockerProvider:
             else:
                 undeclared = left_behind(disk)
             if undeclared and (
-                may_be_mistyped(self._outputs.missing.get(identity) or ())
+                self._outputs.may_be_mistyped(identity, disk)
                 or (declares_nothing(disk) and self._leases.has_room_to_keep())
             ):
                 latest = record.read(disk)

@@ -258,3 +258,25 @@ def test_a_checkpoint_uploaded_to_a_node_counts_as_an_output_only_once_the_comma
 
     assert (before.entries, before.missing, is_kept) == ([], ["state"], False)
     assert ([one.path for one in after.entries], after.missing) == (["state"], [])
+
+
+@pytest.mark.parametrize(
+    ("matched", "missing", "results", "expected"),
+    [
+        ("", "", "", False),
+        ("log", "modle", "log modle", True),
+        ("", "*.pt", "*.pt", True),
+        ("summary", "*.pt", "*.pt", True),
+        ("summary", "edited*", "*.pt", True),
+        ("model", "crash*", "model crash*", False),
+        ("edited*", "crash*", "*.pt crash*", False),
+        ("summary", files.ALL_MADE, "", False),
+        ("log", "net[[]64]", "log net[[]64]", True),
+    ],
+)
+def test_outputs_may_be_mistyped_if_a_plain_name_is_missing_or_only_the_summary_matches(
+    matched, missing, results, expected
+):
+    paths = f"{matched} {missing}".split()
+
+    assert files.may_be_mistyped(paths, missing.split(), results.split()) is expected

@@ -13,7 +13,7 @@ from shlex import quote
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.files import LARGE_BYTES, covers, parts_of
+from cluster_reconciler.executors.node.files import LARGE_BYTES, covers, may_be_mistyped, parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry
 from cluster_reconciler.executors.node.trees.tar import END, member_of
 from cluster_reconciler.executors.provider import ProviderError
@@ -101,6 +101,13 @@ class Outputs:
             return self.missing[identity] is None
         note = disk.note("owed")
         return note is not None and note.data.startswith((b"yes", b"sum"))
+
+    def may_be_mistyped(self, identity: AttemptIdentity, disk: Disk) -> bool:
+        """Return whether the latest fetch suggests a typo in `outputs`.  Raises ProviderError."""
+        missing = self.missing.get(identity)
+        if not missing:
+            return False
+        return may_be_mistyped(_entries(disk, "owed")[1:], missing, _entries(disk, "results"))
 
     def cancel(self, identity: AttemptIdentity) -> None:
         """Cancel the fetch of the node's outputs, if one is in progress."""
@@ -275,6 +282,12 @@ def _is_summary(disk: Disk, path: str) -> bool:
     return note is not None and fsencode(path) not in note.data.split(b"\0")
 
 
+def _entries(disk: Disk, name: str) -> list[str]:
+    """Return the NUL-separated entries of one of the container's notes."""
+    note = disk.note(name)
+    return fsdecode(note.data).split("\0") if note else []
+
+
 def left_behind(disk: Disk) -> list[str]:
     """Return the files that the command created and that no fetch covered.  The list may be
     incomplete.
@@ -287,8 +300,7 @@ def left_behind(disk: Disk) -> list[str]:
         known = set(before.data.split(b"\0"))
         if not (new := [fsdecode(path) for path in now.split(b"\0") if path not in known]):
             return []
-        owed = disk.note("owed")
-        patterns = fsdecode(owed.data).split("\0")[1:] if owed else []
+        patterns = _entries(disk, "owed")[1:]
         brought = {path for upload in uploaded(disk).values() for path in upload["paths"]}
         new = [path for path in new if path not in brought]
         return [path for path in new if not any(covers(pattern, path) for pattern in patterns)]

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.agent.send import all_of
-from cluster_reconciler.executors.node.files import has_room, may_be_mistyped
+from cluster_reconciler.executors.node.files import has_room
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, unpacked
 from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, naming, wanted_in
 from cluster_reconciler.executors.provider import ProviderError
@@ -54,7 +54,7 @@ destroyed.  This fits within the timeout for shutting down a run.
 """
 _AFTER_A_TYPO = (
     "{}: a name in `outputs` matches nothing, so the other files that its command made are in "
-    "{}{}; correct the name, or write an optional output as a glob"
+    "{}{}; correct the name, or write an optional output as a glob beside one that matches"
 )
 _UNCHANGED = (
     "not fetched to {}, because they were in its workdir before the job, which has not written "
@@ -298,11 +298,11 @@ class Rescue(Struct):
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
     """Prepare to download a job's remaining files if one of its `outputs` patterns matched nothing
-    and may be a typo.  Return None if there is nothing to download.
+    and the agent suspects a typo.  Return None if there is nothing to download.
     """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)
-    return _rescue(fetched, target, links, node) if may_be_mistyped(fetched.missing) else None
+    return _rescue(fetched, target, links, node) if fetched.missing else None
 
 
 def rescue_undeclared(links: Links, node: Node) -> Rescue | None:

@@ -231,10 +231,15 @@ def test_a_checkpoint_is_restored_into_a_container_only_once(make, tmp_path):
     assert (tmp_path / "out/step").read_text().split() == ["61", "2"]
 
 
+@pytest.mark.parametrize(
+    "outputs",
+    [{"outputs": ("step", "modle")}, {"outputs": ("*.pt", "step"), "summary": "step"}],
+    ids=["a name", "all but the summary"],
+)
 def test_a_jobs_container_is_kept_when_a_declared_output_path_matches_no_file(
-    make, engine, tmp_path
+    make, engine, tmp_path, outputs
 ):
-    node, outputs = Lives(make()), {"outputs": ("step", "modle")}
+    node = Lives(make())
     assert node.live(1, "echo >step; echo >model", lifecycle=outputs).end().is_success
 
     node.fetch(tmp_path / "out", *outputs["outputs"])

@@ -502,12 +502,13 @@ def test_replacing_a_machine_because_its_command_exited_warns_and_suggests_the_r
 
 
 @pytest.mark.process
+@pytest.mark.parametrize(("missing", "summary"), [("modle", ""), ("*.pt", "log")])
 def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
-    tmp_path, monkeypatch
+    tmp_path, monkeypatch, missing, summary
 ):
     monkeypatch.setattr(download, "RESCUE_BYTES_MAX", 100)
     out = tmp_path / "outputs"
-    job = Lifecycle(restart="never", outputs=("log", "modle"), outputs_to=str(out))
+    job = Lifecycle(restart="never", outputs=("log", missing), summary=summary, outputs_to=str(out))
     command = "echo weights > 'model[1]'; echo done > log; truncate -s 101 data"
 
     with running(Cloud(), workers(1, command, lifecycle=job)) as cluster:
