@@ -326,10 +326,12 @@ def is_live(node: ManagedNode) -> bool:
 
 
 def lifecycle_of(node: ManagedNode) -> Lifecycle:
-    """Return the node's `Lifecycle` settings.  If its spec has none, return the defaults, which
-    describe a service that always restarts.
+    """Return the node's `Lifecycle` settings, with its matrix values in the paths.
+
+    If its spec has none, return the defaults, which describe a service that always restarts.
     """
-    return node.record.desired.boot.lifecycle or _SERVICE
+    spec = node.record.desired
+    return (spec.boot.lifecycle or _SERVICE).with_values(spec.values)
 
 
 def assignment_of(node: ManagedNode) -> Place | None:

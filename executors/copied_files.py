@@ -9,6 +9,7 @@ The functions are thread-safe.  They raise ProviderError on failure, and soon af
 """
 
 import os
+import re
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -101,9 +102,24 @@ def _is_generated(entry: os.DirEntry[str]) -> bool:
 
 
 def _matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
-    real, globs = os.path.realpath(folder), _globs_in(left_out)
+    real, is_covered = os.path.realpath(folder), _glob_matcher(left_out)
     exact = {os.path.relpath(os.path.realpath(path), real) for path in left_out if path[:1] == "/"}
-    return lambda path: path in exact or any(covers(glob, path) for glob in globs)
+    return lambda path: path in exact or is_covered(path)
+
+
+def _glob_matcher(left_out: Sequence[str]) -> Callable[[str], bool]:
+    """Return a function that says whether one of the globs covers a relative path.
+
+    A sweep may have a glob for each task, so globs are looked up by their text before any wildcard.
+    """
+    by_start: dict[str, list[str]] = {}
+    for glob in _globs_in(left_out):
+        start = re.split(r"/?[*?[]", "/".join(parts_of(glob)))[0]
+        by_start.setdefault(start, []).append(glob)
+    lengths = {*map(len, by_start)}
+    return lambda path: any(
+        covers(glob, path) for length in lengths for glob in by_start.get(path[:length], ())
+    )
 
 
 def _globs_in(left_out: Sequence[str]) -> list[str]:
@@ -143,8 +159,7 @@ def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
 
 def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
     """Return those `paths` that match a job's `outputs` patterns, and so are not sent to nodes."""
-    globs = _globs_in(outputs)
-    return [path for path in paths if any(covers(glob, path) for glob in globs)]
+    return [*filter(_glob_matcher(outputs), paths)]
 
 
 # -- git ------------------------------------------------------------------------------------------

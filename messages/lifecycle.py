@@ -11,6 +11,8 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.messages.matrix import Row, Rows, filled
+
 SETUP_TIME = timedelta(hours=1)
 """The default time limit of `setup`."""
 FETCH_TIMEOUT = timedelta(hours=1)
@@ -37,6 +39,8 @@ GANG_MAX = 2_000
 """The maximum number of nodes in a gang.  All their addresses must fit into one environment
 variable of 128 KiB.
 """
+
+_AS_TEXT = str.maketrans({wildcard: f"[{wildcard}]" for wildcard in "*?["})
 
 RestartPolicy = Literal["always", "on-failure", "never"]
 RestartOn = Literal["same-machine", "new-machine"]
@@ -136,7 +140,25 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return these output paths without the job's `summary` file.  A missing summary is
         reported separately, in the table of results.
         """
-        return tuple(path for path in missing if path != self.summary)
+        spellings = self.summary, self.summary.translate(_AS_TEXT)
+        return tuple(path for path in missing if path not in spellings)
+
+    def with_values(self, row: Row) -> "Lifecycle":
+        """Return the settings of one task, with its matrix values filled into the paths."""
+        if not row or "$" not in "".join(self.outputs):
+            return self
+        escaped = {name: value.translate(_AS_TEXT) for name, value in row.items()}
+        return replace(
+            self,
+            outputs=tuple(dict.fromkeys(filled_path(path, escaped) for path in self.outputs)),
+            checkpoints=tuple(filled_path(path, escaped) for path in self.checkpoints),
+            summary=filled_path(self.summary, row),
+        )
+
+    def outputs_of_all(self, rows: Rows) -> tuple[str, ...]:
+        """Return the output patterns of all tasks of a group with this matrix, without repeats."""
+        tasks = map(self.with_values, rows or ({},))
+        return tuple(dict.fromkeys(path for task in tasks for path in task.outputs))
 
     def of_the_command(self) -> "Lifecycle":
         """Return a copy for deciding whether a change must restart the command.  Settings that can
@@ -167,6 +189,15 @@ def why_no_output(path: str) -> str | None:
     if path.startswith(("/", "~")) or ".." in path.split("/"):
         return "it leads out of the node's working folder"
     return None
+
+
+def filled_path(path: str, row: Row) -> str:
+    """Fill a task's matrix values into a path in its working folder.
+
+    If the values would lead out of that folder, the path stays as written, and so matches nothing.
+    """
+    result = filled(path, row)
+    return path if why_no_output(result) else result
 
 
 def tidy_name(name: str) -> str:

@@ -14,6 +14,7 @@ Rows = tuple[Row, ...]
 
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _WORD = re.compile(r"""[^\s'"]+""")
+_VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
 _RESERVED = "CLUSTER_RECONCILER_"
 
 
@@ -32,6 +33,16 @@ def indexes_in(known: Rows, rows: Rows) -> list[int]:
     """Return the indexes that `rows` have in `known`, in ascending order."""
     wanted = set(map(identity_of, rows))
     return [index for index, row in enumerate(known) if identity_of(row) in wanted]
+
+
+def variables_in(text: str) -> list[str]:
+    """Return the names that the text uses as `$name` or `${name}`."""
+    return [bare or braced for bare, braced in _VARIABLE.findall(text)]
+
+
+def filled(text: str, row: Mapping[str, str]) -> str:
+    """Replace each `$name` and `${name}` with the row's value.  Other names stay as written."""
+    return _VARIABLE.sub(lambda match: row.get(match[1] or match[2], match[0]), text)
 
 
 def row_text(row: Mapping[str, str]) -> str:

@@ -249,13 +249,16 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
 
     @property
     def boot_with_values(self) -> BootSpec:
-        """Return `boot` with the node's matrix values in `env`, where they override `env_file`."""
+        """Return `boot` with the node's matrix values in its paths, and in `env`, where they
+        override `env_file`.
+        """
         if not self.values:
             return self.boot
         texts = {
             name: LITERAL + value if ":" in value else value for name, value in self.values.items()
         }
-        return replace(self.boot, env=self.boot.env | texts)
+        lifecycle = self.boot.lifecycle and self.boot.lifecycle.with_values(self.values)
+        return replace(self.boot, env=self.boot.env | texts, lifecycle=lifecycle)
 
 
 class ProviderLimits(Struct, frozen=True, gc=False):

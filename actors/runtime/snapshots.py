@@ -145,7 +145,7 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
         return excluded_from_copy(group.boot)
     lifecycles = (other.boot.lifecycle for other in shape.groups)
     return [
-        *group.boot.lifecycle.outputs,
+        *group.boot.lifecycle.outputs_of_all(group.matrix),
         *excluded_from_copy(group.boot),
         *_copies_in(group.shape.options.get(COPY), shape),
         *(file for other in shape.groups for file in other.boot.env_file),

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.control.api.stale_jobs import notes_of
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.summary import NUMBERS_MAX, Summary, is_current, read_summary
 from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.lifecycle import filled_path
 
 _FIXED = ("node", "state", "duration", "cost", "note")
 
@@ -98,7 +99,8 @@ class Summaries:
         listed = cache(origins.names_in)
         for job in jobs:
             if job.group in groups and job.state in {"succeeded", "failed", "stopped"}:
-                key = job.outputs, job.origin, groups[job.group].summary
+                name = filled_path(str(groups[job.group].summary), job.values)
+                key = job.outputs, job.origin, name
                 summary = before.get(key)
                 if not summary or not is_current(summary):
                     summary = _read(job, groups[job.group], listed)
@@ -117,10 +119,11 @@ def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[s
 
 
 def _read(job: NodeView, group: GroupView, listed: origins.Listing) -> Summary:
+    name = filled_path(str(group.summary), job.values)
     if (folder := current_outputs_folder(job, listed)) is None:
         is_gone = job.outputs and not job.checkpoint
-        return Summary(fault="its outputs are gone" if is_gone else f"{group.summary} is missing")
+        return Summary(fault="its outputs are gone" if is_gone else f"{name} is missing")
     # From a folder that outlasts the job, the file of an earlier run is fetched too.
     origin = origins.read(folder) if group.workdir else None
     began = origin.began_at if origin else None
-    return read_summary(folder, str(group.summary), began)
+    return read_summary(folder, name, began)

@@ -21,7 +21,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
     read_env_file,
 )
 from cluster_reconciler.executors.text import printable, quoted, some
-from cluster_reconciler.messages.lifecycle import tidy_name, why_no_input
+from cluster_reconciler.messages.lifecycle import Lifecycle, tidy_name, why_no_input
 
 # ruff: noqa: PLC0415  # most files have neither key, and `validate` must be quick
 
@@ -119,8 +119,10 @@ def _judge_outputs(
     """
     from cluster_reconciler.executors.node.files import covers, may_match_in
 
-    for key_path, glob in output_entries(document, path, checked.groups[path]):
-        if not document.has_fault(key_path) and (covers if is_file else may_match_in)(glob, name):
+    group, overlaps = checked.groups[path], covers if is_file else may_match_in
+    for key_path, glob in output_entries(document, path, group):
+        patterns = Lifecycle(outputs=(glob,)).outputs_of_all(group.matrix)
+        if not document.has_fault(key_path) and any(overlaps(text, name) for text in patterns):
             cause = f"{quoted(glob)} would also fetch from the input {quoted(name)}"
             remedy = 'write the results to a folder of their own, and name that, such as "runs"'
             document.conflict(key_path, cause, remedy)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.shapes.checks.matrix import differs_by_task, why_unfilled
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_keys import (
@@ -27,6 +28,7 @@ from cluster_reconciler.executors.text import nearest, quoted, some
 from cluster_reconciler.messages import Lifecycle, NodeGroupId
 from cluster_reconciler.messages.conflicts import Conflict, conflicts_in
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, why_no_output
+from cluster_reconciler.messages.matrix import filled
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.copied_files import Differences
@@ -307,6 +309,14 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
         if why := why_no_output(HOME.sub("~/", text)):
             hint = f'{why}; give a relative path such as "model.pt" or "runs/*.json"'
             document.fault(key_path, "a path in the node's working folder", quoted(text), hint=hint)
+        elif not document.has_fault((*path, "matrix")) and (
+            why := why_unfilled(text, group.matrix)
+        ):
+            document.notice(key_path, why)
+    outputs_to = group.of_lifecycle("outputs_to") or ""
+    if "$" in outputs_to and any(filled(outputs_to, row) != outputs_to for row in group.matrix):
+        text = "all tasks share outputs_to, so it gets no values; each task has a subfolder there"
+        document.notice(key_path_of(document, path, "outputs_to"), text)
     summary, of_summary = group.of_lifecycle("summary"), key_path_of(document, path, "summary")
     if summary and _NO_FILE.search(summary) and not document.has_fault(of_summary):
         hint = 'name one file without wildcards, such as "metrics.json"'
@@ -317,10 +327,10 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
     # In a gang, usually only one member writes the results.
     if outputs and group.count > 1 and not is_gang and folder_of("workdir", checked, path)[1]:
         own_folders = "add `--copy .`" if document.is_from_options else OWN_FOLDERS
-        if summary:
+        if summary and not differs_by_task(summary, group.matrix):
             cause = "all nodes run in one folder, so one would show the numbers of another"
             document.conflict(of_summary, cause, own_folders)
-        else:
+        elif not all(differs_by_task(text, group.matrix) for text in outputs):
             remedy = f"{own_folders}, unless each node writes files of its own"
             document.notice(of_outputs, f"{SHARED_FOLDER}; {remedy}")
 
@@ -428,7 +438,8 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             keys = filter(group.of_lifecycle, ("outputs", "checkpoints", "summary"))
             written = [key_path_of(document, path, key) for key in keys]
             if lifecycle.outputs and not any(map(document.has_fault, written)):
-                outputs.setdefault(folder, {}).setdefault(tuple(lifecycle.outputs), written[0])
+                globs = lifecycle.outputs_of_all(group.matrix)
+                outputs.setdefault(folder, {}).setdefault(globs, written[0])
     for folder, key_path in copy_keys.items():
         output_keys = outputs.get(folder, {})
         limit = None if starts else SEARCH_S

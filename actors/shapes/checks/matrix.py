@@ -8,8 +8,10 @@ from cluster_reconciler.actors.shapes.faults import described
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages import NODES_MAX
-from cluster_reconciler.messages.matrix import Row, Rows
+from cluster_reconciler.messages.lifecycle import why_no_output
+from cluster_reconciler.messages.matrix import Row, Rows, filled, row_text, variables_in
 
 _HINT = 'such as matrix = { lr = ["1e-3", "1e-4"], seed = [1, 2, 3] }'
 
@@ -35,6 +37,25 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
         if match and match[1] in names:
             text = f'${match[1]} stays as it is in args; write "${match[1]}" in command instead'
             document.caution((*path, "args", number), text)
+
+
+def why_unfilled(output: str, rows: Rows) -> str | None:
+    """Return why a variable in an output's path stays as written for some task, if one does."""
+    names = variables_in(output)
+    for name in names:
+        if not (rows and all(name in row for row in rows)):
+            cause = f"${name} stays as it is unless the task has that value in matrix"
+            return f"{cause}; correct the name, or use a wildcard"
+    for row in rows if names else ():
+        if why := why_no_output(filled(output, row)):
+            values = printable(row_text({name: row[name] for name in names}))
+            return f"this path is not fetched, because with {values} {why}; change that value"
+    return None
+
+
+def differs_by_task(output: str, rows: Rows) -> bool:
+    """Return whether the matrix gives each task another path for this output."""
+    return bool(rows) and len({filled(output, row) for row in rows}) == len(rows)
 
 
 def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:

@@ -8,6 +8,7 @@ import pytest
 from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client.selection import find_run
 from tests.kits.control.jobs import starts
+from tests.kits.file_trees import write
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -221,3 +222,24 @@ def test_run_command_names_the_matrix_variables_that_the_command_does_not_use(us
 
 def test_run_command_refuses_a_matrix_variable_without_values(user):
     assert "a value is missing" in user("run --matrix x -- true", code=2)
+
+
+def test_each_task_fetches_the_paths_that_have_its_values(user):
+    # given a model of a run by hand in the code, and a value that looks like a glob
+    write(user.folder / "app", {"runs/0.1/old.pt": "", "train.py": ""})
+    Path("cluster.toml").write_text("""name = "job"
+        [groups.t]
+        matrix = { lr = ["0.1", "[1]"] }
+        restart = "never"
+        copy = "app"
+        outputs = ["runs/$lr/*.pt"]
+        summary = "${lr}_m.json"
+        command = '''set -ef; mkdir -p runs/$lr runs/1; touch runs/$lr/m.pt runs/1/other.pt
+            echo '{"loss": 2}' > ${lr}_m.json'''
+    """)
+
+    assert 'left out of the copy: "runs/0.1/old.pt"' in user("up")
+
+    models = sorted(map(str, Path("outputs").rglob("*.pt")))
+    assert models == ["outputs/t-0/runs/0.1/m.pt", "outputs/t-1/runs/[1]/m.pt"]
+    assert [row["loss"] for row in connect("job").results().rows] == [2, 2]

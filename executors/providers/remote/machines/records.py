@@ -168,7 +168,7 @@ class LeaseRecord(Struct):
     def lifecycle(self) -> Lifecycle:
         """Return the node's most recent lifecycle settings, or the defaults if none are known."""
         session = self.runner.session(self.identity)
-        boot = session.asked.boot if session else self.spec and self.spec.boot
+        boot = session.asked.boot if session else self.spec and self.spec.boot_with_values
         return self.runner.amended.get(self.identity) or (boot and boot.lifecycle) or Lifecycle()
 
     @property

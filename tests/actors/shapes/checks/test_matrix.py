@@ -92,3 +92,50 @@ def test_a_matrix_variable_in_args_gets_a_warning_that_it_is_not_expanded(tmp_pa
     [caution] = load(write(tmp_path, keys)).cautions
 
     assert "args[0]" in str(caution) and "$lr stays as it is" in str(caution)
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "pattern", "plain"),
+    [
+        ("runs/$a/${a}_x", "1e-3", "runs/1e-3/1e-3_x", "runs/1e-3/1e-3_x"),
+        ("$a", "org/model", "org/model", "org/model"),
+        ("$a", "[6]*?", "[[]6][*][?]", "[6]*?"),
+        ("$a", "$a $b", "$a $b", "$a $b"),
+        ("$a_x/$other", "1", "$a_x/$other", "$a_x/$other"),
+        ("$a/m", "..", "$a/m", "$a/m"),
+        ("$a/m", "", "$a/m", "$a/m"),
+    ],
+)
+def test_a_tasks_values_are_filled_into_its_paths_as_text(tmp_path, path, value, pattern, plain):
+    keys = f"matrix = {{ a = '{value}', b = 2 }}\ncheckpoints = '{path}'\nsummary = '{path}'"
+    shape = load_shape(write(tmp_path, f"{JOB}\n{keys}")).shape
+    [task] = shape.expand().values()
+
+    filled = task.boot_with_values.lifecycle
+
+    assert (filled.outputs, filled.checkpoints, filled.summary) == ((pattern,), (pattern,), plain)
+    assert not filled.names_results
+    assert task.boot == shape.groups[0].boot, "digests are made of the paths as written"
+
+
+@pytest.mark.parametrize(
+    ("keys", "told"),
+    [
+        ("outputs = 'runs/$SEED/*'", "$SEED stays as it is"),
+        ("matrix = { a = 1 }\noutputs = '$a_x'", "$a_x stays as it is"),
+        ("matrix = [{ a = 1 }, { b = 1 }]\nsummary = '$a'", "$a stays as it is"),
+        ("matrix = { a = '/x' }\ncheckpoints = '$a'", "with a=/x it leads out"),
+        ("matrix = { a = 1 }\noutputs = 'm'\noutputs_to = '$a'", "all tasks share outputs_to"),
+    ],
+)
+def test_a_variable_that_is_not_filled_into_a_path_gets_a_notice(tmp_path, keys, told):
+    [notice] = load(write(tmp_path, f"{JOB}\n{keys}")).cautions
+
+    assert told in str(notice)
+
+
+@pytest.mark.parametrize(("summary", "is_valid"), [("$a-$b.json", True), ("$a.json", False)])
+def test_tasks_may_share_a_workdir_if_each_has_its_own_summary(tmp_path, summary, is_valid):
+    keys = f"matrix = {{ a = [1, 2], b = [1, 2] }}\nworkdir = '.'\nsummary = '{summary}'"
+
+    assert bool(load(write(tmp_path, f"{JOB}\n{keys}")).loaded) is is_valid

@@ -519,6 +519,19 @@ def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
 
 
 @pytest.mark.process
+def test_tasks_on_one_machine_each_fetch_the_path_that_has_their_value(tmp_path):
+    out = tmp_path / "out"
+    job = Lifecycle("never", outputs=("$x.p*",), outputs_to=str(out), reuse=True)
+    shape = workers(2, "touch a.pt b.pt", lifecycle=job)
+    grid = replace(shape.groups[0], parallel=1, matrix=({"x": "a"}, {"x": "b"}))
+
+    with running(Cloud(), replace(shape, groups=(grid,))) as cluster:
+        cluster.wait_finished(DEADLINE_S)
+
+    assert sorted(out.rglob("*.pt")) == [out / "w-0/a.pt", out / "w-1/b.pt"]
+
+
+@pytest.mark.process
 @pytest.mark.parametrize(("seconds", "found"), [(60, ["weights\n"]), (-1, [])])
 def test_files_of_a_job_that_declares_no_outputs_are_fetched_anyway_if_time_allows(
     monkeypatch, seconds, found
