@@ -42,6 +42,7 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     copy: str = ""
     workdir: str = ""
     left_out: tuple[str, ...] = ()
+    left_out_paths: tuple[str, ...] = ()
     env_file: tuple[str, ...] = ()
     env_names: tuple[str, ...] = ()
     inputs: dict[str, str] = {}
@@ -148,7 +149,7 @@ def _checked_start(start: StartRecord) -> StartRecord:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
         if group.summary.startswith("/") or ".." in group.summary.split("/"):
             raise BadLine
-        paths += group.summary, group.workdir, *group.left_out
+        paths += group.summary, group.workdir, *group.left_out, *group.left_out_paths
     if not _ID.fullmatch(start.id) or "/" in start.file or "\0" in "".join(paths):
         raise BadLine
     return start

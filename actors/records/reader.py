@@ -206,6 +206,9 @@ def read(homes: Iterable[str], only: str = "") -> Records:
             record = content.start or _guessed_start(name, [*content.jobs.values()])
             found = Start(record, absolute(record.project or ".", home), content.jobs)
             if (start := starts.setdefault(record.id, found)) is not found:
+                for job in [*content.jobs.values()]:
+                    if job.outcome == "started" and job.id in start.jobs:
+                        del content.jobs[job.id]  # Its `outputs_to` changed while it ran.
                 start.jobs |= content.jobs
                 if content.start and not start.record.ended_at:
                     start.record, start.project = record, found.project

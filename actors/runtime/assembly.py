@@ -34,9 +34,11 @@ from cluster_reconciler.actors.runtime.monitors.provider_faults import ProviderF
 from cluster_reconciler.actors.runtime.monitors.spend import RunSpending
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
 from cluster_reconciler.actors.runtime.provenance import Provenance
+from cluster_reconciler.actors.runtime.recorder import Recorder
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
+from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
 from cluster_reconciler.actors.swarm.listener import SwarmListener, SwarmSource
@@ -56,6 +58,7 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN
 from cluster_reconciler.executors.operations.checked_provider import checked, describe_error
 from cluster_reconciler.executors.operations.ledger import RunningOperation
+from cluster_reconciler.executors.operations.provisioner import Provisioner
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import (
     GAP_NUMBER,
@@ -72,9 +75,11 @@ from cluster_reconciler.messages import (
     LeaseDestroyed,
     LogicalNodeId,
     NodeLost,
+    NodeManagerCommand,
     NodeMissing,
     NodeObservation,
     NodeObserved,
+    OperationOutcome,
     ProviderKind,
     SafetyTick,
     Step,
@@ -172,9 +177,7 @@ class Assembly:
             output=self._output,
             dropped=self._faults.dropped,
         )
-        store = resumed.store if resumed else None
-        self._provenance = Provenance(lambda: self.driver.state, store, now)
-        self._executors.carry_out = self._provenance.carry_out
+        self._follow_jobs(resumed.store if resumed else None, now)
         self.call_counts = self._executors.counts
         self._spending = RunSpending(
             providers, self.clock, lambda: self.driver.desired.shape, self.state, self._observed
@@ -195,6 +198,22 @@ class Assembly:
         )
         self.usage = RunUsage({p.kind: p for p in providers}, lambda: self.driver.state.nodes)
 
+    def _follow_jobs(self, store: RunStore | None, now: datetime) -> None:
+        self._provenance = Provenance(lambda: self.driver.state, store, now)
+        self.recorder = Recorder(
+            self.driver, store, self._provenance.origin_of, self._wall.moment, self._warn
+        )
+        self._executors.carry_out, self.actor.changed = self._carry_out, self._changed
+
+    def _carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
+        self.recorder.before_call(provisioner.identity.node, command)
+        return self._provenance.carry_out(provisioner, command)
+
+    def _changed(self, touched: set[LogicalNodeId]) -> None:
+        self.recorder.look(touched)  # First, because the store may forget what has changed.
+        if self._writer is not None:
+            self._writer.look(touched)
+
     def _open_trace(self, shape: ClusterShape, now: datetime) -> TraceWriter | None:
         settings, resumed = self._settings, self._takeover.resumed
         if settings.trace is None:
@@ -214,7 +233,7 @@ class Assembly:
         inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
         record = StoredStateTracker(self.driver, resumed.first, self._wall.moment)
         writer = StoreWriter(resumed.store, record, resumed.aside, partial(self._warn, "store"))
-        self.actor.changed = writer.look
+        writer.before_write = self.recorder.before_store
         self._executors.inherited, self._executors.before = resumed.first.leases, writer.before
         return writer
 
@@ -242,6 +261,7 @@ class Assembly:
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
+        self.recorder.begin()
         if self._writer is not None and (resumed := self._takeover.resumed) is not None:
             for text in resumed.warnings:
                 self._warn(text, text)
@@ -348,8 +368,7 @@ class Assembly:
         This runs in the driver's thread.
         """
         self.host.handled(message)
-        if self._writer is not None:  # The executors' answers may have changed more nodes.
-            self._writer.look(self.driver.touched)
+        self._changed(self.driver.touched)  # The executors' answers may have changed more nodes.
         self._faults.look(self.driver.state.nodes, self.driver.touched)
         self._copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
@@ -474,12 +493,18 @@ class Assembly:
         """
         deadline = monotonic() + CLOSE_TIMEOUT.total_seconds()
 
+        def close_recorder() -> None:
+            nonlocal deadline
+            self.recorder.close(self.state())  # It has its own limit, which is long after a drain.
+            deadline = monotonic() + CLOSE_TIMEOUT.total_seconds()
+
         def left(share: float = 1.0) -> timedelta:
             return timedelta(seconds=max(0.05, (deadline - monotonic()) * share))
 
         providers = self._providers if close_providers else ()
         steps: list[Callable[[], object]] = [
             self._closed.set,
+            close_recorder,
             self._copies.close,
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),

@@ -34,6 +34,7 @@ class ClusterInternals:
         self.subscriptions, self.hosts = assembly.subscriptions, assembly.hosts
         self.usage, self.notices = assembly.usage, assembly.notices
         self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
+        self.recorder = assembly.recorder
         self.edits = edits
         """A function that finds the groups with outdated code, because their `copy` folder was
         edited or their image was rebuilt.  It works only while the cluster runs.

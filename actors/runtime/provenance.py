@@ -100,7 +100,7 @@ class Provenance:
         if type(command) is not FetchOutputs and type(command) is not DestroyLease:
             return provisioner.carry_out(command)
         stamp = self._stamps.pop(node.attempt, None)
-        stamp = stamp or Stamp(partial(self._origin, node, life, provisioner.secrets))
+        stamp = stamp or Stamp(partial(self.origin_of, node, life, provisioner.secrets))
         if type(command) is FetchOutputs:
             self._stamps[node.attempt] = stamp
         token = origins.STAMP.set(stamp)  # A destroy may rescue files.
@@ -132,7 +132,7 @@ class Provenance:
         secrets = self._secrets.get(node.record.logical_node_id)
         if secrets is None or node.life is None:
             raise ProviderError("its command is not attached yet")
-        return Stamp(partial(self._origin, node, node.life, secrets()))
+        return Stamp(partial(self.origin_of, node, node.life, secrets()))
 
     def prune_copies(self, node: ManagedNode, *newest: str) -> None:
         """Delete the node's downloaded checkpoint folders, except `newest` and those that the run's
@@ -333,7 +333,8 @@ class Provenance:
 
     # -- what a fetch leaves ----------------------------------------------------------------------
 
-    def _origin(self, node: ManagedNode, life: Life, secrets: frozenset[str], id_: str) -> Origin:
+    def origin_of(self, node: ManagedNode, life: Life, secrets: frozenset[str], id_: str) -> Origin:
+        """Describe the node's command for the fetch with this id, with `secrets` masked."""
         record, spec = node.record, node.record.desired
         workdir = spec.shape.options.get("workdir", "").removesuffix(SAME_FOLDER)
 

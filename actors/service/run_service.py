@@ -482,6 +482,10 @@ class RunService:
                 self._run.update(unchecked=unchecked, kept_outputs=kept)
             if self._search is not None:
                 self._search.end(tries=False)
+            try:
+                self.desired.cluster.internals.recorder.keep_logs()
+            except OSError as fault:
+                self._warn(printable(f"the logs are not kept with the results: {fault}"))
             self._run.end(left, error)
         elif self._run is not None:
             self._run.abandon()

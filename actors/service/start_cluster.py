@@ -1,5 +1,6 @@
 """Starts the cluster of a loaded shape file, with its providers and its swarm listener."""
 
+import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from typing import TypeVar
@@ -19,7 +20,13 @@ def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
     """Return the accessor for the state file in the run's folder, or None if the run has
     no folder.
     """
-    return RunStore(folder.store, run=loaded.name, file=loaded.file) if folder else None
+    if folder is None:
+        return None
+    record = folder.record()
+    project = os.path.dirname(os.path.abspath(loaded.file)) if loaded.file else ""
+    if record and record.is_command:
+        project = record.directory
+    return RunStore(folder.store, run=loaded.name, file=loaded.file, project=project)
 
 
 def start_cluster(

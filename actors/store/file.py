@@ -373,11 +373,15 @@ def warning_of(loss: str) -> str:
 class RunStore:
     """Reads and writes a run's state file.  Anyone may read, but only the run's cluster writes."""
 
-    def __init__(self, path: Path | str, *, run: str = "", file: str = "") -> None:
+    def __init__(
+        self, path: Path | str, *, run: str = "", file: str = "", project: str = ""
+    ) -> None:
         """Use the state file at `path`.
 
         `run` and `file` are the run's name and shape file, which are recorded on fetched folders.
+        With the folder of a `project`, the run's jobs get lasting records.
         """
+        self.project = project
         self.path, self.run, self.file = Path(path).absolute(), run, file
         self.notes: dict[str, Any] = {}
         """Extra JSON values, by key, that callers have asked to keep in the state file."""

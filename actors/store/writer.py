@@ -60,6 +60,7 @@ class StoreWriter:
         write.
         """
         self._store, self._record, self._aside, self._warn = store, record, aside, warn
+        self.before_write: Callable[[Stored], None] = lambda _stored: None
         self._lock = threading.RLock()
         self._work, self._done = threading.Condition(self._lock), threading.Condition(self._lock)
         self._written, self._awaited = 0, record.version
@@ -154,6 +155,7 @@ class StoreWriter:
                 stored = self._record.stored(is_last=is_last)
             if is_last:
                 self._store.begin_anew(is_last=True)
+            self.before_write(stored)
             began = monotonic()
             try:
                 self._write(stored)

@@ -7,7 +7,6 @@ command restarts on its machine, so the times of these restarts are stored besid
 
 import heapq
 import os
-import re
 import shutil
 import threading
 from bisect import bisect_right
@@ -15,7 +14,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
-from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +23,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import LogLine, RunEvent
 from cluster_reconciler.actors.control.run_dir.segments import Cursor, append, append_to_part, parts
+from cluster_reconciler.actors.records.logs import log_name
 from cluster_reconciler.executors.node.keeper.recent_output import (
     COST_A_LINE,
     KEPT_BYTES,
@@ -66,7 +65,6 @@ BLOCK_TIME = timedelta(milliseconds=10)
 """Lines that come within this time are stored together, with the time of the first."""
 
 _LIVES = "lives"
-_PLAIN = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
 _STREAMS = ("stdout", "stderr")
 
 
@@ -120,12 +118,7 @@ class _Restart(Struct, frozen=True, array_like=True):
 
 def output_folder(run: Path, node: str) -> Path:
     """Return the folder that stores this node's output."""
-    return run.joinpath("output", _folder_name(node))
-
-
-def _folder_name(node: str) -> str:
-    """Return the node's name if it is a safe folder name, or else a hash of it."""
-    return node if _PLAIN.fullmatch(node) else sha256(ascii(node).encode()).hexdigest()
+    return run.joinpath("output", log_name(node))
 
 
 def _cut(text: str, length: int) -> str:
@@ -397,7 +390,7 @@ class Journal:
             self._positions = {n: known for n, known in self._positions.items() if n in nodes}
             # Compare names rather than paths for speed, because status requests wait for this.
             root = self._folder / "output"
-            others = [root / name for name in {*os.listdir(root)} - {*map(_folder_name, nodes)}]
+            others = [root / name for name in {*os.listdir(root)} - {*map(log_name, nodes)}]
             for folder in sorted(others, key=lambda path: path.stat().st_mtime)[:-REMOVED_MAX]:
                 shutil.rmtree(folder)
 

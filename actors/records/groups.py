@@ -1,0 +1,55 @@
+"""Converts between a group of jobs and its record.  This module is slow to import."""
+
+from collections.abc import Sequence
+
+from cluster_reconciler.actors.records.format import GroupRecord
+from cluster_reconciler.actors.records.homes import relative
+from cluster_reconciler.actors.reports.versions import command_digest
+from cluster_reconciler.executors.made_from import Sources, sources_of, without_paths
+from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
+
+
+def portable_digest(spec: RunNodeGroupSpec | LogicalNodeSpec) -> str:
+    """Return the digest of the command as records have it, which survives a move of the project."""
+    return command_digest(without_paths(spec.boot), spec.shape.image)
+
+
+def group_record(
+    group: RunNodeGroupSpec, shape: ClusterShape, left_out: Sequence[str], project: str
+) -> GroupRecord:
+    """Describe a group of jobs.  `left_out` is what its `copy` leaves out."""
+    lifecycle = group.boot.lifecycle or Lifecycle()
+    sources = sources_of(group, None, left_out).relative_to(project)
+    return GroupRecord(
+        name=group.group_id,
+        provider=group.provider,
+        tasks={str(node): row for node, row in shape.tasks_of(group).items()},
+        rows=tuple(shape.rows.get(group.group_id, ())),
+        after=tuple(group.after),
+        together=lifecycle.together,
+        outputs=lifecycle.outputs,
+        outputs_to=relative(lifecycle.outputs_to, project) if lifecycle.outputs else "",
+        summary=lifecycle.summary,
+        command=portable_digest(group),
+        copy=sources.copy,
+        workdir=relative(group.shape.options.get("workdir", ""), project),
+        left_out=sources.left_out,
+        left_out_paths=sources.left_out_paths,
+        env_file=sources.env_file,
+        env_names=sources.env_names,
+        inputs=sources.inputs,
+    )
+
+
+def sources_in(group: GroupRecord, project: str) -> Sources:
+    """Return what to fingerprint for a recorded group, whose project is now in this folder."""
+    return Sources(
+        command=group.command or None,
+        copy=group.copy,
+        left_out=group.left_out,
+        left_out_paths=group.left_out_paths,
+        has_workdir=bool(group.workdir),
+        env_file=group.env_file,
+        env_names=group.env_names,
+        inputs=group.inputs,
+    ).under(project)

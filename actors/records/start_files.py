@@ -1,0 +1,94 @@
+"""Keeps the files of one start of a run up to date, in all the homes of its groups."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+from cluster_reconciler.actors.records.format import StartRecord
+from cluster_reconciler.actors.records.homes import homes_for
+from cluster_reconciler.actors.records.logs import keep_log
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.writer import RecordFile, note_start
+from cluster_reconciler.messages.records import JobRecord
+
+
+class StartFiles:
+    """Routes each record to the file in its home.  It is not thread-safe."""
+
+    def __init__(self, store: Path, start: StartRecord) -> None:
+        """Serve the run with this store.  The start's `project` is an absolute path."""
+        self._store, self.start = store, start
+        self.homes: dict[str, str] = {}
+        """The home of each group that the run has had."""
+        self._files: dict[str, RecordFile] = {}
+        self._jobs: dict[str, tuple[JobRecord, str]] = {}
+        self._noted: StartRecord | None = None
+        self._ended: set[str] = set()
+        """The ids of the jobs whose logs have yet to be kept."""
+        self.describe(start)
+
+    def load(self) -> tuple[list[JobRecord], list[str]]:
+        """Return the records that earlier reconcilers of this start wrote, and any faults."""
+        records = read(self.homes.values(), self.start.id)
+        jobs = [job for start in records.starts for job in start.jobs.values()]
+        for job in jobs:
+            self._jobs[job.id] = job, records.home_of(job)
+            self._file(records.home_of(job)).add(job, is_written=True)
+        return jobs, records.faults
+
+    def describe(self, start: StartRecord) -> None:
+        """Queue a new line for the start itself."""
+        self.start = start
+        self.homes |= homes_for({g.name: g.outputs_to for g in start.groups}, start.project)
+        for home in {*self.homes.values(), *self._files}:
+            self._file(home).add(start)
+        for job, home in [*self._jobs.values()]:
+            if self.homes.get(job.group, home) != home and not (job.outputs or job.checkpoint):
+                self.add(job)
+
+    def add(self, job: JobRecord, home: str = "") -> None:
+        """Queue a job's record for `home`, or else for the home of its group."""
+        if home := home or self.homes.get(job.group, ""):
+            self._jobs[job.id] = job, home
+            self._file(home).add(job)
+            if job.outcome != "started":
+                self._ended.add(job.id)
+
+    def write(self, *, syncs: bool) -> None:
+        """Write what is queued.  Raises OSError, after trying every home."""
+        steps: list[Callable[[], None]] = []
+        if not self.start.ended_at:
+            steps.append(self._note)
+        if self._jobs or self.start.ended_at:
+            steps += (file.sync if syncs else file.write for file in self._files.values())
+        errors = []
+        for step in steps:
+            try:
+                step()
+            except OSError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
+        if syncs:  # The note says that the start has ended only once the records are complete.
+            self._note()
+
+    def keep_logs(self, *, of_all: bool = False) -> None:
+        """Keep the logs of the jobs that have ended since the last call, or of all jobs.
+
+        Raises OSError.
+        """
+        ids, self._ended = [*self._jobs] if of_all else [*self._ended], set()
+        for job, home in map(self._jobs.__getitem__, ids):
+            # In the state directory, logs would pile up unseen.
+            if job.start == self.start.id and any(g.outputs_to for g in self.start.groups):
+                keep_log(self._store.parent, home, job)
+
+    def _note(self) -> None:
+        if self._noted is not self.start and self.homes:
+            note_start(self._store, self.start)
+            self._noted = self.start
+
+    def _file(self, home: str) -> RecordFile:
+        if home not in self._files:
+            self._files[home] = RecordFile(home, self.start.id)
+            self._files[home].add(self.start)
+        return self._files[home]

@@ -1,0 +1,311 @@
+"""Works out the records of a run's jobs from the states of their nodes."""
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records.details import with_folder, with_origin
+from cluster_reconciler.actors.records.format import StartRecord, is_inside
+from cluster_reconciler.actors.records.groups import portable_digest
+from cluster_reconciler.actors.records.homes import relative
+from cluster_reconciler.actors.reports.life_status import error_of
+from cluster_reconciler.actors.reports.versions import command_digest
+from cluster_reconciler.decider import ExpandedShape, JobResult, Life, ManagedNode
+from cluster_reconciler.decider.lives.results import Result, result_of, results_of
+from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
+from cluster_reconciler.executors import code, origins
+from cluster_reconciler.executors.redaction import secret_references as references
+from cluster_reconciler.executors.redaction.secret_words import literal_secrets, secrets_of
+from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages.records import (
+    EarlierStep,
+    Fingerprints,
+    JobRecord,
+    MadeFrom,
+    TaskKey,
+    earlier_step,
+    task_key,
+)
+
+Describe = Callable[[ManagedNode, Life, frozenset[str], str], origins.Origin]
+_FINAL = ("succeeded", "failed")
+
+
+class JobRecords:
+    """The records of one start of a run.  It reads fetched folders, and is not thread-safe."""
+
+    def __init__(
+        self,
+        start: StartRecord,
+        desired: ExpandedShape,
+        describe: Describe,
+        to_wall_time: Callable[[datetime], datetime],
+    ) -> None:
+        self._start, self._describe, self._to_wall_time = start, describe, to_wall_time
+        self.desired = desired
+        """The run's shape.  During a shutdown it stays the shape from before, if that is known."""
+        self.latest: dict[TaskKey, JobRecord] = {}
+        self.changed: list[tuple[JobRecord, str]] = []
+        """The records to write, each with the folder that its paths start from, if it has any."""
+        self._by_id: dict[str, JobRecord] = {}
+        self._nodes: dict[NodeGroupId, dict[LogicalNodeId, ManagedNode]] = {}
+        """The last state of each job, including those that a shutdown has removed."""
+        self._costs: dict[LogicalNodeId, float | None] = {}
+        self._steps: dict[str, EarlierStep] = {}
+
+    def put(self, job: JobRecord, home: str = "") -> None:
+        """Make this the latest record of its task."""
+        if self.latest.get(task := job.task) != job:
+            self.latest[task] = self._by_id[job.id] = job
+            self._steps.pop(job.group, None)
+            self.changed.append((job, home))
+
+    def started(self, node: ManagedNode, given: Fingerprints) -> None:
+        """Record that the node's command is about to start with these fingerprints."""
+        life, before = node.life or Life(), self.latest.get(_task_of(node))
+        if before and before.began_at and self._is_of(before, node):
+            return  # The provider's call is being repeated.
+        made_from = MadeFrom(
+            code=given.code,
+            command=given.command,
+            env_file=given.env_file,
+            inputs=given.inputs,
+            after=self._earlier_steps(node),
+            checkpoint=_continued_from(before, node, life),
+        )
+        self._update(self._new(node, life, made_from), node, None, is_over=False)
+
+    def observe(
+        self,
+        nodes: Iterable[tuple[ManagedNode, float | None]],
+        desired: ExpandedShape,
+        until: datetime,
+        *,
+        is_over: bool = False,
+    ) -> None:
+        """Update the records for these changed nodes, each given with its cost.
+
+        Failures after `until` are blamed on the shutdown.  `is_over` says that the run has ended.
+        """
+        judged: dict[LogicalNodeId, ManagedNode] = {}
+        groups: set[NodeGroupId] = set()
+        for node, cost in nodes:
+            name, group = node.record.logical_node_id, node.record.group_id
+            judged[name] = self._nodes.setdefault(group, {})[name] = node
+            self._costs[name] = cost
+            if lifecycle_of(node).together and not (node.life and node.life.runs):
+                groups.add(group)
+        if is_over or desired is not self.desired:
+            self.desired, self._steps, groups = desired, {}, set(self._nodes)
+        for group in groups:
+            judged |= self._nodes[group]
+        results = results_of(judged.values(), desired, until)
+        for name, node in judged.items():
+            result, life = results.get(name), node.life or Life()
+            is_wanted = name in desired.nodes or name in desired.stopped
+            is_done = life.is_done and not lifecycle_of(node).together
+            if not is_wanted and (life.result or is_done):  # Removing a row undoes nothing.
+                result = result_of(life)
+            if result is None:
+                self._without_result(node, life, is_wanted=is_wanted, is_over=is_over)
+            elif not owes_outputs(node) or (is_over and result.outcome is JobResult.FAILED):
+                self._with_result(node, life, result, is_wanted=is_wanted)
+
+    def skip(self, group: NodeGroupId, cause: str) -> None:
+        """Record that those tasks of the group that have not begun will not run."""
+        for node, values in self.desired.shape.tasks_of(self.desired.lives[group]).items():
+            job = self.latest.get(task_key(group, node, values)) or self._blank(group, node, values)
+            if job.outcome == "stopped" and job.start == self._start.id and not job.began_at:
+                self.put(replace(job, outcome="skipped", cause=cause))
+
+    def _with_result(
+        self, node: ManagedNode, life: Life, result: Result, *, is_wanted: bool
+    ) -> None:
+        job = self.latest.get(_task_of(node))
+        undone = self._by_id.get(job.replaces) if job and not job.began_at else None
+        if undone and (life.version or self._is_of(undone, node)):
+            if is_wanted:  # The change was taken back before the job ran again.
+                self.put(undone)
+            return
+        if job and job.outcome == "succeeded" and life.version and job.attempt == node.attempt:
+            return  # The success was taken from this very record.
+        is_last_try = job and job.began_at and self._is_open(job) and not life.has_succeeded
+        if job is None or not (is_last_try or self._is_of(job, node)):
+            job = self._new(node, life, self._known_of(node, life))
+        self._update(job, node, result, is_over=True)
+
+    def _without_result(
+        self, node: ManagedNode, life: Life, *, is_wanted: bool, is_over: bool
+    ) -> None:
+        job = self.latest.get(_task_of(node))
+        if job is None and (life.saved_to or life.fetched_to):  # An older release started it.
+            job = self._new(node, life, self._known_of(node, life))
+        elif job and job.outcome == "succeeded" and is_wanted:
+            blank = self._blank(job.group, job.node, job.values)
+            self.put(replace(blank, attempt=node.attempt, replaces=job.id))
+            return
+        elif not (job and job.began_at and self._is_open(job)):
+            return
+        is_over = is_over or node.record.stage is DESTROYED or node.attempt != job.attempt
+        self._update(job, node, None, is_over=is_over)
+
+    def _update(
+        self, job: JobRecord, node: ManagedNode, result: Result | None, *, is_over: bool
+    ) -> None:
+        life, before = node.life or Life(), job
+        if result is not None:
+            job = replace(
+                job,
+                outcome="succeeded" if result.outcome is JobResult.SUCCEEDED else "failed",
+                cause=error_of(result) or "",
+                attempt=node.attempt,
+                life=life.number,
+            )
+        elif is_over:
+            job = replace(job, outcome="stopped")
+        if is_over:
+            cost = self._costs.get(node.record.logical_node_id)
+            job = replace(job, cost=job.cost if cost is None else cost)
+        if is_over and life.end and self._is_of(job, node):
+            job = replace(
+                job,
+                ended_at=job.ended_at or self._to_wall_time(life.end.at),
+                exit_code=life.exit_code,
+                duration=None if life.duration is None else life.duration.total_seconds(),
+            )
+        was_done = life.has_succeeded and (life.result or not lifecycle_of(node).together)
+        # A job that must run again after a success does not continue from that success.
+        job, home = _with_paths(job, node, Life() if was_done and result is None else life)
+        if (job.outputs, job.fetch, job.outcome) != (before.outputs, before.fetch, before.outcome):
+            job = _with_files(job, node, home)
+        self.put(job, home)
+
+    def _is_open(self, job: JobRecord) -> bool:
+        return job.start == self._start.id and job.outcome not in _FINAL
+
+    def _is_of(self, job: JobRecord, node: ManagedNode) -> bool:
+        """Return whether the record describes the node's present life."""
+        life = node.life.number if node.life else 0
+        return (job.start, job.attempt, job.life) == (self._start.id, node.attempt, life)
+
+    def _blank(self, group: str, node: str, values: dict[str, str]) -> JobRecord:
+        return JobRecord(
+            id=os.urandom(8).hex(),
+            run=self._start.run,
+            start=self._start.id,
+            group=group,
+            node=node,
+            values=values,
+            outcome="stopped",
+        )
+
+    def _new(self, node: ManagedNode, life: Life, made_from: MadeFrom) -> JobRecord:
+        """Return the record of a command that has just started.  A retry keeps the record's id."""
+        spec = node.record.desired
+        job = self._blank(spec.group_id, spec.logical_node_id, spec.values)
+        if (before := self.latest.get(job.task)) and self._is_open(before):
+            job = replace(job, id=before.id, replaces=before.replaces)
+        origin = self._describe(node, life, _secrets_of(node), "")
+        return replace(
+            with_origin(job, origin, self._start.project),
+            outcome="started",
+            attempt=node.attempt,
+            life=life.number,
+            began_at=life.began_at and self._to_wall_time(life.began_at),
+            made_from=made_from,
+        )
+
+    def _earlier_steps(self, node: ManagedNode) -> dict[str, EarlierStep] | None:
+        lives = self.desired.lives
+        if (group := lives.get(node.record.group_id)) is None:
+            return None
+        steps: dict[str, EarlierStep] = {}
+        for name in filter(lives.__contains__, group.after):
+            if (lifecycle := lives[name].boot.lifecycle) and lifecycle.is_job:
+                if name not in self._steps:
+                    tasks = self.desired.shape.tasks_of(lives[name]).items()
+                    keys = (task_key(name, *task) for task in tasks)
+                    self._steps[name] = earlier_step(keys, self.latest)
+                steps[name] = self._steps[name]
+        return steps
+
+    def _known_of(self, node: ManagedNode, life: Life) -> MadeFrom:
+        """Return what is still known about a command whose start was not recorded."""
+        spec, version, steps = node.record.desired, life.version, self._earlier_steps(node)
+        fingerprint = version.code if version else code.fingerprint_in(life.code)
+        has_code = spec.shape.options.get("workdir") or spec.shape.options.get("copy")
+        command = portable_digest(spec)
+        if version and version.command != command_digest(spec.boot, spec.shape.image):
+            command = version.command
+        return MadeFrom(
+            code=fingerprint or (None if has_code else ""),
+            command=command or None,
+            env_file=None if spec.boot.env_file else "",
+            inputs=dict.fromkeys(lifecycle_of(node).inputs),
+            after=steps and {name: EarlierStep(step.tasks) for name, step in steps.items()},
+            checkpoint=Fingerprints() if life.resumes else None,
+        )
+
+
+def _task_of(node: ManagedNode) -> TaskKey:
+    spec = node.record.desired
+    return task_key(spec.group_id, spec.logical_node_id, spec.values)
+
+
+def _secrets_of(node: ManagedNode) -> frozenset[str]:
+    boot = node.record.desired.boot
+    with suppress(references.ReferenceUnresolved):
+        return frozenset(secrets_of(boot, references.resolve_env(boot.env, boot.env_file)))
+    return frozenset(literal_secrets(boot))
+
+
+def _continued_from(before: JobRecord | None, node: ManagedNode, life: Life) -> Fingerprints | None:
+    """Return what the files that a command continues from were made from, or None without any.
+
+    Over a chain of resumes, these are the fingerprints of the first try.
+    """
+    is_on_machine = before and before.attempt == node.attempt and life.saved_to
+    if not (life.shared or is_on_machine or (life.resumes and os.path.lexists(life.resumes))):
+        return None
+    made = before.made_from if before else MadeFrom()
+    return made.checkpoint or Fingerprints(
+        code=made.code, command=made.command, env_file=made.env_file, inputs=made.inputs
+    )
+
+
+def _with_paths(job: JobRecord, node: ManagedNode, life: Life) -> tuple[JobRecord, str]:
+    """Return the record with the life's folders, and the folder that those are relative to."""
+    lifecycle = lifecycle_of(node)
+    # `apply` may have changed `outputs_to` since the fetch.
+    home = os.path.dirname(life.fetched_to) or lifecycle.outputs_to
+    outputs, checkpoint = (relative(path, home) for path in (life.outputs, life.saved_to))
+    if "/" in outputs:  # Only a copy of checkpoints was put back.
+        outputs, checkpoint = "", checkpoint or outputs
+    missing = life.fetch.missing if type(life.fetch) is Fetched else ()
+    job = replace(
+        job,
+        outputs=outputs,
+        fetch=outputs and life.origin,
+        missing_outputs=lifecycle.without_summary(missing),
+        checkpoint=checkpoint if is_inside(checkpoint) else "",
+        checkpoint_at=life.saved_at,
+        is_torn=life.is_torn,
+    )
+    return job, home if outputs or checkpoint else ""
+
+
+def _with_files(job: JobRecord, node: ManagedNode, home: str) -> JobRecord:
+    folder = origins.find(f"{home}/{job.outputs}", job.fetch) if job.outputs else None
+    summary = "" if job.outcome == "started" else lifecycle_of(node).summary
+    in_workdir = bool(node.record.desired.shape.options.get("workdir"))
+    job = with_folder(job, folder, summary, in_workdir=in_workdir)
+    if job.numbers and (secrets := _secrets_of(node)):
+        numbers = {
+            references.mask(name, secrets): references.mask(n, secrets) if type(n) is str else n
+            for name, n in job.numbers.items()
+        }
+        job = replace(job, numbers=numbers)
+    return job

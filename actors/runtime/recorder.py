@@ -1,0 +1,307 @@
+"""Writes the lasting records of a run's jobs, on a background thread.
+
+The store is the authority while the run is up, so a takeover writes any result that a kill has
+cost.  Two things cannot be made up for, and are awaited: the line that says what a command starts
+with, and a sync before the store forgets results.  Nothing waits for a disk that is full or hangs.
+"""
+
+import os
+import threading
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from time import monotonic
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.records.format import StartRecord, start_name
+from cluster_reconciler.actors.records.groups import group_record, portable_digest
+from cluster_reconciler.actors.records.reader import read_file
+from cluster_reconciler.actors.records.start_files import StartFiles
+from cluster_reconciler.actors.records.writer import KEPT, noted_start
+from cluster_reconciler.actors.reports.money import spend_of
+from cluster_reconciler.actors.runtime.job_records import Describe, JobRecords
+from cluster_reconciler.actors.runtime.snapshots import left_out_of
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
+from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode, expand_shape
+from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.decider.state import DESTROYED, owes_outputs
+from cluster_reconciler.executors.made_from import Fingerprinter, sources_of
+from cluster_reconciler.messages import (
+    ClusterShape,
+    LogicalNodeId,
+    NodeManagerCommand,
+    RunNodeGroupSpec,
+    StartBootstrap,
+)
+from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.records import JobRecord, TaskKey
+
+WAIT_S, END_S = 2.0, 20.0
+"""How long to wait for the disk while the run is up, and when it ends."""
+SYNC_S = 1.0
+"""The longest time for which a written record stays unsynced, and the time between retries."""
+
+
+class _Waiter(Struct, frozen=True):
+    """A request to be told when all earlier work is written."""
+
+    done: threading.Event
+    syncs: bool
+    is_last: bool
+
+
+class Recorder:
+    """Follows the driver's jobs and keeps their records.  Any thread may use it, except as noted.
+
+    A run without a project, such as that of a program's own shape, has its records only in memory.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        store: RunStore | None,
+        describe: Describe,
+        to_wall_time: Callable[[datetime], datetime],
+        warn: Callable[[str, str | None], None],
+    ) -> None:
+        self._driver, self._warn = driver, warn
+        self._store = store.path if store and store.project else None
+        self._desired, self._stored_shape = driver.desired, driver.desired.shape
+        self._start = _start_of(store, driver.desired.shape)
+        self._jobs = JobRecords(self._start, driver.desired, describe, to_wall_time)
+        self._files: StartFiles | None = None
+        self.fingerprinter = Fingerprinter(lambda text: warn(text, text))
+        self._seen: dict[LogicalNodeId, object] = {}
+        self._work: SimpleQueue[Callable[[], object] | _Waiter] = SimpleQueue()
+        self._thread = threading.Thread(target=self._run, name="recorder", daemon=True)
+        self._is_stuck = self._is_closed = False
+        self._ends_since: datetime | None = None
+        """When this reconciler began, if its only task is to take the run down."""
+
+    def begin(self) -> None:
+        """Record the jobs that the run starts with.  Call it before the store is first written."""
+        stored = None
+        if self._store and not self._desired.shape.groups:
+            with suppress(StoreRefused):
+                stored = RunStore(self._store).read()
+        if stored is not None:
+            self._desired, self._ends_since = expand_shape(stored.shape), self._driver.now
+        self._work.put(partial(self._open, self._desired.shape))
+        if stored is not None:
+            costs = {entry.node: entry.cost for entry in (*stored.resting, *stored.attempts)}
+            nodes = stored.nodes_with_lives(self._driver.now).items()
+            self._observe([(node, costs.get(name)) for name, node in nodes if _is_job(node)])
+        self.look(self._driver.state.nodes)
+        if self._start.groups or _job_groups(self._desired.shape):
+            self._observe([])
+            self.flush(syncs=stored is not None)
+
+    def latest(self) -> dict[TaskKey, JobRecord]:
+        """Return each task's latest record.  It lags behind the driver unless `flush` is called."""
+        return self._jobs.latest.copy()
+
+    def look(self, touched: Iterable[LogicalNodeId]) -> None:
+        """Note the changes of these nodes and of the shape.  Call it in the driver's thread."""
+        driver, changed = self._driver, []
+        for name in touched:
+            node = driver.state.nodes.get(name)
+            if node is None:
+                self._seen.pop(name, None)
+            elif (life := node.life) is not None and _is_job(node):
+                cost, is_gone = driver.costs.get(name), node.record.stage is DESTROYED
+                ending = life.end, life.outcome, life.is_overtaken, owes_outputs(node), is_gone
+                mark = node.attempt, life.number, life.saved_to, life.origin, cost, ending
+                if self._seen.get(name) != mark:
+                    self._seen[name] = mark
+                    changed.append((node, cost))
+        is_new_shape = driver.desired is not self._desired and bool(driver.desired.shape.groups)
+        if is_new_shape:
+            is_new_shape = bool(self._thread.ident or _job_groups(driver.desired.shape))
+            self._desired, self._ends_since = driver.desired, None
+        if is_new_shape:
+            self._work.put(partial(self._describe, driver.desired.shape))
+        if changed or is_new_shape:
+            self._observe(changed)
+
+    def before_call(self, name: LogicalNodeId, command: NodeManagerCommand) -> None:
+        """Record what a job is given, if this call to its provider starts its command."""
+        if type(command) is not StartBootstrap or command.adopt_only:
+            return
+        node = self._driver.state.nodes.get(name)
+        if node and node.life and not node.life.is_setup and _is_job(node):
+            spec = node.record.desired
+            given = self.fingerprinter.now(sources_of(spec, portable_digest(spec)), node.life.code)
+            self._work.put(partial(self._jobs.started, node, given))
+            self.flush()
+
+    def before_store(self, stored: Stored) -> None:
+        """Sync the records if writing this state may make the store forget a result."""
+        if stored.draining or stored.shape is not self._stored_shape or not stored.shape.groups:
+            self._stored_shape = stored.shape
+            self.flush(syncs=True)
+
+    def flush(self, *, syncs: bool = False) -> None:
+        """Wait briefly until all changes so far are recorded.  Not for the driver's thread."""
+        if not (self._is_stuck or self._is_closed):
+            self._wait(_Waiter(threading.Event(), syncs, is_last=False), WAIT_S)
+
+    def close(self, state: ClusterState) -> None:
+        """Write the last records, including the run's end if it was drained, and stop."""
+        if self._is_closed:
+            return
+        self._is_closed, is_over = True, self._driver.draining
+        if is_over:
+            self._work.put(partial(self._end, state))
+        self._wait(_Waiter(threading.Event(), True, is_last=True), END_S if is_over else WAIT_S / 4)
+        self.fingerprinter.close()
+
+    def keep_logs(self) -> None:
+        """Complete the kept logs, after `close` and the journal's last write.  Raises OSError."""
+        if self._files is not None and self._is_closed and not self._is_stuck:
+            self._files.keep_logs(of_all=True)
+
+    def _observe(self, nodes: list[tuple[ManagedNode, float | None]]) -> None:
+        self._work.put(partial(self._jobs.observe, nodes, self._desired, self._until()))
+        if self._thread.ident is None and not self._is_closed:  # Services need no such thread.
+            with suppress(RuntimeError):  # The next change tries again.
+                self._thread.start()
+
+    def _until(self) -> datetime:
+        before = self._driver.before_drain
+        return self._ends_since or (before.at if before else self._driver.now)
+
+    def _wait(self, waiter: _Waiter, seconds: float) -> None:
+        if self._thread.is_alive():
+            self._work.put(waiter)
+            if not waiter.done.wait(seconds):
+                self._is_stuck = True
+            elif waiter.is_last:
+                self._thread.join()
+
+    # -- in the recorder's thread -----------------------------------------------------------------
+
+    def _run(self) -> None:
+        sync_at, is_last = None, False
+        while not is_last:
+            batch = []
+            with suppress(Empty):
+                batch.append(self._work.get(timeout=sync_at and max(0, sync_at - monotonic())))
+                batch += [self._work.get_nowait() for _ in range(self._work.qsize())]
+            waiters = [item for item in batch if isinstance(item, _Waiter)]
+            for step in (item for item in batch if not isinstance(item, _Waiter)):
+                try:
+                    step()
+                except Exception as error:  # noqa: BLE001 - the other jobs must be recorded
+                    self._warn("record", f"a job's record is incomplete: {error!r}")
+            is_due = sync_at is not None and monotonic() >= sync_at
+            is_written = self._write(syncs=is_due or any(waiter.syncs for waiter in waiters))
+            sync_at = None if is_due else sync_at
+            if sync_at is None and not (is_due and is_written):
+                sync_at = monotonic() + SYNC_S
+            self._is_stuck = False
+            for waiter in waiters:
+                waiter.done.set()
+                is_last |= waiter.is_last
+            if is_due and self._files is not None and not is_last:
+                with suppress(OSError):  # The run's end tries again, and reports the error.
+                    self._files.keep_logs()
+
+    def _write(self, *, syncs: bool) -> bool:
+        changed, self._jobs.changed = self._jobs.changed, []
+        if self._files is None:
+            return True
+        for job, home in changed:
+            self._files.add(job, home)
+        try:
+            self._files.write(syncs=syncs)
+        except OSError as error:
+            where = ", ".join(sorted({*self._files.homes.values()}))
+            cause = f"the records of results cannot be written in {where}: {error.strerror}"
+            self._warn("records", f"{cause}; check the disk.  They are written as soon as possible")
+            return False
+        self._warn("records", None)
+        return True
+
+    def _open(self, shape: ClusterShape) -> None:
+        """Load what earlier reconcilers of this start recorded, and what `--resume` keeps."""
+        if self._store is None:
+            return
+        self._describe(shape)
+        self._files = StartFiles(self._store, self._start)
+        jobs, faults = self._files.load()
+        for job in jobs:
+            self._jobs.put(job)
+        self._jobs.changed.clear()
+        for job in read_file(f"{self._store}{KEPT}").jobs.values():
+            if job.task not in self._jobs.latest:
+                self._jobs.put(job)
+        for fault in faults:
+            self._warn(fault, fault)
+
+    def _describe(self, shape: ClusterShape) -> None:
+        if self._store is not None and shape.groups:
+            groups = tuple(
+                group_record(group, shape, left_out_of(group, shape), self._start.project)
+                for group in _job_groups(shape)
+            )
+            total = shape.budget.total if shape.budget else None
+            self._use(replace(self._start, groups=groups, budget_total=total))
+
+    def _use(self, start: StartRecord) -> None:
+        if self._files is not None and start != self._start:
+            self._files.describe(start)
+        self._start = start
+
+    def _end(self, state: ClusterState) -> None:
+        desired, before = self._desired, self._driver.before_drain
+        self._jobs.observe((), desired, self._until(), is_over=True)
+        if before is not None:
+            self._skip(replace(state, nodes=dict(before.nodes)), desired, before.at)
+        spend = spend_of(state, desired.shape, self._driver.now)
+        start = replace(self._start, ended_at=datetime.now(UTC))
+        self._use(replace(start, spent=spend.total, is_spent=spend.is_spent) if spend else start)
+        if self._store is not None:
+            Path(f"{self._store}{KEPT}").unlink(missing_ok=True)
+
+    def _skip(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:
+        skipped = Groups.of(state, desired, at).skipped(desired)
+        for name in (group.group_id for group in _job_groups(desired.shape)):
+            if name in skipped:
+                self._jobs.skip(name, f"{skipped[name]} has failed")
+
+
+def _is_job(node: ManagedNode) -> bool:
+    spec = node.record.desired
+    return bool(spec.boot.lifecycle and spec.boot.lifecycle.is_job) and not is_pool(spec)
+
+
+def _job_groups(shape: ClusterShape) -> list[RunNodeGroupSpec]:
+    return [group for group in shape.groups if group.boot.lifecycle and group.boot.lifecycle.is_job]
+
+
+def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:
+    """Return the start that this reconciler takes over, or else a new start."""
+    now = datetime.now(UTC)
+    run = (store and store.run) or str(shape.run_id)
+    start = StartRecord(id=start_name(now, os.urandom(4).hex()), run=run, began_at=now)
+    if store is None or not store.project:
+        return start
+    noted = noted_start(store.path)
+    if noted and not shape.groups:
+        return noted
+    folder, file = os.path.split(os.path.abspath(store.file))
+    if noted is None or noted.ended_at:
+        noted = replace(start, is_continuation=os.path.exists(f"{store.path}{KEPT}"))
+    return replace(
+        noted,
+        run_id=shape.run_id,
+        is_named=bool(store.run),
+        project=store.project,
+        file=file if folder == store.project else "",
+    )
