@@ -28,6 +28,8 @@ MIRRORED, MIRRORED_COMMIT = ".git/mirrored-files", ".git/mirrored-commit"
 """The files that replace Git's metadata in a project folder that was mirrored to a controller host.
 One lists the tracked paths, and the other holds the commit.
 """
+MIRRORED_PATCH = ".git/mirrored-patch"
+"""The file in a mirrored folder that holds its uncommitted changes."""
 
 Folder = str | os.PathLike[str]
 
@@ -43,7 +45,7 @@ def paths_in(
     content.
     """
     folder = os.path.abspath(folder)
-    is_left_out = _matcher(folder, left_out)
+    is_left_out = matcher(folder, left_out)
 
     def chosen(
         here: str, above: str, rules: list[gitignore.Rule] | None, tracked: _Tracked
@@ -101,7 +103,8 @@ def _is_generated(entry: os.DirEntry[str]) -> bool:
     return entry.name == "__pycache__" if is_file else is_generated(entry.path)
 
 
-def _matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
+def matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
+    """Return a function that says whether `left_out` excludes a relative path in `folder`."""
     real, is_covered = os.path.realpath(folder), _glob_matcher(left_out)
     exact = {os.path.relpath(os.path.realpath(path), real) for path in left_out if path[:1] == "/"}
     return lambda path: path in exact or is_covered(path)
@@ -205,7 +208,7 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
     Each file is judged by its innermost repository.  If git is not installed, the result is empty.
     """
     folder = os.path.abspath(folder)
-    differences, is_left_out = Differences([], [], []), _matcher(folder, left_out)
+    differences, is_left_out = Differences([], [], []), matcher(folder, left_out)
     ours = set(files_in(folder, left_out))
     folders = {"", *(f"{path}/" for path in set(paths_in(folder, left_out)) - ours)}
     tops = [top for top in folders if os.path.lexists(f"{folder}/{top}.git")]

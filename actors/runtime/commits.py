@@ -1,26 +1,113 @@
-"""Records the git commit of each snapshot when it is taken, since HEAD may move before a fetch."""
+"""Records the git commit and the uncommitted changes of each snapshot when it is taken, since both
+may change before a job ends.
+"""
 
 import os
 import subprocess
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 
 import msgspec
 
 from cluster_reconciler.executors.code import fingerprint_in
-from cluster_reconciler.executors.copied_files import MIRRORED_COMMIT, run_git
+from cluster_reconciler.executors.copied_files import (
+    MIRRORED_COMMIT,
+    MIRRORED_PATCH,
+    matcher,
+    run_git,
+)
+from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.origins import Commit
+from cluster_reconciler.executors.redaction import patches
+from cluster_reconciler.executors.redaction.secret_references import (
+    ReferenceUnresolved,
+    resolve_env,
+)
+from cluster_reconciler.executors.redaction.secret_words import secrets_of
+from cluster_reconciler.executors.synced import write_whole
+from cluster_reconciler.messages import BootSpec
 
 PREFIX = "commit."
 GIT_S = 2.0
 _STATUS = ("status", "--porcelain=v2", "--branch", "-uno", "--ignore-submodules=dirty", "--", ".")
+_DIFF = (
+    "--literal-pathspecs",
+    "diff-index",
+    "--no-ext-diff",
+    "--no-textconv",
+    "--ignore-submodules=dirty",
+)
+PATCHES = "patches"
+PATCH_BYTES_MAX, PATCH_FILES_MAX = 2**20, 200
 
 
-def note_commit(folder: str, snapshot: str) -> None:
-    """Record the folder's current git commit beside the snapshot, if it can be determined."""
+def note_commit(
+    folder: str, snapshot: str, left_out: Sequence[str] = (), boots: Iterable[BootSpec] = ()
+) -> None:
+    """Record the folder's git commit and patch beside the snapshot, if they can be determined.
+
+    The patch has neither the paths in `left_out` nor the secrets of `boots`.
+    """
     if commit := commit_in(folder):
-        with suppress(OSError):
+        with suppress(OSError, ReferenceUnresolved):  # Unknown secrets could not be left out.
+            _patch_of(snapshot).unlink(missing_ok=True)
             _file_of(snapshot).write_bytes(msgspec.json.encode(commit))
+            if patch := patch_in(folder, commit, left_out, _secrets(boots)):
+                write_whole(_patch_of(snapshot), patch)
+
+
+def _secrets(boots: Iterable[BootSpec]) -> Iterator[str]:
+    for boot in boots:
+        yield from secrets_of(boot, resolve_env(boot.env, boot.env_file))
+
+
+def keep_patch(snapshot: str, results: str) -> str:
+    """Copy the snapshot's patch into the folder `results`.  Return its path in there, or ""."""
+    with suppress(OSError, ValueError):
+        patch = _patch_of(snapshot).read_bytes()
+        name = f"{PATCHES}/{sha256(patch).hexdigest()[:16]}.patch"
+        if not os.path.exists(f"{results}/{name}"):
+            write_whole(f"{results}/{name}", patch)
+        return name
+    return ""
+
+
+def patch_in(
+    folder: str, commit: Commit, left_out: Sequence[str] = (), secrets: Iterable[str] = ()
+) -> bytes:
+    """Return the changes to the folder's tracked files since `commit`, as `git apply` takes them.
+
+    Lines at the top name the files that were left out.  The result is empty if git fails.
+    """
+    if commit.is_dirty:
+        with suppress(OSError, subprocess.SubprocessError):
+            mirrored = Path(folder, MIRRORED_PATCH)
+            if Path(folder, MIRRORED_COMMIT).exists():
+                patch = mirrored.read_bytes()
+            else:
+                patch = _diff(folder, commit.id, left_out)
+            return patches.shareable(patch, secrets, PATCH_BYTES_MAX)
+    return b""
+
+
+def _diff(folder: str, commit: str, left_out: Sequence[str]) -> bytes:
+    counts = _git(folder, *_DIFF, "--numstat", "-z", "--relative", commit, "--", ".")
+    is_left_out, notes, paths = matcher(folder, left_out), b"", []
+    for line in os.fsdecode(counts).split("\0")[:-1]:
+        added, _, path = line.split("\t", 2)
+        if any(map(is_left_out, (*above(path), path))):
+            continue
+        if added == "-":
+            notes += patches.note(path, "binary or too large")
+        else:
+            paths.append(path)
+    if others := paths[PATCH_FILES_MAX:]:
+        notes += patches.note(f"{len(others)} more, from {others[0]} on", "too many files")
+    if not paths:
+        return notes
+    return notes + _git(folder, *_DIFF, "--patch", commit, "--", *paths[:PATCH_FILES_MAX])
 
 
 def commit_in(folder: str) -> Commit | None:
@@ -28,10 +115,10 @@ def commit_in(folder: str) -> Commit | None:
     path = Path(folder).expanduser().absolute()
     with suppress(OSError, ValueError):
         return msgspec.json.decode((path / MIRRORED_COMMIT).read_bytes(), type=Commit)
-    if not any(os.path.exists(above / ".git") for above in (path, *path.parents)):
+    if not any(os.path.exists(top / ".git") for top in (path, *path.parents)):
         return None
     with suppress(OSError, subprocess.SubprocessError):
-        lines = _status(str(path)).splitlines()
+        lines = _git(str(path), *_STATUS).splitlines()
         ids = [line.split()[-1].decode() for line in lines if line.startswith(b"# branch.oid ")]
         if ids and ids[0] != "(initial)":
             is_dirty = any(not line.startswith(b"#") for line in lines)
@@ -39,19 +126,21 @@ def commit_in(folder: str) -> Commit | None:
     return None
 
 
-def _status(folder: str) -> bytes:
-    """Return the output of `git status`, or empty bytes on failure.
+def _git(folder: str, *words: str) -> bytes:
+    """Return the output of a git command, or raise OSError or SubprocessError.
 
     Configured filters are disabled, because they would run arbitrary programs.
     """
     config = run_git(folder, "config", "-z", "--name-only", "--list", seconds=GIT_S)
     filters = [key for key in os.fsdecode(config.stdout).split("\0") if key.startswith("filter.")]
     if config.returncode or any("=" in key for key in filters):
-        return b""
-    settings = ("status.aheadBehind=false", *(f"{key}=" for key in filters))
+        raise OSError("the filters of git cannot be turned off")
+    large = f"core.bigFileThreshold={PATCH_BYTES_MAX}"  # Git takes larger files for binary.
+    settings = ("status.aheadBehind=false", large, *(f"{key}=" for key in filters))
     options = (word for setting in settings for word in ("-c", setting))
-    status = run_git(folder, *options, *_STATUS, seconds=GIT_S)
-    return b"" if status.returncode else status.stdout
+    done = run_git(folder, *options, *words, seconds=GIT_S)
+    done.check_returncode()
+    return done.stdout
 
 
 def commit_of(snapshot: str) -> Commit | None:
@@ -59,6 +148,10 @@ def commit_of(snapshot: str) -> Commit | None:
     with suppress(OSError, ValueError):
         return msgspec.json.decode(_file_of(snapshot).read_bytes(), type=Commit)
     return None
+
+
+def _patch_of(snapshot: str) -> Path:
+    return Path(f"{_file_of(snapshot)}.patch")
 
 
 def _file_of(snapshot: str) -> Path:

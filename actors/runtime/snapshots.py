@@ -84,7 +84,10 @@ class Snapshots:
                     taken[group.group_id] = code.snapshot(
                         folder, self._folder, left_out_of(group, shape)
                     )
-                    commits.note_commit(folder, taken[group.group_id])
+                    boots = (other.boot for other in shape.groups)
+                    commits.note_commit(
+                        folder, taken[group.group_id], left_out_of(group, shape), boots
+                    )
                 except (OSError, ProviderError) as error:
                     raise ShapeError(f"group {group.group_id!r}: {error}") from error
         return taken

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.cli.controller.requests import Secrets
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.actors.control.run_dir.projects import full_name
-from cluster_reconciler.actors.runtime.commits import commit_in
+from cluster_reconciler.actors.runtime.commits import commit_in, patch_in
 from cluster_reconciler.actors.shapes.checks.controller import (
     paths_of_controller,
     texts_in,
@@ -61,7 +61,7 @@ class Project(Struct, frozen=True):
         Secrets and credentials such as `~/.ssh` are left out.  Raises OSError and ProviderError.
         """
         barred = set()
-        secrets = (path for run in (self.run, *controlled_runs()) for path in run.secret_files)
+        secrets = [path for run in (self.run, *controlled_runs()) for path in run.secret_files]
         for path in (*self.accounts, *secrets):  # This includes the secrets of other runs.
             with suppress(OSError):
                 barred.add(os.stat(path)[1:3])
@@ -79,7 +79,8 @@ class Project(Struct, frozen=True):
                     folders.add(name + path)
                     lister.add(name + path, top + path, about)
             if is_code and name in folders:
-                _add_what_git_knows(lister, top, paths, scratch)
+                no_code = [*self.accounts, *secrets, *self.data, *self.run.outputs]
+                _add_what_git_knows(lister, top, paths, no_code, scratch)
             yield top, lister.tree
 
     def _code_in(self, top: str) -> list[str]:
@@ -97,8 +98,11 @@ class Project(Struct, frozen=True):
         return copied_files.paths_in(top, [*map(escape, below + links)])
 
 
-def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str) -> None:
-    """Add two metadata files to the upload of the folder `top`: its file list and its Git commit.
+def _add_what_git_knows(
+    lister: Lister, top: str, paths: list[str], no_code: list[str], scratch: str
+) -> None:
+    """Add metadata files to the upload of the folder `top`: its file list, its Git commit, and the
+    uncommitted changes outside the paths `no_code`.
 
     The uploaded copy has no Git repository.  Without the list, the controller would skip tracked
     files that match `.gitignore`.
@@ -108,6 +112,8 @@ def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str
     notes = {copied_files.MIRRORED: os.fsencode("".join(f"{path}\0" for path in paths))}
     if commit := commit_in(top):
         notes[copied_files.MIRRORED_COMMIT] = msgspec.json.encode(commit)
+        if commit.is_dirty:
+            notes[copied_files.MIRRORED_PATCH] = patch_in(top, commit, no_code)
     for path, content in notes.items():
         with open(full := f"{scratch}/{os.urandom(8).hex()}", "wb") as file:
             file.write(content)

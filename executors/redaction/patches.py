@@ -1,0 +1,73 @@
+"""Removes from a git patch the files whose changes may show a secret.
+
+A file is left out as a whole, since a patch with masked lines would not apply.  The guesses are
+narrower than those for commands, which would take `tokenizer = load()` for a secret.
+"""
+
+import re
+from collections.abc import Iterable
+
+from cluster_reconciler.executors.redaction.secret_references import (
+    looks_like_secret,
+    parts_to_hide,
+)
+
+_FILE_START = re.compile(rb"^(?=diff --git )", re.MULTILINE)
+_SECRET_FILE = re.compile(
+    r"(\.env(rc|\.[^/]*)?|\.(netrc|npmrc|pypirc|pgpass|pem)|[._]key|/id_(rsa|dsa|ecdsa|ed25519)"
+    r'|(secrets?|credentials?|/token|/password|kubeconfig)(\.\w+)?|/\.?(secrets|ssh|aws)/.*)"?$',
+    re.IGNORECASE,
+)
+_NAME = r"(?:pass(?:word|wd|phrase)|_pass|_pwd?|secret|token|(?:api|access|secret|private)[-_]?key)"
+_IN_ANY_FILE = re.compile(
+    rf"""{_NAME}["'\]]{{0,2}}[ ]*+(?::[ ]*+str[ ]*+)?[:=,][ ]*+(?:default=)?
+        b?["'](?!env:|file:|[<\[{{$])[^\s"']{{4}}       # password = "X", but no token = "<eos>"
+    |--[\w-]{{0,40}}{_NAME}[ =]["']?\w\S{{3}}           # --token X
+    |key\W{{1,6}}[0-9a-f]{{40}}                         # a key that looks like a commit
+    |\bbearer[ ][\w.-]{{8}}
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+_UNQUOTED = re.compile(
+    rf"{_NAME} *+[:=] *+(?!env:|file:|null|none|true|false)\w\S{{3}}", re.IGNORECASE
+)
+"""Matches `password: X`.  In a Python file, X would be an expression."""
+_WORD = re.compile(r"\w[\w+/.-]{15,}")
+_CLASS_NAME = re.compile(r"[A-Z][A-Za-z0-9]{0,9}(?:[A-Z][a-z]{2,}+){2,}")
+"""Matches a name such as `T5ForConditionalGeneration`, which is as varied as a random key."""
+
+
+def note(what: str, why: str) -> bytes:
+    """Return the line for the top of a patch that says what the patch lacks."""
+    return f"# Left out ({why}): {ascii(what)[1:-1]}\n".encode()
+
+
+def shareable(patch: bytes, secrets: Iterable[str], bytes_max: int) -> bytes:
+    """Return the patch without the files that may show a secret, or do not fit in `bytes_max`."""
+    known = parts_to_hide(secrets)
+    notes, *files = _FILE_START.split(patch)
+    kept = b""
+    for changes in files:
+        title, _, text = changes.decode(errors="replace").partition("\n")
+        name = re.split(' "?b/', title)[-1].removesuffix('"')
+        if len(kept) + len(changes) > bytes_max:
+            notes += note(name, "too large")
+        elif any(secret in text for secret in known) or _may_show_secret(name, text):
+            notes += note(name, "may hold a secret")
+        else:
+            kept += changes
+    return notes + kept
+
+
+def _may_show_secret(name: str, changes: str) -> bool:
+    text = changes.partition("@@ ")[2].replace('\\"', '"')  # A notebook escapes its quotes.
+    return bool(
+        _SECRET_FILE.search(f"/{name}")
+        or _IN_ANY_FILE.search(text)
+        or (not name.endswith(".py") and _UNQUOTED.search(text))
+        or looks_like_secret(text)
+        or any(
+            looks_like_secret(word) and not _CLASS_NAME.fullmatch(word)
+            for word in set(_WORD.findall(text))
+        )
+    )
