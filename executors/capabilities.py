@@ -110,6 +110,8 @@ class Capabilities(Struct, frozen=True):
     The method takes a callback, which later gets (attempt, stream, line number, text) for each
     line.
     """
+    links_inputs: bool = False
+    """Whether nodes get links to the user's `inputs` instead of copies."""
     reads_ended_machines: bool = False
     """Whether the provider can deliver a node's unread log lines (through `send_unread_to`) even
     after its machine has ended.
@@ -127,6 +129,7 @@ class Capabilities(Struct, frozen=True):
             prepare_lease=getattr(provider, "prepare_lease", None),
             first_offers=getattr(provider, "first_offers", None),
             send_unread_to=getattr(provider, "send_unread_to", None),
+            links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),
         )
 

@@ -119,9 +119,13 @@ def without_paths(boot: BootSpec) -> BootSpec:
 class Fingerprinter:
     """Fingerprints groups, and remembers the listings behind the results.  It is thread-safe."""
 
-    def __init__(self, report: Callable[[str], object] = lambda _line: None) -> None:
-        """Pass lines for the user to `report`, in the thread of the call that causes them."""
-        self._report = report
+    def __init__(
+        self,
+        report: Callable[[str], object] = lambda _line: None,
+        warn: Callable[[str], object] | None = None,
+    ) -> None:
+        """Tell `report` about slow inputs, and `warn` (or else `report`) about rewritten inputs."""
+        self._report, self._warn = report, warn or report
         self._stop, self._lock = threading.Event(), threading.Lock()
         self._inputs: dict[str, HashedInput] = {}
         self._reported_slow: set[str] = set()
@@ -167,7 +171,7 @@ class Fingerprinter:
                 inputs[name] = scan.fingerprint
             elif is_linked and (files := self._rewritten(sources.inputs[name], before, scan)):
                 inputs[name] = f"{before or ''}{MIXED}{scan.fingerprint}"
-                self._report(
+                self._warn(
                     f"{node}: its input {files} changed while it ran, so its result is stale; "
                     "a local job gets your original, so let it write to another folder"
                 )

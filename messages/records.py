@@ -126,6 +126,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     commit: str = ""
     is_dirty: bool = False
     """Whether tracked files in `copy` differed from the commit."""
+    patch: str = ""
+    """The file with those differences, relative to the folder of the records."""
 
     made_from: MadeFrom = MadeFrom()
 

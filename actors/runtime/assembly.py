@@ -200,8 +200,9 @@ class Assembly:
 
     def _follow_jobs(self, store: RunStore | None, now: datetime) -> None:
         self._provenance = Provenance(lambda: self.driver.state, store, now)
+        linking = by_kind(self._providers, lambda can: can.links_inputs or None)
         self.recorder = Recorder(
-            self.driver, store, self._provenance.origin_of, self._wall.moment, self._warn
+            self.driver, store, self._provenance.origin_of, self._wall.moment, self._warn, linking
         )
         self._executors.carry_out, self.actor.changed = self._carry_out, self._changed
 

@@ -63,7 +63,7 @@ class JobRecords:
             self._steps.pop(job.group, None)
             self.changed.append((job, home))
 
-    def started(self, node: ManagedNode, given: Fingerprints) -> None:
+    def started(self, node: ManagedNode, given: Fingerprints, patch: str = "") -> None:
         """Record that the node's command is about to start with these fingerprints."""
         life, before = node.life or Life(), self.latest.get(_task_of(node))
         if before and before.began_at and self._is_of(before, node):
@@ -76,7 +76,20 @@ class JobRecords:
             after=self._earlier_steps(node),
             checkpoint=_continued_from(before, node, life),
         )
-        self._update(self._new(node, life, made_from), node, None, is_over=False)
+        job = replace(self._new(node, life, made_from), patch=patch)
+        self._update(job, node, None, is_over=False)
+
+    def record_of(self, node: ManagedNode) -> JobRecord | None:
+        """Return the record of the node's present life, if it has any.  Any thread may call it."""
+        job = self.latest.get(_task_of(node))
+        return job if job and self._is_of(job, node) else None
+
+    def correct_inputs(self, job: JobRecord, inputs: dict[str, str | None]) -> None:
+        """Replace these fingerprints in a job's record, unless its task has started again."""
+        now = self.latest[job.task]
+        if (now.id, now.life) == (job.id, job.life):
+            made_from = replace(now.made_from, inputs=(now.made_from.inputs or {}) | inputs)
+            self.put(replace(now, made_from=made_from))
 
     def observe(
         self,

@@ -7,7 +7,7 @@ with, and a sync before the store forgets results.  Nothing waits for a disk tha
 
 import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -20,27 +20,32 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.records.format import StartRecord, start_name
-from cluster_reconciler.actors.records.groups import group_record, portable_digest
+from cluster_reconciler.actors.records.groups import group_record
 from cluster_reconciler.actors.records.reader import read_file
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import KEPT, noted_start
 from cluster_reconciler.actors.reports.money import spend_of
+from cluster_reconciler.actors.runtime.commits import keep_patch
+from cluster_reconciler.actors.runtime.job_inputs import Inputs, JobInputs
 from cluster_reconciler.actors.runtime.job_records import Describe, JobRecords
 from cluster_reconciler.actors.runtime.snapshots import left_out_of
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
-from cluster_reconciler.decider import ClusterState, ExpandedShape, ManagedNode, expand_shape
+from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, ManagedNode, expand_shape
 from cluster_reconciler.decider.lives.groups import Groups
-from cluster_reconciler.decider.state import DESTROYED, owes_outputs
-from cluster_reconciler.executors.made_from import Fingerprinter, sources_of
+from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
+from cluster_reconciler.executors.made_from import Fingerprinter
+from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages import (
     ClusterShape,
+    CreateLease,
+    DestroyLease,
     LogicalNodeId,
     NodeManagerCommand,
     RunNodeGroupSpec,
     StartBootstrap,
 )
 from cluster_reconciler.messages.pools import is_pool
-from cluster_reconciler.messages.records import JobRecord, TaskKey
+from cluster_reconciler.messages.records import Fingerprints, JobRecord, TaskKey
 
 WAIT_S, END_S = 2.0, 20.0
 """How long to wait for the disk while the run is up, and when it ends."""
@@ -69,6 +74,7 @@ class Recorder:
         describe: Describe,
         to_wall_time: Callable[[datetime], datetime],
         warn: Callable[[str, str | None], None],
+        linking: Collection[str] = (),
     ) -> None:
         self._driver, self._warn = driver, warn
         self._store = store.path if store and store.project else None
@@ -76,7 +82,8 @@ class Recorder:
         self._start = _start_of(store, driver.desired.shape)
         self._jobs = JobRecords(self._start, driver.desired, describe, to_wall_time)
         self._files: StartFiles | None = None
-        self.fingerprinter = Fingerprinter(lambda text: warn(text, text))
+        self.fingerprinter = Fingerprinter(self._mention, partial(warn, "inputs"))
+        self._inputs = JobInputs(self.fingerprinter, linking, lambda: driver.state, to_wall_time)
         self._seen: dict[LogicalNodeId, object] = {}
         self._work: SimpleQueue[Callable[[], object] | _Waiter] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="recorder", daemon=True)
@@ -130,15 +137,26 @@ class Recorder:
             self._observe(changed)
 
     def before_call(self, name: LogicalNodeId, command: NodeManagerCommand) -> None:
-        """Record what a job is given, if this call to its provider starts its command."""
-        if type(command) is not StartBootstrap or command.adopt_only:
-            return
+        """Record what a job is given, if this provider call starts or follows its command."""
         node = self._driver.state.nodes.get(name)
-        if node and node.life and not node.life.is_setup and _is_job(node):
-            spec = node.record.desired
-            given = self.fingerprinter.now(sources_of(spec, portable_digest(spec)), node.life.code)
-            self._work.put(partial(self._jobs.started, node, given))
+        if node is None or not (_is_job(node) or is_pool(node.record.desired)):
+            return
+        life = node.life or Life()
+        is_command = _is_job(node) and not life.is_setup
+        if type(command) is CreateLease:
+            self._inputs.created(node)
+        elif type(command) is StartBootstrap and not command.adopt_only:
+            given = self._inputs.at_start(node, life)
+            if is_command:
+                self._work.put(partial(self._started, node, life, given))
+                self.flush()
+        elif is_command and life.end and lifecycle_of(node).inputs:
             self.flush()
+            job = self._jobs.record_of(node)
+            for corrected, inputs in self._inputs.at_end(node, life, job) if job else ():
+                self._work.put(partial(self._correct, corrected, inputs))
+        if type(command) is DestroyLease:
+            self._inputs.destroyed(node)
 
     def before_store(self, stored: Stored) -> None:
         """Sync the records if writing this state may make the store forget a result."""
@@ -171,6 +189,11 @@ class Recorder:
         if self._thread.ident is None and not self._is_closed:  # Services need no such thread.
             with suppress(RuntimeError):  # The next change tries again.
                 self._thread.start()
+
+    def _mention(self, text: str) -> None:
+        """Report a passing condition as an event, which does not stay in the status."""
+        self._warn(text, text)
+        self._warn(text, None)
 
     def _until(self) -> datetime:
         before = self._driver.before_drain
@@ -227,6 +250,22 @@ class Recorder:
             return False
         self._warn("records", None)
         return True
+
+    def _started(self, node: ManagedNode, life: Life, given: Fingerprints) -> None:
+        patch = ""
+        if results := self._results_of(node.record.group_id):
+            self.fingerprinter.keep(results, given)
+            patch = life.code and keep_patch(life.code, results)
+        self._jobs.started(node, given, patch)
+
+    def _correct(self, job: JobRecord, inputs: Inputs) -> None:
+        if results := self._results_of(job.group):
+            self.fingerprinter.keep(results, Fingerprints(inputs=inputs))
+        self._jobs.correct_inputs(job, inputs)
+
+    def _results_of(self, group: str) -> str:
+        home = self._files.homes.get(group, "") if self._files else ""
+        return home and f"{home}/{RESULTS}"
 
     def _open(self, shape: ClusterShape) -> None:
         """Load what earlier reconcilers of this start recorded, and what `--resume` keeps."""
