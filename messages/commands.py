@@ -40,6 +40,11 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
     This is set only for a provider that implements `RunsLives`.
     """
+    left_out: tuple[str, ...] = ()
+    """Further local paths to leave out of `copy`: the folders to which the run fetches outputs.
+
+    They are no part of `boot`, so that a change to them replaces no node.
+    """
 
     @property
     def boot_without_addresses(self) -> BootSpec:

@@ -35,6 +35,7 @@ from cluster_reconciler.actors.runtime.monitors.spend import RunSpending
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.recorder import Recorder
+from cluster_reconciler.actors.runtime.snapshots import with_left_out
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
@@ -208,6 +209,7 @@ class Assembly:
 
     def _carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
         self.recorder.before_call(provisioner.identity.node, command)
+        command = with_left_out(command, self.driver.desired.shape)
         return self._provenance.carry_out(provisioner, command)
 
     def _changed(self, touched: set[LogicalNodeId]) -> None:

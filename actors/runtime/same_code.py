@@ -21,6 +21,8 @@ from cluster_reconciler.executors.providers import started_files
 
 Copy = tuple[str, Sequence[str]]
 """The path of a code folder that is copied to nodes, and the patterns of the files to exclude."""
+Narrowed = tuple[str, Sequence[str], Sequence[str]]
+"""The path of a code folder, what an earlier release has excluded, and what is excluded now."""
 
 
 class _FingerprintHistory(msgspec.Struct, frozen=True):
@@ -30,6 +32,8 @@ class _FingerprintHistory(msgspec.Struct, frozen=True):
     """
     successors: dict[str, str] = {}
     """Maps an old fingerprint to the current fingerprint of the same code."""
+    is_narrowed: bool = False
+    """Whether the outputs were left out of every folder's hash, also for plain services."""
 
 
 class SameCode:
@@ -47,13 +51,15 @@ class SameCode:
             with suppress(OSError, msgspec.DecodeError):
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
-    def look(self, copies: Sequence[Copy]) -> None:
+    def look(self, copies: Sequence[Copy], narrowed: Sequence[Narrowed] = ()) -> None:
         """Make sure that adding a shape file to one of these code folders does not count as a code
         edit.
 
         Known shape files are left out of a folder's hash, so the hash can change when another file
         becomes known as a shape file.  This method records that the old and new hash mean the same
         code.  Call it at startup, and before hashing the folders.
+
+        After an upgrade, it does the same for the folders in `narrowed`.
         """
         if not copies:
             return
@@ -62,9 +68,10 @@ class SameCode:
             now = frozenset(path for path in started_files.recall() if path.startswith(tops))
             if self._record is None:
                 self._keep(_FingerprintHistory(now))
-            elif (before := self._record.shape_files) != now:
+            elif (before := self._record.shape_files) != now or not self._record.is_narrowed:
                 pairs = []
-                for copy in copies:
+                changed = [(folder, out, out) for folder, out in copies if before != now]
+                for copy in changed if self._record.is_narrowed else (*changed, *narrowed):
                     with suppress(OSError, ProviderError):  # Whoever needs the folder reports it.
                         pairs += _before_and_after(copy, before, now)
                 self._keep(_FingerprintHistory(now, self._record.successors), pairs)
@@ -95,7 +102,7 @@ class SameCode:
     def _keep(self, record: _FingerprintHistory, pairs: Iterable[tuple[str, str]] = ()) -> None:
         new = dict(pairs)
         successors = {old: new.get(next_, next_) for old, next_ in record.successors.items()} | new
-        self._record = _FingerprintHistory(record.shape_files, successors)
+        self._record = _FingerprintHistory(record.shape_files, successors, is_narrowed=True)
         if self._file is not None:
             with suppress(OSError, UnicodeError):  # The next process then looks again.
                 self._file.parent.mkdir(0o700, exist_ok=True)
@@ -103,19 +110,20 @@ class SameCode:
 
 
 def _before_and_after(
-    copy: Copy, before: frozenset[str] | None, now: frozenset[str]
+    copy: Narrowed, before: frozenset[str] | None, now: frozenset[str]
 ) -> list[tuple[str, str]]:
     """Hash a code folder twice: once without the shape files in `before`, and once without the
     shape files in `now`.
 
     Return `[(old_hash, new_hash)]`, or `[]` if the two hashes are known to be equal.
     """
-    folder, left_out = os.path.realpath(copy[0]), copy[1]
-    paths = copied_files.paths_in(copy[0], left_out)
-    earlier = copied_files.paths_in(copy[0], left_out, asks_git=before is not None)
+    given, was_left_out, left_out = copy
+    folder = os.path.realpath(given)
+    paths = copied_files.paths_in(given, left_out)
+    earlier = copied_files.paths_in(given, was_left_out, asks_git=before is not None)
     if before is None and earlier == paths:
         others = (f"{folder}/{path}" for path in paths if f"{folder}/{path}" not in now)
         if not any(os.path.isfile(path) and fingerprints.is_like_shape(path) for path in others):
             return []
-    old, new = (fingerprints.read(os.path.abspath(copy[0]), files) for files in (earlier, paths))
+    old, new = (fingerprints.read(os.path.abspath(given), files) for files in (earlier, paths))
     return [(old.fingerprint(before), new.fingerprint(now))]

@@ -24,19 +24,22 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.runtime import commits
 from cluster_reconciler.actors.runtime.monitors.images import Images
-from cluster_reconciler.actors.runtime.same_code import SameCode
+from cluster_reconciler.actors.runtime.same_code import Narrowed, SameCode
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.executors import code, snapshot_store
 from cluster_reconciler.executors.named_inputs import excluded_from_copy
+from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.snapshot_store import TREES
 from cluster_reconciler.messages import (
     ClusterShape,
     LogicalNodeId,
     NodeGroupId,
+    NodeManagerCommand,
     RunNodeGroupSpec,
     ShapeError,
+    StartBootstrap,
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
@@ -74,7 +77,7 @@ class Snapshots:
 
     def take(self, shape: ClusterShape, names: Collection[str]) -> dict[NodeGroupId, str]:
         """Take new snapshots for the named groups, and return their paths.  Raises ShapeError."""
-        self.same_code.look(_copies(shape))
+        self.same_code.look(_copies(shape), _copies_with_outputs(shape))
         taken = {}
         for group in shape.groups:
             if group.group_id in names and has_snapshots(group):
@@ -145,15 +148,26 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
     edit.  Each `env_file` is excluded so that no snapshot stores its values.
     """
     if group.boot.lifecycle is None:
-        return excluded_from_copy(group.boot)
-    lifecycles = (other.boot.lifecycle for other in shape.groups)
+        return [*excluded_from_copy(group.boot), *_fetched_to(shape)]
     return [
         *group.boot.lifecycle.outputs_of_all(group.matrix),
         *excluded_from_copy(group.boot),
         *_copies_in(group.shape.options.get(COPY), shape),
         *(file for other in shape.groups for file in other.boot.env_file),
-        *(lifecycle.outputs_to for lifecycle in lifecycles if lifecycle and lifecycle.outputs_to),
+        *_fetched_to(shape),
     ]
+
+
+def with_left_out(command: NodeManagerCommand, shape: ClusterShape) -> NodeManagerCommand:
+    """Add the run's outputs folders to the start of a plain service, which has no snapshot."""
+    if type(command) is not StartBootstrap or command.session.life is not None:
+        return command
+    return replace(command, session=replace(command.session, left_out=_fetched_to(shape)))
+
+
+def _fetched_to(shape: ClusterShape) -> tuple[str, ...]:
+    lifecycles = filter(None, (group.boot.lifecycle for group in shape.groups))
+    return tuple(lifecycle.outputs_to for lifecycle in lifecycles if lifecycle.outputs_to)
 
 
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
@@ -167,6 +181,16 @@ def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
 def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:
     folders = ((group, group.shape.options.get(COPY)) for group in shape.groups)
     return [(folder, left_out_of(group, shape)) for group, folder in folders if folder]
+
+
+def _copies_with_outputs(shape: ClusterShape) -> list[Narrowed]:
+    """Return the copies of plain services, which included the outputs up to release 0.4.0."""
+    records = [f"{folder}/{RESULTS}" for folder in _fetched_to(shape)]
+    return [
+        (folder, [*excluded_from_copy(group.boot), *records], left_out_of(group, shape))
+        for group in shape.groups
+        if records and group.boot.lifecycle is None and (folder := group.shape.options.get(COPY))
+    ]
 
 
 class Edit(Struct, frozen=True):

@@ -85,7 +85,7 @@ class WorkingFolder:
         life = session.life
         lifecycle = session.boot.lifecycle or Lifecycle()
         if life is None:
-            self._copy_as_it_is(self._copy, excluded_from_copy(session.boot))
+            self._copy_as_it_is(self._copy, (*session.left_out, *excluded_from_copy(session.boot)))
             with suppress(OSError):  # It serves only a warning.
                 write_file(f"{self._lease}/{files.BEGUN}", b"", os.O_EXCL)
             return

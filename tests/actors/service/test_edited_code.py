@@ -5,8 +5,16 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.runtime.same_code import SameCode
+from cluster_reconciler.actors.runtime.snapshots import Snapshots, left_out_of
 from cluster_reconciler.executors import code, copied_files, fingerprints
 from cluster_reconciler.executors.providers import started_files
+from cluster_reconciler.messages import (
+    BootSpec,
+    ClusterShape,
+    DesiredNodeShape,
+    Lifecycle,
+    RunNodeGroupSpec,
+)
 from tests.kits.file_trees import write
 from tests.kits.ssh.hosts import run
 
@@ -75,3 +83,34 @@ def test_an_upgrade_does_not_count_as_a_code_change_but_a_later_edit_does(user, 
     assert is_same_after_takeover()
     write(project, {"logging.py": "edited"})
     assert not is_same_after_takeover()
+
+
+def test_a_plain_service_does_not_copy_the_outputs_of_the_jobs_beside_it(user, project):
+    write(project, {"outputs/old-0/model": ""})
+    write_shape("cluster")
+    with open("cluster.toml", "a") as file:
+        file.write('\n[groups.t]\nrestart = "never"\noutputs = "m"\ncommand = "touch m"')
+    user("up -d --keep")
+    user("wait")
+
+    assert "outputs" not in user("exec w-0 -- ls")
+    assert "edited" not in user("status")
+    user("down")
+
+
+def test_outputs_that_an_earlier_release_copied_for_a_service_are_no_edit(user, project):
+    # given a service that has the outputs in its copy
+    write(project, {"outputs/t-0/m": ""})
+    old = code.fingerprint(project)
+    write(user.folder, {"store.code/same-code.json": '{"shape_files": []}'})
+    fetching = BootSpec(lifecycle=Lifecycle(outputs=("m",), outputs_to=f"{project}/outputs"))
+    service = RunNodeGroupSpec(count=1, shape=DesiredNodeShape(options={"copy": str(project)}))
+    shape = ClusterShape(groups=(service, RunNodeGroupSpec(count=1, boot=fetching)))
+
+    # when the run is taken over, and fetches more
+    snapshots = Snapshots(user.folder / "store", is_resumed=True)
+    snapshots.completed(shape, {})
+    write(project, {"outputs/t-1/m": ""})
+
+    latest = code.fingerprint(project, left_out_of(service, shape))
+    assert old != latest and snapshots.same_code.is_same(old, latest, str(project))

@@ -60,7 +60,7 @@ class Uploader:
         """
         self._life = life or LifeSpec(0)
         results = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle.outputs else ()
-        self._left_out = (*results, *excluded_from_copy(start.boot))
+        self._left_out = (*results, *start.left_out, *excluded_from_copy(start.boot))
         self.is_wanted = bool(self._folder or self._snapshot or self._life.has_inputs)
         self.is_cancelled = False
         """Whether the upload must stop.  Any thread may set this."""

@@ -842,7 +842,9 @@ class Node:
             await self.link.ask("use_workdir", name=self.name, workdir=workdir, in_place=in_place)
             return
         life, lifecycle = session.asked.life, session.asked.boot.lifecycle
-        left_out = (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle else ()
+        left_out = (
+            (*lifecycle.outputs, lifecycle.outputs_to) if lifecycle else session.asked.left_out
+        )
         saved = life.code if life else ""
         title = os.path.basename(session.copy) or CODE
 
