@@ -194,6 +194,13 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """For a machine that tasks reuse, the dollars that it had cost when its latest task was
     assigned.  That task's own cost is measured from here.
     """
+    renews_code: bool = False
+    """Whether the next try gets the group's latest snapshot instead of `code`."""
+
+    @property
+    def next_code(self) -> str:
+        """Return the code snapshot for the next try, or "" if that is the group's latest."""
+        return "" if self.renews_code else self.code
 
     @property
     def runs(self) -> bool:

@@ -243,7 +243,7 @@ def _carried_over(life: Life, *, renews: bool) -> Life:
     carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
     carried = replace(carried, preemptions=life.preemptions)
     carried = replace(carried, setbacks=life.setbacks, returned=life.returned)
-    return replace(carried, tries=life.tries, size=life.size, code=life.code)
+    return replace(carried, tries=life.tries, size=life.size, code=life.next_code)
 
 
 def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) -> ManagedNode:

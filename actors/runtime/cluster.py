@@ -6,7 +6,7 @@ wait for its answer with a timeout.
 
 import secrets
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
@@ -131,7 +131,9 @@ class Cluster:
         self.before_drain: Callable[[], None] = lambda: None
         self.after_close: Callable[[], None] = lambda: None
         """A callback that runs after the cluster has closed.  The control service sets it."""
-        self.internals = ClusterInternals(assembly, providers, self._edits, self._run_again)
+        self.internals = ClusterInternals(
+            assembly, providers, self._edits, self._run_again, self._update_with_code
+        )
         self._scaling = threading.Lock()
         self._calls = DriverCalls(assembly, self.possibly_left)
         self._drain = Draining(
@@ -243,7 +245,9 @@ class Cluster:
             None if file is None else file.path, is_resumed=takeover.resumed is not None
         )
         try:
-            shape = snapshots.completed(shape, shape.code)
+            renews = takeover.resumed is not None and takeover.resumed.first.renews_code
+            kept = snapshots.unedited(shape, shape.code) if renews else shape.code
+            shape = snapshots.completed(shape, kept)
             with assembled(shape, providers, swarm, takeover, settings) as assembly:
                 cluster = cls(assembly, providers, takeover, settings, snapshots)
                 cluster._actor.watch(cluster._calls.driver_died)
@@ -404,6 +408,23 @@ class Cluster:
             code = self._snapshots.take(shape, groups)
             with self._images.renewed(groups, lambda: self.status().nodes) as unfit:
                 self._calls.ask(replace(order, code=code, unfit=order.unfit + unfit))
+            self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
+
+    def _update_with_code(self, shape: ClusterShape, *, edited: Collection[str]) -> None:
+        checked = shape.canonical()
+        refuse_unable_providers(checked, self._providers)
+        groups = [group for group in checked.groups if group.group_id in edited]
+        names = tuple(group.group_id for group in groups if group.boot.lifecycle)
+        renewed = self._images.renewed(names, lambda: self.status().nodes)
+        with self._snapshots.lock, renewed as unfit:
+            saved = code_that_stays(self._driver.desired.shape, checked)
+            code = self._snapshots.completed(checked, self._snapshots.unedited(checked, saved)).code
+            is_new = shape.generation != self.internals.generation
+            shape = replace(shape, code=code) if is_new else shape
+            if names:
+                self._calls.ask(OrderNodes("update", names, code, unfit, shape if is_new else None))
+            elif is_new:
+                self._calls.ask(UpdateDesired(shape))
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def _run_again(

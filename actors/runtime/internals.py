@@ -26,6 +26,7 @@ class ClusterInternals:
         providers: Sequence[Provider],
         edits: Callable[[], dict[NodeGroupId, Edit]],
         run_again: Callable[..., None],
+        update_with_code: Callable[..., None],
     ) -> None:
         self.assembly = assembly
         """The cluster's driver, executors and monitors, exposed only for the metrics collector."""
@@ -38,6 +39,10 @@ class ClusterInternals:
         self.edits = edits
         """A function that finds the groups with outdated code, because their `copy` folder was
         edited or their image was rebuilt.  It works only while the cluster runs.
+        """
+        self.update_with_code = update_with_code
+        """A function that applies a shape and the latest code in one step, so that no new node
+        starts with old code.  Outdated nodes of the `edited` groups restart, except plain services.
         """
         self.run_again = run_again
         """A function that reruns the finished jobs, using a new shape and the latest code.

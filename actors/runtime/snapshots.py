@@ -2,7 +2,8 @@
 accident.
 
 A retry, a queued task and a node on a new machine all get the snapshot.  A new one is taken when
-the group's command changes, and by `restart` and `update_code`.
+the group's command changes, by `restart`, `apply` and `update_code`, and at a takeover with edited
+groups.
 
 A snapshot is no part of the spec.  Otherwise a takeover after any edit in the folder would repeat
 jobs that have finished.
@@ -74,6 +75,24 @@ class Snapshots:
         usable = {group: path for group, path in kept.items() if code.is_saved(path)}
         others = {group.group_id for group in shape.groups} - usable.keys()
         return replace(shape, code=usable | self.take(shape, others))
+
+    def unedited(
+        self, shape: ClusterShape, saved: Mapping[NodeGroupId, str]
+    ) -> dict[NodeGroupId, str]:
+        """Return the snapshots in `saved`, except those whose folder has been edited since.
+
+        A folder that cannot be read keeps its snapshot, so that its run can still be taken over.
+        """
+        self.same_code.look(_copies(shape), _copies_with_outputs(shape))
+        kept = dict(saved)
+        for group in shape.groups:
+            if group.group_id in saved and has_snapshots(group):
+                folder, old = group.shape.options[COPY], code.fingerprint_in(saved[group.group_id])
+                with suppress(ProviderError):
+                    latest = code.fingerprint(folder, left_out_of(group, shape))
+                    if not self.same_code.is_same(old, latest, folder):
+                        del kept[group.group_id]
+        return kept
 
     def take(self, shape: ClusterShape, names: Collection[str]) -> dict[NodeGroupId, str]:
         """Take new snapshots for the named groups, and return their paths.  Raises ShapeError."""

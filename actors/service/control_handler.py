@@ -4,9 +4,10 @@ import os
 import socket
 import threading
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from time import monotonic
 from typing import NoReturn, assert_never
 
@@ -434,14 +435,23 @@ class ControlHandler:
                     "the run or the file has changed since the plan was made; repeat the command"
                 )
             assert loading.loaded is not None, "a file with faults has no plan"
-            desired.use(loading.loaded, keeps_scales=False)
+            cluster = desired.cluster
+            update = partial(cluster.internals.update_with_code, edited=plan.edited_code)
+            desired.use(loading.loaded, keeps_scales=False, update=update)
             if request.keep:
                 desired.ends_with_jobs = False
                 self._run.update(keep=True)
-            # A node that `use` has just restarted has the new code already.
-            if plan.edited_code and desired.cluster.edited_code().keys() & {*plan.edited_code}:
-                desired.cluster.update_code()
+            _restart_plain_services(desired, plan.edited_code)
         self.note(f"applied {loading.file}: {plan.summary}")
+
+
+def _restart_plain_services(desired: DesiredShape, edited: Sequence[str]) -> None:
+    """Restart the nodes that still have old code in the `edited` groups without a lifecycle."""
+    groups = (group for group in desired.file.shape.groups if group.boot.lifecycle is None)
+    names = [group.group_id for group in groups if group.group_id in edited]
+    outdated = desired.cluster.edited_code() if names else {}
+    if nodes := [node for name in names for node in outdated.get(name, ())]:
+        desired.cluster.restart(nodes)
 
 
 class _QueueEvents:

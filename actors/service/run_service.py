@@ -18,6 +18,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.changes.file_edits import old_code_warnings
 from cluster_reconciler.actors.service.control_handler import ControlHandler
 from cluster_reconciler.actors.service.costs.quotes import machines_last, quote_start
 from cluster_reconciler.actors.service.given_up import Search
@@ -325,6 +326,9 @@ class RunService:
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         if self._run is not None:
             desired.cluster.internals.hosts.serve(self.hint, self._run.folder.is_hurried)
+            if (desired.cluster.found or self._has_worked) and not self._is_sealed:
+                for text in old_code_warnings(desired, self._run.folder):
+                    self._report(text)
         self.machines_last = record.machines_last if record else None
         if not self._is_sealed:
             desired.changed = partial(self._note_change, desired)

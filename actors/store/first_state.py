@@ -142,6 +142,10 @@ class FirstState(Struct, frozen=True):
     without_provider: tuple[EarlierAttempt, ...]
     """The stored attempts whose provider is not configured.  They stay in the state file."""
     found: FoundMachines
+    renews_code: bool = False
+    """Whether the groups were edited since the state was stored.  The code is then part of that
+    change, so whatever starts from now on gets the latest.
+    """
 
     @property
     def leases(self) -> dict[NodeAttemptId, LeaseFacts | None]:
@@ -193,6 +197,9 @@ def first_state(
             by_fate.setdefault(_fate(earlier, listing, wanted.get(slot)), []).append(node_id)
     if stored is not None and expanded.followers:
         slots |= _overtaken(slots, expand_shape(stored.shape, expanded), expanded)
+    renews_code = stored is not None and stored.shape.groups != expanded.shape.groups
+    if renews_code:
+        slots = {slot: _with_renewed_code(node) for slot, node in slots.items()}
     first = max((earlier.identity.attempt for earlier in every), default=0) + 1
     if refused or (every and (stored is None or stored.next_attempt < first)):
         first += RESERVED_IDS
@@ -209,7 +216,15 @@ def first_state(
             if not (earlier.node.spec.provider in listings or earlier.node.is_gone)
         ),
         FoundMachines(**{fate: tuple(sorted(nodes)) for fate, nodes in by_fate.items()}),
+        renews_code,
     )
+
+
+def _with_renewed_code(node: InheritedNode) -> InheritedNode:
+    """Mark an unfinished node, so that its next try gets the latest code."""
+    if node.life is None or not node.life.code or node.life.is_done:
+        return node
+    return replace(node, life=replace(node.life, renews_code=True))
 
 
 def _in_turns(

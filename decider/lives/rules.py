@@ -356,7 +356,7 @@ class LifeRules:
         desired = self._desired
         group, is_setup = desired.lives[spec.group_id], needs_setup(node, life)
         tries = life.tries - (is_excused(node, life) and not is_setup)
-        start = _Gang(life.number, tries, life.code, (), None)
+        start = _Gang(life.number, tries, life.next_code, (), None)
         if is_pool(spec):  # Its setup is for the tasks that come next.
             start = replace(start, code=desired.shape.code.get(served_by(spec.group_id), ""))
         if lifecycle_of(node).together and not is_setup:
@@ -415,7 +415,7 @@ class LifeRules:
             self._gangs[group] = _Gang(
                 max(life.number for life in lives.values()),
                 max(life.tries for life in lives.values()) - self._groups.is_excused(group),
-                next((life.code for life in lives.values() if life.code), ""),
+                next((life.next_code for life in lives.values() if life.next_code), ""),
                 tuple(host_of(n.record) for n in nodes.values() if n.record.connection),
                 min(failures, key=lambda failure: failure[1].at, default=None),
             )

@@ -78,6 +78,20 @@ def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder
     return replace(status, nodes=tuple(nodes), differences=(*status.differences, *texts))
 
 
+def old_code_warnings(desired: DesiredShape, folder: RunFolder) -> list[str]:
+    """Describe the edits of code that have not reached all nodes of a run that was taken over."""
+    try:
+        edited = desired.cluster.internals.edits()
+    except ShapeError:  # The folder is gone, so only the snapshots are left.
+        return []
+    how = f"; {hint(folder, 'apply', anywhere=True)} brings the new" if desired.file.file else ""
+    return [
+        edit.words(f"the files that {group} copies were edited")
+        + f", but {listed(edit.nodes) or group} got the old code{how}"
+        for group, edit in edited.items()
+    ]
+
+
 def differences(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:
     """Describe how the shape file on disk differs from what is running."""
     file = settled(desired.file)

@@ -1,5 +1,8 @@
 """Which changes in the folder of `copy` are new code for a run."""
 
+import os
+import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,7 @@ from cluster_reconciler.messages import (
 )
 from tests.kits.file_trees import write
 from tests.kits.ssh.hosts import run
+from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -114,3 +118,72 @@ def test_outputs_that_an_earlier_release_copied_for_a_service_are_no_edit(user, 
 
     latest = code.fingerprint(project, left_out_of(service, shape))
     assert old != latest and snapshots.same_code.is_same(old, latest, str(project))
+
+
+def write_sweep(user, values, version):
+    """Write tasks that note their code's version.  The task b then waits for the file `go`."""
+    Path("cluster.toml").write_text(
+        f'name = "job"\nretry.initial_delay = "20ms"\n[groups.t]\nmatrix.x = {list(values)}\n'
+        'restart = "on-failure"\ncopy = "."\ncommand = "sh train.sh"'
+    )
+    Path("train.sh").write_text(
+        f"echo $x-{version} >> {user.folder}/ran\n"
+        f"while [ $x = b -a ! -e {user.folder}/go ]; do sleep 0.1; done"
+    )
+    (user.folder / "ran").touch()
+
+
+def ran(user):
+    return sorted((user.folder / "ran").read_text().split())
+
+
+@pytest.mark.parametrize("values", ["ac", "c"], ids=["a row is added", "all rows are replaced"])
+def test_apply_starts_a_new_task_once_and_with_the_edited_code(user, project, values):
+    write_sweep(user, "a", "old")
+    user("up -d --keep")
+    user("wait")
+
+    write_sweep(user, values, "new")
+    user("apply --yes")
+    user("wait")
+
+    assert ran(user) == ["a-old", "c-new"]
+    user("down")
+
+
+@pytest.mark.parametrize("is_lost", [False, True], ids=["b goes on", "b starts again"])
+def test_after_a_takeover_with_an_edited_file_tasks_start_with_the_edited_code(
+    user, project, is_lost
+):
+    # given a killed reconciler with a running task
+    write_sweep(user, "b", "old")
+    user("up -d")
+    until(lambda: ran(user), "b runs")
+    user.kill()
+    for pid in user.processes("sh") if is_lost else ():
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+    # when the script is fixed and a row is added
+    write_sweep(user, "bc", "new")
+    user("up -d --keep")
+    (user.folder / "go").touch()
+    user("wait")
+
+    # then only what was running has the old code, and is marked
+    assert ran(user) == ["b-new"] * is_lost + ["b-old", "c-new"]
+    assert [node["has_old_code"] for node in user.json("status")["nodes"]] == [not is_lost, False]
+    user("down")
+
+
+def test_a_takeover_with_the_same_file_says_that_it_keeps_the_old_code(user, project):
+    write_sweep(user, "b", "old")
+    user("up -d")
+    until(lambda: ran(user), "b runs")
+    user.kill()
+
+    write_sweep(user, "b", "new")
+
+    assert "were edited, but t-0 got the old code" in user("up -d")
+    assert ran(user) == ["b-old"]
+    user("down")
