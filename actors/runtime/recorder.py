@@ -113,6 +113,10 @@ class Recorder:
         """Return each task's latest record.  It lags behind the driver unless `flush` is called."""
         return self._jobs.latest.copy()
 
+    def homes(self) -> set[str]:
+        """Return the folders in whose `.results/` the records are written."""
+        return {*self._files.homes.values()} if self._files else set()
+
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
         """Note the changes of these nodes and of the shape.  Call it in the driver's thread."""
         driver, changed = self._driver, []

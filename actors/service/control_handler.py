@@ -32,6 +32,7 @@ from cluster_reconciler.actors.service.phase import Phase, RunPhase
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.service.run_results import RunResults
 from cluster_reconciler.actors.service.status_view import run_status
+from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.executors.text import some
@@ -320,7 +321,7 @@ class ControlHandler:
             handed_over.take(request.secrets)
             return protocol.Done()
         if isinstance(request, protocol.Status):
-            return self._fresh_status(details=request.details)
+            return self._fresh_status(request)
         self._started.wait(START_S)
         is_change = not isinstance(request, hosts.HostRequest | _OfExec)
         if is_change and (self._phase.is_ending or self._run.folder.is_ending()):
@@ -378,11 +379,14 @@ class ControlHandler:
         self._store_status()
         return protocol.Done(lines)
 
-    def _fresh_status(self, *, details: bool) -> RunStatus:
+    def _fresh_status(self, request: protocol.Status) -> RunStatus:
         if (desired := self._desired) is not None:
             desired.cluster.internals.usage.look()
         with suppress(ClusterClosed):
-            status = self._status(details=details)
+            status = self._status(details=request.details)
+            if desired and (request.details or request.verdicts):
+                cluster = desired.cluster
+                status = judged(status, cluster, cluster.internals.recorder.fingerprinter)
             self._journal.flush()
             # The next subcommand may need the names of new nodes.
             if status.converged or status.started:

@@ -1,7 +1,7 @@
 """Starts and shuts down a cluster together with its run folder, state file and control socket."""
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -28,10 +28,12 @@ from cluster_reconciler.actors.service.resume import earlier_run, run_identity
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.service.run_results import RunResults, at_the_end, has_results
 from cluster_reconciler.actors.service.status_view import run_status, view_of_run
+from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, Unattended
+from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
 
@@ -422,6 +424,8 @@ class RunService:
             )
         elif spend is not None and not (spend.machines or spend.unpriced):
             spend = None  # The store was lost, so this is only what the drain itself has cost.
+        with closing(Fingerprinter()) as fingerprinter:  # That of the cluster is closed by now.
+            results = judged(results, cluster, fingerprinter)
         self._keep_results(replace(results, run=replace(results.run, spend=spend)))
         return self.outcome.status
 

@@ -39,6 +39,7 @@ from cluster_reconciler.actors.service.run_service import RunService, RunSetting
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
 from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
 from cluster_reconciler.actors.service.status_view import summary
+from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.capabilities import Capabilities
@@ -489,7 +490,8 @@ class Supervisor:
                 return RunEnd.COMPLETED
         self._limit.lift()
         if is_news:
-            self._listener.kept(self.service.status(desired))
+            fingerprinter = cluster.internals.recorder.fingerprinter
+            self._listener.kept(judged(self.service.status(desired), cluster, fingerprinter))
         return None
 
     def _end_if_late(self) -> RunEnd | None:

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import DownReport, RunEvent, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import with_verdicts_of
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import find_run, is_exactly
@@ -301,7 +302,8 @@ def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
             nodes.append(replace(node, details=old.details, has_old_code=has_old_code))
         else:
             nodes.append(node)
-    return replace(status, nodes=tuple(nodes), differences=detailed.differences)
+    status = replace(status, nodes=tuple(nodes), differences=detailed.differences)
+    return with_verdicts_of(detailed, status)
 
 
 def _shape_of(status: RunStatus) -> object:

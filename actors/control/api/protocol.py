@@ -45,6 +45,8 @@ class Status(_Message, frozen=True):
     """Asks for the run's status.  With `details`, the reconciler also queries the providers."""
 
     details: bool = True
+    verdicts: bool = False
+    """Whether to find out which results are stale, even without `details`."""
 
 
 class Plan(_Message, frozen=True):

@@ -5,7 +5,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import NodeView
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.reports.staleness import reason_text, remarks_on
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.verdicts import Done, Stale, Verdict
@@ -19,6 +19,19 @@ def with_verdict(job: NodeView, verdict: Verdict | None) -> NodeView:
         return job
     stale, remarks = _texts(verdict)
     return replace(job, stale=stale, remarks=remarks)
+
+
+def with_verdicts_of(judged: RunStatus, status: RunStatus) -> RunStatus:
+    """Return `status` with the verdicts that another status has on the same successes."""
+    known = {job.node: job for job in judged.nodes if job.stale is not None}
+
+    def marked(job: NodeView) -> NodeView:
+        other = known.get(job.node)
+        if other is None or _execution(other) != _execution(job):
+            return job
+        return replace(job, stale=other.stale, remarks=other.remarks)
+
+    return replace(status, nodes=tuple(map(marked, status.nodes)))
 
 
 def notes_of(job: NodeView) -> list[str]:
@@ -47,6 +60,10 @@ def _texts(verdict: Done | Stale) -> tuple[tuple[str, ...], tuple[str, ...]]:
     if isinstance(verdict, Done):
         return (), tuple(remarks_on(verdict))
     return tuple(map(reason_text, verdict.reasons)), ()
+
+
+def _execution(job: NodeView) -> object:
+    return job.result, job.attempt, job.restarts, job.origin
 
 
 def _older_parts(job: NodeView) -> Iterator[str]:

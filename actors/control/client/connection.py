@@ -14,6 +14,7 @@ from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.costs import billing_text
 from cluster_reconciler.actors.control.api.jobs import is_of_jobs
 from cluster_reconciler.actors.control.api.reports import RunEvent, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import with_verdicts_of
 from cluster_reconciler.actors.control.client.selection import end_hint, hint, start_hint
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
@@ -79,19 +80,31 @@ class Connection:
             return self.folder
         return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self.folder)
 
-    def status(self, *, details: bool = False) -> RunStatus:
+    def status(self, *, details: bool = False, verdicts: bool = False) -> RunStatus:
         """Ask the reconciler for the run's status.  If the run had jobs and has ended, return its
         stored final status instead.
         """
         if is_archived(self.folder):
             return self.folder.last_status()
         try:
-            return self.ask(protocol.Status(details), RunStatus)
+            return self.ask(protocol.Status(details, verdicts), RunStatus)
         except RequestRefused:
             results = self.readable().results() if self.has_ended() else None
             if results and is_of_jobs(results):
                 return results
             raise
+
+    def with_verdicts(self, status: RunStatus) -> RunStatus:
+        """Ask the reconciler which results in a polled status are stale, and mark them.
+
+        Without an answer, the jobs stay unjudged.
+        """
+        if not (status.run.succeeded and status.run.pid) or status.run.state == "ended":
+            return status
+        try:
+            return with_verdicts_of(self.status(verdicts=True), status)
+        except ControlError:
+            return status
 
     def report_events(self, news: Cursor[RunEvent]) -> list[RunEvent]:
         """Read the new events, pass each to the progress callback, and return them.

@@ -156,7 +156,7 @@ class Run:
             [option] if isinstance(option, str) else list(option or ())
             for option in (sort, columns, mean_over)
         )
-        status = self.status(details=False)
+        status = self._run.with_verdicts(self.status(details=False))
         groups = [group.group for group in status.groups]
         for name in names:
             if not (name in groups or _named(status, [name])):
@@ -557,7 +557,8 @@ class Run:
         if `timeout` is None.
         """
         MIRROR_LOCKS.close()
-        return waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
+        status = waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
+        return self._run.with_verdicts(status)
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
         """End all nodes and the run, and wait until that is done.

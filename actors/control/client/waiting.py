@@ -58,7 +58,7 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
         if status := _wait_for_jobs(run, news, left):
             if status.run.state == "ended":
                 RunFolder(Path(status.run.folder)).mark_reported()
-            return successful(status)
+            return successful(run.with_verdicts(status))
         status = wait_after(run, news, left)
         if not status.run.jobs:
             return status

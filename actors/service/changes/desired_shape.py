@@ -18,6 +18,7 @@ from cluster_reconciler.actors.service.changes.provisioning_errors import Provis
 from cluster_reconciler.actors.service.costs.quotes import quote_change, refuse_unlimited
 from cluster_reconciler.actors.service.phase import RunPhase
 from cluster_reconciler.actors.service.run_results import has_jobs
+from cluster_reconciler.actors.service.verdicts import stale_steps
 from cluster_reconciler.actors.shapes.comparison import (
     change_words,
     node_lines,
@@ -384,6 +385,9 @@ class DesiredShape:
         if steps := self._overtaken(shape):
             later = counted(len(steps), "later job")
             lines.append(f"! {later} would run again after the changed ones: {_first(steps)}")
+        if repeated and (stale := stale_steps(self.cluster, shape, {*repeated, *steps})):
+            later = counted(len(stale), "later job")
+            lines.append(f"! {later} would not run again, and may be stale: {_first(stale)}")
         if self.ends_with_jobs and has_jobs(shape) and not has_jobs(self.cluster.shape):
             lines.append("! the run ends with its services when these jobs have, unless --keep")
         return lines

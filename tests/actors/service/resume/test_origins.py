@@ -267,15 +267,15 @@ def older(user):
 
 def test_status_says_which_jobs_succeeded_before_their_code_or_command_was_edited(user):
     write_sweep(1, "true")
-    assert "older" not in user("up")
+    assert "stale (" not in user("up")
 
     write_sweep(2, "true # edited")
-    assert "1 succeeded with older code: t-0" in user("up --failed")
+    assert "1 stale (task has changed): t-0" in user("up --failed")
 
     write_sweep(3, "true # edited", value=2)
     for said in user("up --failed"), user("status"):
-        assert "1 succeeded with older code: t-0\n" in said
-        assert "2 succeeded with an older command or env: t-0" in said
+        assert "1 stale (task has changed): t-0\n" in said
+        assert "2 stale (the command or env has changed): t-0" in said
     assert older(user) == [(True, True), (False, True), (False, False)]
 
 
@@ -289,7 +289,7 @@ def test_restarting_one_job_with_edited_code_marks_the_other_succeeded_jobs_as_r
     write_sweep(2, "true # edited")
     user("restart t-1")
 
-    assert "1 succeeded with older code: t-0" in user("wait")
+    assert "1 stale (task has changed): t-0" in user("wait")
     assert older(user) == [(True, False), (False, False)]
 
 

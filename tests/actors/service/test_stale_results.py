@@ -1,0 +1,83 @@
+"""A run says which of its results are stale, and why."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.process
+
+STEPS = """
+[groups.prep]
+command = "{prep}"
+restart = "never"
+outputs = ["data"]
+
+[groups.train]
+command = "cp outputs/prep-0/data model"
+restart = "never"
+after = ["prep"]
+outputs = ["model"]
+"""
+SWEEP = """
+[groups.t]
+command = "sh train"
+restart = "never"
+copy = "code"
+inputs.data = "data"
+summary = "m.json"
+matrix = {{ seed = {seeds} }}
+"""
+
+
+def write(name, text):
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_text(text)
+
+
+def write_sweep(*seeds):
+    write("code/train", "cp data/rows m.json")
+    write("cluster.toml", SWEEP.format(seeds=[*seeds]))
+
+
+def stale(user):
+    return {node["node"]: node["stale"] for node in json.loads(user("status --json"))["nodes"]}
+
+
+def test_a_step_is_stale_while_the_step_before_it_has_other_results(user):
+    # given two finished steps
+    write("cluster.toml", STEPS.format(prep="echo 1 > data"))
+    user("up -d --keep")
+    assert "stale (" not in user("wait")
+
+    # when the first runs again and gives other data, then the second is stale
+    write("cluster.toml", STEPS.format(prep="echo 2 > data"))
+    assert "1 later job would not run again, and may be stale: train-0" in user("apply --yes")
+    assert "1 stale (after prep, which has newer results): train-0" in user("wait")
+
+    # when it gives the old data again, then nothing is stale
+    write("cluster.toml", STEPS.format(prep="echo 1 | cat > data"))
+    user("apply --yes")
+    user("wait")
+    assert stale(user) == {"prep-0": [], "train-0": []}
+
+    # when its outputs are removed, then only the first step is stale
+    shutil.rmtree("outputs/prep-0")
+    assert stale(user) == {"prep-0": ["its outputs are gone"], "train-0": []}
+
+
+def test_a_table_of_two_data_sets_marks_the_old_row_and_the_mixed_mean(user):
+    write_sweep(1)
+    write("data/rows", '{"loss": 1}')
+    user("up -d --keep")
+    user("wait")
+
+    write_sweep(1, 2)
+    write("data/rows", '{"loss": 3}')
+
+    assert "1 stale (data/rows has changed): t-0" in user("apply --yes")
+    user("wait")
+    rows = json.loads(user("results --json"))["rows"]
+    assert [row["note"] for row in rows] == ["stale: data/rows has changed", None]
+    assert "mixed mean of 1 stale and 1 current" in user("results --mean-over seed")
