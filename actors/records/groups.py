@@ -48,7 +48,8 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         copy=group.copy,
         left_out=group.left_out,
         left_out_paths=group.left_out_paths,
-        has_workdir=bool(group.workdir),
+        # A group that was taken in has no digest, and its code is as unknown as a `workdir`.
+        has_workdir=bool(group.workdir) or not group.command,
         env_file=group.env_file,
         env_names=group.env_names,
         inputs=group.inputs,

@@ -1,0 +1,201 @@
+"""Gives records to the ended runs in the archive that lack them.
+
+Those are the runs of version 0.4.0 and before, and runs whose records could not be written.  All
+ids follow from the archived run, so it does no harm if two processes take in the same run.
+"""
+
+import os
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cache
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
+from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
+from cluster_reconciler.actors.control.run_dir.moved_outputs import (
+    current_outputs_folder,
+    original_outputs_folder,
+)
+from cluster_reconciler.actors.records.details import with_folder, with_origin
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, is_inside, start_name
+from cluster_reconciler.actors.records.homes import relative
+from cluster_reconciler.actors.records.start_files import StartFiles
+from cluster_reconciler.actors.records.writer import noted_start
+from cluster_reconciler.actors.reports.versions import command_digest
+from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.text import printable
+from cluster_reconciler.messages import BootSpec, Lifecycle
+from cluster_reconciler.messages.lifecycle import filled_path
+from cluster_reconciler.messages.matrix import Row
+from cluster_reconciler.messages.records import JobRecord, MadeFrom, Outcome, earlier_step, task_key
+
+_OUTCOMES: dict[str, Outcome] = {"succeeded": "succeeded", "failed": "failed", "skipped": "skipped"}
+
+
+def take_in(project: str = "") -> list[str]:
+    """Write the missing records of the ended runs in or below this folder, or of all ended runs.
+
+    Return a message for each run whose records cannot be written.  The next call tries again.
+    """
+    faults = []
+    inside = os.path.join(os.path.realpath(project or "/"), "")
+    for folder in reversed(ended_runs()):
+        if (run := folder.record()) is None:
+            continue
+        own = run.directory if run.is_command else os.path.dirname(run.file)
+        if not (os.path.isdir(own) and f"{os.path.realpath(own)}/".startswith(inside)):
+            continue
+        noted = noted_start(folder.store)
+        status = None if noted and noted.ended_at else folder.results(finds_outputs=False)
+        if status and jobs_of(status):
+            try:
+                _write(folder, noted or _start_of(folder, run, status, own), status)
+            except OSError as error:
+                text = f"the results of run {status.run.name} cannot be recorded: {error}"
+                faults.append(printable(f"{text}; check that folder and its disk"))
+    return faults
+
+
+def _write(folder: RunFolder, start: StartRecord, status: RunStatus) -> None:
+    start = replace(start, ended_at=datetime.fromtimestamp(ended_at(folder), UTC))
+    if spend := status.run.spend:
+        start = replace(
+            start, spent=spend.total, budget_total=spend.budget_total, is_spent=spend.is_spent
+        )
+    files = StartFiles(folder.store, start)
+    latest = {job.task: job for job in files.load()[0]}
+    groups, listed = {group.group: group for group in status.groups}, cache(origins.names_in)
+    new = []
+    for view in (*jobs_of(status), *status.removed):
+        if view.group not in groups or (view.attempt is None and not view.result):
+            continue
+        job = _job_of(view, groups[view.group], start, listed)
+        if (known := latest.get(job.task)) and known.attempt == job.attempt:
+            if known.outcome != "started":
+                continue
+            job = replace(job, id=known.id, made_from=known.made_from)
+        latest[job.task] = job
+        new.append((job, os.path.dirname(original_outputs_folder(view)) if job.outputs else ""))
+    # The archive does not say which groups a job came after, so all others are described.
+    steps = {
+        group.name: earlier_step((task_key(group.name, *t) for t in group.tasks.items()), latest)
+        for group in start.groups
+    }
+    for job, home in new:
+        others = {name: step for name, step in steps.items() if name != job.group}
+        after = others if job.made_from.after is None else job.made_from.after
+        files.add(replace(job, made_from=replace(job.made_from, after=after)), home)
+    files.write(syncs=True)
+    with suppress(OSError):  # The archive still has the logs.
+        files.keep_logs()
+
+
+def _start_of(folder: RunFolder, run: RunRecord, status: RunStatus, project: str) -> StartRecord:
+    jobs = jobs_of(status)
+    groups = (
+        GroupRecord(
+            name=group.group,
+            provider=group.provider,
+            tasks={job.node: job.values for job in jobs if job.group == group.group},
+            rows=_rows_of([job for job in (*jobs, *status.removed) if job.group == group.group]),
+            together=group.together,
+            outputs=group.outputs,
+            outputs_to=relative(group.outputs_to or "", project),
+            summary=group.summary or "",
+            workdir=relative(group.workdir or "", project),
+        )
+        for group in status.groups
+        if any(job.group == group.group for job in jobs)
+    )
+    return StartRecord(
+        id=start_name(run.started_at, _digest(folder.path.name)[:8]),
+        run=run.name or str(run.run_id),
+        run_id=run.run_id,
+        is_named=bool(run.name),
+        project=project,
+        file="" if run.is_command else os.path.basename(run.file),
+        began_at=run.started_at,
+        is_continuation=folder.is_continuation(),
+        groups=tuple(groups),
+    )
+
+
+def _rows_of(jobs: list[NodeView]) -> tuple[Row, ...]:
+    """Return each task's values at the number of its node, and an empty row for a free number."""
+    rows = {int(job.node.rpartition("-")[2]): job.values for job in jobs if job.values}
+    return tuple(rows.get(number, {}) for number in range(max(rows, default=-1) + 1))
+
+
+def _job_of(
+    view: NodeView, group: GroupView, start: StartRecord, listed: origins.Listing
+) -> JobRecord:
+    outcome = _OUTCOMES.get(view.state, "stopped")
+    # A success that `up --failed` has kept gets the same id in each run that has it.
+    owner = (start.run_id, view.origin, view.duration) if outcome == "succeeded" else start.id
+    checkpoint = relative(view.checkpoint or "", group.outputs_to or "")
+    outputs = "" if view.outputs == view.checkpoint else original_outputs_folder(view)
+    job = JobRecord(
+        id=_digest((owner, view.node, view.attempt)),
+        run=start.run,
+        start=start.id,
+        group=view.group,
+        node=view.node,
+        values=view.values,
+        attempt=view.attempt or 0,
+        outcome=outcome,
+        cause=view.error or "",
+        exit_code=view.exit_code,
+        began_at=view.started_at,
+        duration=view.duration,
+        cost=view.cost,
+        outputs=os.path.basename(outputs),
+        missing_outputs=view.missing_outputs,
+        fetch=view.origin or "",
+        checkpoint=checkpoint if is_inside(checkpoint) else "",
+        checkpoint_at=view.checkpoint_at,
+        is_torn=view.is_torn,
+        provider=view.provider,
+        made_from=MadeFrom(code=view.code, command=view.command_digest),
+    )
+    folder = current_outputs_folder(view, listed) if outputs else None
+    if origin := origins.read(folder or view.checkpoint or ""):
+        job = replace(with_origin(job, origin, start.project), made_from=_made_from(view, origin))
+    summary = "" if outcome == "skipped" else filled_path(group.summary or "", view.values)
+    return with_folder(job, folder, summary, in_workdir=bool(group.workdir))
+
+
+def _made_from(view: NodeView, origin: origins.Origin) -> MadeFrom:
+    """Return the fingerprints that follow from a job's status and origin.
+
+    The status's digest of the command includes the paths of inputs and `.env` files, and a record's
+    does not.  It can be converted if the origin spells out the command, with nothing masked.
+    """
+
+    def digest(env_file: tuple[str, ...], inputs: dict[str, str]) -> str:
+        boot = BootSpec(
+            start_swactor_command=origin.command,
+            args=origin.args,
+            env=origin.env,
+            env_file=env_file,
+            lifecycle=Lifecycle(setup=origin.setup, inputs=inputs),
+        )
+        return command_digest(boot, origin.image)
+
+    command = view.command_digest
+    if origin.env_file or origin.inputs:
+        is_complete = digest(origin.env_file, origin.inputs) == command
+        command = digest((), dict.fromkeys(origin.inputs, "")) if is_complete else None
+    return MadeFrom(
+        code=view.code or origin.code or (None if origin.source else ""),
+        command=command,
+        env_file=None if origin.env_file else "",
+        inputs=dict.fromkeys(origin.inputs),
+    )
+
+
+def _digest(value: object) -> str:
+    return sha256(ascii(value).encode()).hexdigest()[:16]
