@@ -386,6 +386,7 @@ def _download_outputs(
     Once all outputs of an ended run have arrived, its local record is marked as finished.
     """
     from cluster_reconciler.actors.cli.controller.outputs import download_outputs, is_over
+    from cluster_reconciler.actors.cli.controller.records import download_records
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.cli.running.command import print_fetched
 
@@ -397,8 +398,11 @@ def _download_outputs(
         with logging_to(output):
             brought = download_outputs(link, run, inform, again=is_asked)
         folders += (folder for folder, error in brought.items() if not error)
-        run.close_if(partial(is_over, link))
-        if failures := dict.fromkeys(filter(None, brought.values())):
+        had_ended = is_over(link, run)  # Only then are the following records complete.
+        faults = [download_records(link, home) for home in run.outputs]
+        if had_ended and not any(faults):
+            run.close_if(partial(is_over, link))
+        if failures := dict.fromkeys(filter(None, (*brought.values(), *faults))):
             again = shlex.join(["fetch", "-r", run.name])
             errors += [*failures, f"the outputs are kept on {run.host}; `{again}` goes on"]
     if is_asked:

@@ -85,6 +85,12 @@ class _Host:
                 from cluster_reconciler.actors.cli.controller.outputs import send_folder
 
                 send_folder(self.mirror.of(folder), stream)
+            case requests.SendRecords(home, sizes):
+                from cluster_reconciler.actors.cli.controller.records import send_records
+                from cluster_reconciler.actors.control.run_dir.intake import take_in
+
+                take_in(self.mirror.root)
+                send_records(self.mirror.of(home), sizes, stream)
             case requests.Ask():
                 self._ask(request, stream)
             case requests.Serve(run):

@@ -48,6 +48,7 @@ from cluster_reconciler.messages.lifecycle import CHECKPOINTS
 AT_ONCE = 8
 _HOLDERS = {origins.EARLIER, INCOMPLETE, "rescued"}
 _CHECKPOINT = re.compile(rf"/{CHECKPOINTS}/[^/]+-\d+/\d{{8}}[^/]*$")
+_RECORD = re.compile(rf"/{re.escape(origins.RESULTS)}/(logs/)?\d{{8}}T\d{{6}}Z-")
 
 
 def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
@@ -106,6 +107,9 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
         is_result = origins.read(path) or (_CHECKPOINT.search(path) and os.path.isdir(path))
         return path != "/" and bool(is_result or is_in_result(os.path.dirname(path)))
 
+    def is_spared(path: str) -> bool:
+        return is_in_result(path) or bool(_RECORD.search(path))
+
     for entry in tree.entries if is_data else ():
         full = f"{work}/{entry.path}"
         if entry.size and is_in_result(full):
@@ -115,8 +119,8 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
             if not (about and is_same and abs(about.st_mtime - entry.mtime) <= 2):
                 advice = "`fetch` brings that home; to use yours, copy it to another folder"
                 raise OSError(f"{entry.path} is part of a result that differs there ({advice})")
-    tree.entries[:] = [entry for entry in tree.entries if not is_in_result(f"{work}/{entry.path}")]
-    kept = (path for path in brought(records, CODE) if not is_in_result(f"{work}/{path}"))
+    tree.entries[:] = [entry for entry in tree.entries if not is_spared(f"{work}/{entry.path}")]
+    kept = (path for path in brought(records, CODE) if not is_spared(f"{work}/{path}"))
     write_atomically(f"{records}/{CODE}.list", os.fsencode("".join(f"{path}\0" for path in kept)))
 
 

@@ -125,6 +125,13 @@ class Send(_Request, frozen=True):
     folder: str
 
 
+class SendRecords(_Request, frozen=True):
+    """Asks the controller for the files in `home/.results/` that are longer than in `sizes`."""
+
+    home: str
+    sizes: dict[str, int]
+
+
 class Ask(_Request, frozen=True):
     """Passes an encoded control-protocol request to a run's reconciler.
 
@@ -145,7 +152,9 @@ class Visit(_Request, frozen=True):
     """Asks the controller to connect this stream to the dashboard's port."""
 
 
-Request = Begin | Secrets | Hold | Mirror | Verb | Runs | Look | Send | Ask | Serve | Visit
+Request = (
+    Begin | Secrets | Hold | Mirror | Verb | Runs | Look | Send | SendRecords | Ask | Serve | Visit
+)
 
 
 class Result(Struct, frozen=True):

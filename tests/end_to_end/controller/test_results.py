@@ -6,9 +6,12 @@ import os
 import shutil
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.control.run_dir.journal import OutputReader
+from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.executors.node.machine import descendants
 from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.fake_ec2 import REGION, SECRET
@@ -44,6 +47,23 @@ def edit(laptop, old, new):
 
 def await_end(laptop):
     until(lambda: not any(laptop.there.glob("runs/*")))
+
+
+def test_records_and_logs_come_home_and_a_later_run_adds_to_them(laptop, go):
+    go.touch()
+    edit(laptop, "cp input", "cat input; cp input")
+    laptop("up")
+    laptop.write("input", "second")
+
+    laptop("up")
+
+    records = read([f"{laptop.project}/outputs"])
+    assert records.faults == [] and all(start.record.ended_at for start in records.starts)
+    assert {start.file for start in records.starts} == {f"{laptop.project}/cluster.toml"}
+    jobs = [job for start in records.starts for job in start.jobs.values()]
+    for job, text in zip(jobs, ("one", "second"), strict=True):
+        assert Path(records.outputs_of(job), "result").read_text() == text
+        assert [line.text for line in OutputReader(records.logs_of(job)).read(job.node)] == [text]
 
 
 def test_uploading_the_project_for_another_run_does_not_overwrite_unfetched_outputs_on_the_controller(
