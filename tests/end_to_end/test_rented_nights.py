@@ -416,7 +416,8 @@ PATIENT_FETCH = f"{LARGE_OUTPUTS}fetch_timeout = '24h'"
 
 def arrived(cloud):
     """The bytes in the folder of outputs, also of a fetch under way."""
-    files = (cloud.project.folder / "outputs").rglob("*")
+    paths = (cloud.project.folder / "outputs").rglob("*")
+    files = (path for path in paths if ".results" not in path.parts)
     return sum(one.stat().st_blocks * 512 for one in files if one.is_file())
 
 

@@ -188,7 +188,7 @@ def test_without_the_state_file_no_task_runs_twice(project):
 
     assert (code, "| worker-0" in said) == (0, False), said
     assert models(project) == ["worker-0\n", "worker-1\n", "worker-2\n"]
-    assert len([*project.folder.glob("outputs/*/")]) == 3
+    assert len([*project.folder.glob("outputs/[!.]*/")]) == 3
     assert (project.fake.existing(), notes(project)) == ([], [])
 
 

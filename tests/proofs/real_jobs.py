@@ -300,7 +300,8 @@ class Sweep:
         done, outputs = self.lines("done"), self.project.folder / "outputs"
         times = Counter(node for node, _ in done)
         expected = {outputs / node / "result": f"{node} {name}\n" for node, name in done}
-        found = {path: path.read_text() for path in outputs.rglob("*") if path.is_file()}
+        paths = (path for path in outputs.rglob("*") if ".results" not in path.parts)
+        found = {path: path.read_text() for path in paths if path.is_file()}
         faults = {
             "never done": [node for node in self.tasks if not times[node]],
             "done more than once": [node for node in self.tasks if times[node] > 1],

@@ -247,6 +247,7 @@ def test_a_machine_with_unfetchable_outputs_is_kept_until_down_command_gets_the_
         "up", f"--drain-timeout={NEVER_S}", program=(sys.executable, *paused_drain)
     ) as first:
         user.commands(1)
+        Path("outputs").rename("moved")
         Path("outputs").write_text("a file is in the way")
         first.send_signal(signal.SIGINT)
         try:

@@ -191,7 +191,8 @@ def test_origin_command_shows_what_produced_an_outputs_folder_even_after_the_run
     assert (found["command"], found["args"]) == ("exec sh", ["train", "--password", "***"])
     assert (found["commit"], len(found["code"])) == ({"id": head, "is_dirty": True}, 16)
     assert f"{head}, with uncommitted changes" in user("origin outputs/job-0/")
-    assert (os.listdir("outputs"), os.listdir("outputs/job-0")) == (["job-0"], ["ckpt"])
+    assert sorted(os.listdir("outputs")) == [".results", "job-0"]
+    assert os.listdir("outputs/job-0") == ["ckpt"]
     assert "has no record" in user("origin code", code=2)
 
 
