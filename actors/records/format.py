@@ -130,7 +130,7 @@ def decoded(content: bytes) -> StartRecord | JobRecord:
 
 def _checked_job(job: JobRecord) -> JobRecord:
     _check_times(job.began_at, job.ended_at, job.fetched_at, job.checkpoint_at)
-    if not (is_inside(job.outputs) and is_inside(job.checkpoint)):
+    if not (is_inside(job.outputs) and is_inside(job.checkpoint) and is_inside(job.patch)):
         raise BadLine
     if (job.start and not _ID.fullmatch(job.start)) or "\0" in job.node:
         raise BadLine

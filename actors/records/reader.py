@@ -1,7 +1,7 @@
 """Reads the records in some homes, and finds the folders and logs that belong to them.
 
-The files may be damaged or come from a colleague.  A bad line costs only itself, and no path that
-is returned for a job leads out of its home.
+The files may be damaged or come from a colleague.  A bad line costs only itself, and a record
+cannot claim files outside its home.
 """
 
 import os
@@ -135,15 +135,18 @@ class Records:
         folder = f"{self.home_of(job)}/{job.outputs}"
         versions = self._versions(self.home_of(job), folder)
         for candidate, fetches in versions.items():
-            if job.fetch in fetches:
+            if fetches and job.fetch in fetches:
                 return candidate
-        # The user may have added files to the folder of the latest fetch.
-        is_in_place = versions.get(folder) == () and self._last_fetched.get(folder) == job.id
-        if job.files and not (is_in_place and len(versions) == 1):
-            for candidate in versions:
-                if self._digest(candidate) == job.files:
-                    return candidate
-        return folder if is_in_place else None
+        fetched = self._fetched_to.get(folder, [job])
+        is_latest = versions.get(folder) == () and fetched[-1].id == job.id
+        if is_latest and (not job.files or all(other.files == job.files for other in fetched)):
+            return folder
+        for candidate in versions if job.files else ():
+            if self._digest(candidate) == job.files:
+                return candidate
+        # The user may have added files to the latest folder, or put an older one in its place.
+        is_edited = is_latest and all(other.files != self._digest(folder) for other in fetched)
+        return folder if is_edited else None
 
     def checkpoint_of(self, job: JobRecord) -> str | None:
         """Return the folder with the job's last copy of checkpoints, or None if there is none."""
@@ -173,18 +176,24 @@ class Records:
         return sorted(jobs, key=lambda job: job.fetched_at or _NEVER)
 
     @cached_property
-    def _last_fetched(self) -> dict[str, str]:
-        """Return the id of the record that was last fetched to each folder."""
-        return {f"{self.home_of(job)}/{job.outputs}": job.id for job in self._by_fetch}
+    def _fetched_to(self) -> dict[str, list[JobRecord]]:
+        """Return the records whose outputs were fetched to each folder, the latest last."""
+        fetched: dict[str, list[JobRecord]] = {}
+        for job in self._by_fetch:
+            fetched.setdefault(f"{self.home_of(job)}/{job.outputs}", []).append(job)
+        return fetched
 
-    def _read_versions(self, home: str, folder: str) -> dict[str, tuple[str, ...]]:
-        """Return the folder and its versions in `earlier/`, each with the ids in its label."""
-        versions = {}
+    def _read_versions(self, home: str, folder: str) -> dict[str, tuple[str, ...] | None]:
+        """Return the folder and its versions in `earlier/`, each with the ids in its label.
+
+        An unlabelled link that leads out of the home has None: only its content can vouch for it.
+        """
+        versions: dict[str, tuple[str, ...] | None] = {}
         for candidate in origins.versions_of(folder, self._listed):
             if origin := origins.read(candidate):
                 versions[candidate] = origin.ids
-            elif self._is_folder_in(home, candidate):
-                versions[candidate] = ()
+            elif os.path.isdir(candidate):
+                versions[candidate] = () if self._is_folder_in(home, candidate) else None
         return versions
 
     def _is_folder_in(self, home: str, folder: str) -> bool:

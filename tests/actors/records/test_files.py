@@ -1,0 +1,204 @@
+"""Files of records: what is written is read back, and damage costs only the damaged lines."""
+
+import errno
+import json
+import os
+import random
+import shutil
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records import contents
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encoded
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.writer import RecordFile
+from cluster_reconciler.messages.records import JobRecord
+from tests.kits.seeds import SEED
+
+NOW = datetime(2026, 3, 2, tzinfo=UTC)
+START = StartRecord(id="s", run="r", project="..", began_at=NOW, groups=(GroupRecord(name="t"),))
+
+
+def job(number, **more):
+    node = f"t-{number}"
+    record = JobRecord(id=node, run="r", start="s", group="t", node=node, outcome="succeeded")
+    return replace(record, **{"outputs": node, "began_at": NOW, "fetched_at": NOW} | more)
+
+
+@pytest.fixture
+def home(tmp_path):
+    (tmp_path / "outputs/.results").mkdir(parents=True)
+    return tmp_path / "outputs"
+
+
+def stored(home, *lines):
+    content = b"".join(line if isinstance(line, bytes) else encoded(line) for line in lines)
+    (home / ".results/s.jsonl").write_bytes(content)
+    return read([str(home)])
+
+
+def jobs_in(records):
+    return [record for start in records.starts for record in start.jobs.values()]
+
+
+def append(file, *records):
+    for record in records:
+        file.add(record)
+    file.sync()
+
+
+def test_a_later_line_supersedes_an_earlier_one(home):
+    ended = replace(START, ended_at=NOW)
+
+    records = stored(home, START, job(0, outcome="started"), job(1), job(0), ended)
+
+    assert (jobs_in(records), records.faults) == ([job(1), job(0)], [])
+    assert (records.starts[0].record, records.starts[0].project) == (ended, str(home.parent))
+
+
+def test_numbers_and_paths_that_json_cannot_express_are_written(home):
+    numbers = {"a": float("nan"), "b": float("-inf"), "c": None, "d": "nan", "e": 10**20 - 1}
+
+    [found] = jobs_in(stored(home, job(0, numbers=numbers, source="\udcff")))
+
+    assert repr(found.numbers) == repr(numbers)
+
+
+BAD_LINES = {
+    "torn": (encoded(job(9))[:70], "torn or edited"),
+    "edited": (encoded(job(9)).replace(b"succeeded", b"failed"), "torn or edited"),
+    "newer": (b'{"version":2,"checksum":"other"}\n', "newer release"),
+    "nested": (b'{"job":' + b"[" * 100_000 + b"\n", "torn or edited"),
+    "outputs above": (job(9, outputs="../x"), "torn or edited"),
+    "absolute checkpoint": (job(9, checkpoint="/x"), "torn or edited"),
+    "logs above": (job(9, start="../x"), "torn or edited"),
+}
+
+
+@pytest.mark.parametrize(("line", "cause"), BAD_LINES.values(), ids=BAD_LINES)
+def test_a_bad_line_is_named_and_the_rest_is_used(home, line, cause):
+    records = stored(home, START, job(0), line, job(1))
+
+    [fault] = records.faults
+    assert f"{home}/.results/s.jsonl" in fault and f"{cause} at line 3" in fault
+    assert jobs_in(records) == [job(0), job(1)]
+
+
+@pytest.mark.parametrize("make", [os.mkfifo, os.mkdir])
+def test_what_is_no_file_is_named_and_the_other_files_are_used(home, make):
+    make(home / ".results/a.jsonl")
+
+    records = stored(home, START, job(0))
+
+    assert "a.jsonl cannot be read" in records.faults[0] and jobs_in(records) == [job(0)]
+
+
+def test_random_damage_costs_only_the_lines_that_it_hits_and_invents_nothing(home):
+    chance, jobs = random.Random(SEED), [job(n, numbers={"loss": n / 7}) for n in range(6)]
+    for _ in range(500):
+        lines = [*map(encoded, (START, *jobs))]
+        hit = chance.sample(range(len(lines)), chance.randint(1, 3))
+        for index in hit:
+            line, at = lines[index], chance.randrange(1, len(lines[index]))
+            noise = chance.choice([b"", b"\n", b"7", bytes(40), chance.randbytes(3)])
+            lines[index] = line[:at] + noise + line[at + chance.choice([0, 1, 30, 9999]) :]
+
+        records = stored(home, *lines)
+
+        found = jobs_in(records)
+        assert all(record in jobs for record in found), lines
+        assert all(record in found for n, record in enumerate(jobs, 1) if n not in hit), lines
+        assert found == jobs or records.faults, lines
+
+
+def test_random_values_with_a_right_checksum_raise_nothing_and_name_no_path_outside(home):
+    chance = random.Random(SEED)
+    (home / "t-0").mkdir()
+    (home / "link").symlink_to(home.parent)
+    texts = "", ".", "..", "/", "link", "link/outputs/..", "a\0", "\ud800", "x" * 5000, "t-0"
+    times = "0001-01-01T00:00:00+23:00", "2026-01-01T00:00:00"
+    values = *texts, *times, None, True, -1, 10**30, 1e308, [], [[]], {}, {"a": "b"}
+    for _ in range(1000):
+        kind, record = chance.choice([("start", START), ("job", job(0)), ("job", job(0))])
+        fields = json.loads(encoded(record))[kind]
+        fields[chance.choice(record.__struct_fields__)] = chance.choice(values)
+        body = json.dumps(fields)
+        line = f'{{"version":1,"checksum":{crc32(body.encode())},"{kind}":{body}}}\n'
+
+        records = stored(home, line.encode(), job(1))
+
+        assert job(1) in records.starts[0].latest().values(), line
+        records.job_in(str(home / "t-0"))
+        for found in jobs_in(records):
+            paths = records.outputs_of(found), records.checkpoint_of(found), records.logs_of(found)
+            assert all(home in Path(path).resolve().parents for path in paths if path), line
+
+
+def fetched(home, folder, text, day):
+    (home / folder).mkdir(parents=True)
+    (home / folder / "model").write_text(text)
+    files = contents.digest_of(str(home / folder))
+    return job(0, id=text, fetch=text, files=files, fetched_at=NOW + timedelta(day))
+
+
+@pytest.mark.parametrize("bytes_max", [0, contents.BYTES_MAX])
+def test_folders_without_labels_are_told_apart_by_their_content(home, monkeypatch, bytes_max):
+    monkeypatch.setattr(contents, "BYTES_MAX", bytes_max)
+    folders = "earlier/t-0-1", "earlier/t-0-2", "earlier/t-0-3", "t-0"
+    jobs = [fetched(home, folder, str(day), day) for day, folder in enumerate(folders)]
+    shutil.rmtree(home / folders[0])
+    (home / "t-0/plot.png").touch()
+
+    records = stored(home, START, *jobs)
+
+    assert [*map(records.outputs_of, jobs)] == [None, *(f"{home}/{name}" for name in folders[1:])]
+    assert [records.job_in(f"{home}/{name}") for name in folders[1:]] == jobs[1:]
+
+
+def test_an_older_result_that_was_moved_back_is_not_taken_for_the_latest(home):
+    old, new = fetched(home, "t-0", "old", 0), fetched(home, "gone", "new", 1)
+
+    records = stored(home, START, old, new)
+
+    assert [records.outputs_of(old), records.outputs_of(new)] == [f"{home}/t-0", None]
+
+
+def test_a_link_out_of_the_outputs_counts_only_if_it_leads_to_the_recorded_files(home):
+    moved = fetched(home.parent, "scratch", "model", 0)
+    (home / "t-0").symlink_to("../scratch")
+    other = replace(moved, files="other")
+
+    assert stored(home, moved).outputs_of(moved) == f"{home}/t-0"
+    assert stored(home, other).outputs_of(other) is None
+
+
+def test_records_that_were_removed_during_the_run_are_written_again(home):
+    file = RecordFile(str(home), "s")
+    append(file, job(0))
+    shutil.rmtree(home)
+
+    append(file, job(1))
+
+    assert jobs_in(read([str(home)])) == [job(0), job(1)]
+
+
+def test_a_full_disk_leaves_no_torn_line_and_the_record_is_written_later(home, monkeypatch):
+    file, write = RecordFile(str(home), "s"), os.write
+    append(file, job(0))
+
+    def write_a_part(descriptor, data):
+        write(descriptor, data[:10])
+        raise OSError(errno.ENOSPC, "full")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", write_a_part)
+        with pytest.raises(OSError):
+            append(file, job(1))
+    file.sync()
+
+    records = read([str(home)])
+    assert (jobs_in(records), records.faults) == ([job(0), job(1)], [])

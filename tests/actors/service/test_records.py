@@ -1,0 +1,132 @@
+"""A run leaves a lasting record of each job, however it ends."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs
+from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.journal import OutputReader
+from cluster_reconciler.actors.records.homes import state_home
+from cluster_reconciler.actors.records.reader import read
+from tests.kits.control.jobs import write_jobs
+from tests.kits.waiting import until
+
+pytestmark = pytest.mark.process
+
+SCORES = """echo hello; echo '{{"loss": 0.5}}' > s.json"""
+OUT = 'restart = "never"\noutputs = ["out"]'
+KEYS = 'restart = "never"\nsummary = "s.json"\n'
+
+
+def jobs_in(home="outputs"):
+    return [job for start in read([home]).starts for job in start.jobs.values()]
+
+
+def outcomes():
+    return [job.outcome for job in jobs_in()]
+
+
+def test_a_copy_of_the_outputs_has_numbers_and_logs_but_no_secret(user, monkeypatch):
+    monkeypatch.setenv("KEY", "s3cret-value")
+    command = """echo $KEY; printf '{{"loss": 0.5, "key": "%s"}}' $KEY > s.json"""
+    write_jobs(user, command, KEYS + 'env.KEY = "env:KEY"')
+    user("up")
+
+    subprocess.run(["cp", "-r", "outputs", "copy"], check=True)
+
+    records, [job] = read(["copy"]), jobs_in("copy")
+    assert (job.outcome, job.exit_code, job.numbers["loss"]) == ("succeeded", 0, 0.5)
+    assert records.outputs_of(job) == f"{user.folder}/copy/task-0"
+    assert OutputReader(records.logs_of(job)).read("task-0")
+    files = [path for path in Path("copy/.results").rglob("*") if path.is_file()]
+    assert not any(b"s3cret" in path.read_bytes() for path in files)
+
+
+def test_a_rerun_with_identical_files_has_a_new_record_and_the_same_result(user):
+    write_jobs(user, SCORES, KEYS)
+
+    user("up")
+    user("up")
+
+    first, second = jobs_in()
+    assert first.id != second.id and first.result_id == second.result_id != ""
+
+
+def test_retries_share_one_record_which_is_in_the_state_directory_without_outputs(user):
+    write_jobs(user, "exit 3", 'restart = "on-failure"\nretries = 1')
+
+    user("up", code=5)
+
+    [job] = jobs_in(state_home(str(user.folder)))
+    assert (job.outcome, job.exit_code) == ("failed", 3) and not Path("outputs").exists()
+
+
+def test_all_members_of_a_gang_are_recorded(user):
+    write_jobs(user, SCORES, KEYS + "together = true", count=2)
+
+    user("up")
+
+    assert outcomes() == ["succeeded"] * 2
+
+
+@pytest.mark.parametrize(("verb", "outcome"), [("up", "succeeded"), ("down", "stopped")])
+def test_after_a_kill_the_next_reconciler_completes_the_same_record(user, verb, outcome):
+    write_jobs(user, "echo > out; until [ -e {here}/go ]; do sleep 0.05; done", OUT)
+    user("up -d")
+    user.kill()
+    [started] = jobs_in()
+
+    if outcome == "succeeded":
+        Path("go").touch()
+    user(verb)
+
+    until(ended_runs)
+    [job] = jobs_in()
+    assert (started.outcome, job.outcome, job.outputs) == ("started", outcome, "task-0")
+    assert (job.id, job.made_from) == (started.id, started.made_from)
+
+
+def test_a_restart_undoes_a_success_and_the_old_record_stays(user):
+    write_jobs(user, "echo > out; test ! -e {here}/slow || exec sleep 300", OUT)
+    user("up -d --keep")
+    user("wait")
+    Path("slow").touch()
+
+    user("restart task")
+    user.commands(1)
+    user("down")
+
+    old, new = jobs_in()
+    assert (old.outcome, new.outcome, new.replaces) == ("succeeded", "stopped", old.id)
+
+
+def test_records_that_cannot_be_written_hold_nothing_up_and_are_taken_in_later(user):
+    write_jobs(user, SCORES, KEYS)
+    Path("outputs").mkdir()
+    Path("outputs/.results").write_text("in the way")
+    assert "the records of results cannot be written" in user("up")
+    assert "cannot be recorded" in take_in()[0]
+
+    Path("outputs/.results").unlink()
+
+    assert take_in() == [] and outcomes() == ["succeeded"]
+
+
+def test_a_run_that_only_the_archive_knows_is_taken_in_once(user):
+    Path("data").write_text("1")
+    write_jobs(user, SCORES, KEYS + 'inputs.data = "data"')
+    user("up")
+    [recorded] = jobs_in()
+    shutil.rmtree("outputs/.results")
+    (ended_runs()[0].path / "store.json.start").unlink()
+
+    assert take_in() == take_in() == []
+
+    [job] = jobs_in()
+    assert (job.numbers, job.result_id) == (recorded.numbers, recorded.result_id)
+    assert job.made_from.command == recorded.made_from.command
+    assert job.made_from.inputs == {"data": None}
+    assert OutputReader(read(["outputs"]).logs_of(job)).read("task-0")
