@@ -186,7 +186,9 @@ def with_left_out(command: NodeManagerCommand, shape: ClusterShape) -> NodeManag
 
 def _fetched_to(shape: ClusterShape) -> tuple[str, ...]:
     lifecycles = filter(None, (group.boot.lifecycle for group in shape.groups))
-    return tuple(lifecycle.outputs_to for lifecycle in lifecycles if lifecycle.outputs_to)
+    folders = [lifecycle.outputs_to for lifecycle in lifecycles if lifecycle.outputs_to]
+    # The records are named too, because a folder that is `copy` itself cannot be left out.
+    return *folders, *(f"{folder}/{RESULTS}" for folder in folders)
 
 
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
@@ -206,7 +208,7 @@ def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:
 
 def _copies_with_outputs(shape: ClusterShape) -> list[Narrowed]:
     """Return the copies of plain services, which included the outputs up to release 0.4.0."""
-    records = [f"{folder}/{RESULTS}" for folder in _fetched_to(shape)]
+    records = [path for path in _fetched_to(shape) if os.path.basename(path) == RESULTS]
     return [
         (folder, [*excluded_from_copy(group.boot), *records], left_out_of(group, shape))
         for group in shape.groups

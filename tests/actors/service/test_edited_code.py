@@ -187,3 +187,13 @@ def test_a_takeover_with_the_same_file_says_that_it_keeps_the_old_code(user, pro
     assert "were edited, but t-0 got the old code" in user("up -d")
     assert ran(user) == ["b-old"]
     user("down")
+
+
+def test_records_are_not_copied_when_outputs_are_fetched_into_the_code_folder(project):
+    write(project, {".results/start.jsonl": ""})
+    lifecycle = Lifecycle(outputs=("m",), outputs_to=str(project))
+    group = RunNodeGroupSpec(count=1, boot=BootSpec(lifecycle=lifecycle))
+
+    left_out = left_out_of(group, ClusterShape(groups=(group,)))
+
+    assert copied_files.files_in(project, left_out) == ["model.yaml"]
