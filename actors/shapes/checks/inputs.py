@@ -22,6 +22,7 @@ from cluster_reconciler.executors.redaction.secret_references import (
 )
 from cluster_reconciler.executors.text import printable, quoted, some
 from cluster_reconciler.messages.lifecycle import Lifecycle, tidy_name, why_no_input
+from cluster_reconciler.messages.matrix import filled
 
 # ruff: noqa: PLC0415  # most files have neither key, and `validate` must be quick
 
@@ -42,7 +43,10 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
         problems = [*_env_file_problems(document, checked, path)]
         for key_path, name, source in _usable(document, checked, path):
             source_problems = [*_source_problems(document, key_path, source)]
-            if source_problems and group.after:
+            if source_problems and any(filled(source, row) != source for row in group.matrix):
+                hint = "name the folder with the data of all tasks, and choose in the command"
+                source_problems = [(key_path, "one path for all tasks", quoted(source), hint)]
+            elif source_problems and group.after:
                 cause = f"{quoted(source)} cannot be read now"
                 document.notice(
                     key_path, f"{cause}; it must be there when the jobs of after are done"

@@ -75,6 +75,7 @@ def test_a_python_matrix_accepts_numbers_and_ranges():
         (f"{JOB}\nmatrix = {{ a = [1] }}\nenv.a = '2'", "both in matrix and in env"),
         (f"{JOB}\nmatrix = {{ a = [1, 2] }}\ncount = 3", "the count cannot be 3"),
         (f"{JOB}\nmatrix = {{ a = [1, 2] }}\ntogether = true", "remove matrix or together"),
+        (f"{JOB}\nmatrix = {{ a = [1] }}\ninputs.data = 'sets/$a'", "one path for all tasks"),
         ("command = 'serve'\nmatrix = { a = [1] }", "a service never ends"),
     ],
     ids=lambda text: text[-30:],
