@@ -28,7 +28,7 @@ class Summaries:
     """Builds result tables from the jobs' summary files, and rereads a file only if it changed."""
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str | None, str | None, str | None], Summary] = {}
+        self._known: dict[tuple[str | None, str | None, str], Summary] = {}
 
     def table(self, status: RunStatus, names: Sequence[str] = ()) -> ResultTable:
         """Build the result table for these jobs or groups, as `Run.results` describes.
