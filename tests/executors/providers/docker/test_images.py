@@ -126,3 +126,28 @@ def test_updating_code_restarts_all_nodes_except_succeeded_tasks_on_the_rebuilt_
 
         assert new_starts(4) == ["task-1=2", "task-2=2", "web-0=2", "web-1=2"]
         until(lambda: not cluster.edited_code())
+
+
+def test_apply_starts_a_new_task_once_on_the_rebuilt_image(user, engine):  # noqa: F811
+    # given a finished task, beside a plain service that copies the project
+    Path("app/outputs/old-0").mkdir(parents=True)
+    Path("app/main.py").touch()
+    groups = (
+        f"[groups.web]\ncopy = 'app'\n{SERVICE}[groups.t]\nprovider = 'docker'\nrestart = 'never'\n"
+        f"command = '{NOTE} >$x.pt'\noutputs = '$x.p*'\noutputs_to = 'app/outputs'\n"
+    )
+    build(engine, 1)
+    write(engine, f"{groups}matrix.x = ['a']")
+    user("up -d --keep")
+    user("wait")
+    assert new_starts(2) == ["t-0=1", "web-0=1"]
+    assert "edited" not in user("status")
+
+    build(engine, 2)
+    write(engine, f"{groups}matrix.x = ['a', '[b]']")
+    user("apply --yes")
+    user("wait")
+
+    assert new_starts(2) == ["t-1=2", "web-0=2"]
+    assert Path("app/outputs/t-1/[b].pt").exists()
+    user("down")

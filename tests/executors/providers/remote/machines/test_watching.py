@@ -519,6 +519,23 @@ def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
 
 
 @pytest.mark.process
+def test_the_outputs_of_a_job_are_not_uploaded_for_a_plain_service(tmp_path):
+    app, seen = tmp_path / "app", tmp_path / "seen"
+    (app / "outputs").mkdir(parents=True)
+    (app / "main.py").touch()
+    shape = workers(1, f"ls > {seen}; exec sleep 1000")
+    [group] = shape.groups
+    service = replace(group, shape=replace(group.shape, options={"copy": str(app)}))
+    fetching = Lifecycle("never", outputs=("m",), outputs_to=f"{app}/outputs")
+    job = replace(workers(0, lifecycle=fetching).groups[0], group_id="job")
+
+    with running(Cloud(), replace(shape, groups=(service, job))):
+        until(lambda: seen.exists() and seen.read_text(), "the service runs")
+
+    assert seen.read_text().split() == ["main.py"]
+
+
+@pytest.mark.process
 def test_tasks_on_one_machine_each_fetch_the_path_that_has_their_value(tmp_path):
     out = tmp_path / "out"
     job = Lifecycle("never", outputs=("$x.p*",), outputs_to=str(out), reuse=True)
