@@ -192,13 +192,11 @@ def _fetched_to(shape: ClusterShape) -> tuple[str, ...]:
 
 
 def _copies_in(folder: str | None, shape: ClusterShape) -> Iterator[str]:
-    """Yield glob patterns for the checkpoints and records that the jobs leave in `folder`."""
+    """Yield glob patterns for the checkpoints that the shape's jobs download into `folder`."""
     for group in shape.groups:
         lifecycle = group.boot.lifecycle
         if lifecycle and lifecycle.checkpoints and lifecycle.outputs_to == folder:
             yield f"{CHECKPOINTS}/{glob.escape(folder_name(group.group_id))}-[0-9]*"
-        if lifecycle and lifecycle.is_job and lifecycle.outputs_to == folder:
-            yield RESULTS
 
 
 def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:
