@@ -97,6 +97,7 @@ def test_a_run_can_be_taken_over_and_ended_even_if_its_outputs_folder_cannot_be_
     Path("cluster.toml").write_text(JOB + keys)
     user("up -d")
     user.kill()
+    Path("results").rename("moved")  # It has the record of the start.
     write(in_the_way)
 
     # when it is started again, then it is taken over, and can be ended
