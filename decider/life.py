@@ -202,6 +202,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the code snapshot for the next try, or "" if that is the group's latest."""
         return "" if self.renews_code else self.code
 
+    is_discarded: bool = False
+    """Whether the job's next machine gets none of its saved work, because that is out of date."""
+
     @property
     def runs(self) -> bool:
         """Return whether the command is starting or running, and no end has been reported."""
@@ -257,7 +260,8 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the folder to restore on the node's next machine, or "" to start from scratch."""
         if self.result is JobResult.SUCCEEDED:
             return self.saved_to if type(self.fetch) is NotFetched else ""
-        return self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
+        saved = self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
+        return "" if self.is_discarded else saved
 
     @property
     def outputs(self) -> str:

@@ -53,6 +53,10 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     """The reused machines that must repeat their `setup` command before the jobs run again.  Each
     is given by the id of the node that holds it.  This is ignored unless `shape` is set.
     """
+    afresh: tuple[str, ...] = ()
+    """The finished jobs whose results a "rerun" forgets, as "anew" does for all jobs.  This too is
+    ignored unless `shape` is set.
+    """
 
 
 @final

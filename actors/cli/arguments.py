@@ -10,7 +10,7 @@ from typing import Any
 
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
-from cluster_reconciler.actors.control import PARALLEL, PROJECT_FILE
+from cluster_reconciler.actors.control import PARALLEL, PROJECT_FILE, ResumeFlag
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH, Unattended, parse_text
 
 BENCH_NODES = (1_000, 10_000, 100_000)
@@ -77,6 +77,8 @@ class Options(argparse.Namespace):
     service: bool
     keep: bool
     failed: bool
+    resume: bool
+    stale: bool
     unattended: Unattended | None
     report_to: int | None
     """The file descriptor on which a background reconciler reports whether it has started.  The `up
@@ -207,6 +209,7 @@ def make_parser() -> Parser:
     about = "the run's trace: show pending restarts"
     new.add_argument("--trace", type=Path, metavar="LOG", help=about)
     new.add_argument("--exit-code", action="store_true", help="exit with 3 if anything changes")
+    _add_resuming(new, "plan")
 
     _add_questions(verb, data)
 
@@ -215,6 +218,19 @@ def make_parser() -> Parser:
     verb("schema", "print the JSON schema of a shape file", "> cluster.schema.json")
     parser.list_verbs_by_task()
     return parser
+
+
+def _add_resuming(parser: Parser, does: str) -> None:
+    add = parser.add_argument
+    add("--resume", action="store_true", help=f"{does} only the jobs that are not done")
+    add("--stale", action="store_true", help="like --resume, plus the jobs that are out of date")
+
+
+def resume_flag(options: Options) -> ResumeFlag | None:
+    """Return the flag with which `up` or `run` continues earlier work, if any."""
+    if options.stale:
+        return "--stale"
+    return "--failed" if options.failed else "--resume" if options.resume else None
 
 
 def _add_up(parser: Parser) -> None:
@@ -230,7 +246,8 @@ def _add_up(parser: Parser) -> None:
         action="store_true",
         help="keep the run up when all jobs have ended; not with --once",
     )
-    add("--failed", action="store_true", help="only jobs that did not succeed in the last run")
+    _add_resuming(parser, "run")
+    add("--failed", action="store_true", help="like --resume, but only after an earlier run")
     start = "time for nodes to start or jobs to end; with -d, only to start"
     stop = "time to stop nodes; default: 2m, or more for stop_time"
     add("--timeout", type=duration, metavar="TIME", help=start)
@@ -320,7 +337,7 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     logs = of_run("logs", "show the output of nodes", "worker -f --tail 20", *nodes)
     about = "show the output from before the last restart"
     logs.add_argument("-p", "--previous", action="store_true", help=about)
-    about = "also show earlier tries, and the runs that `up --failed` has continued"
+    about = "also show earlier tries, and the runs that `up --resume` has continued"
     logs.add_argument("--all", action="store_true", help=about)
     logs.add_argument("-t", "--timestamps", action="store_true", help="show when each line came")
     events = of_run("events", "show what happened, when and why", "-f", *nodes)
@@ -422,7 +439,8 @@ def _add_run(parser: Parser) -> None:
     _add_controller(parser, "keep the reconciler there; needs --hosts")
     add("-d", "--detach", action="store_true", help="start in the background, and return")
     add("--name", help="the name of the run; default: a new one")
-    add("--failed", action="store_true", help="with --name: only what did not succeed last time")
+    _add_resuming(parser, "with --name: run")
+    add("--failed", action="store_true", help="like --resume, but only after an earlier run")
     add("--metrics", metavar="ADDRESS", help="serve Prometheus metrics, as at 127.0.0.1:9464")
     add = parser.add_mutually_exclusive_group().add_argument
     add("-q", "--quiet", action="store_true", help="only the output, and failures")

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.shapes import plans, shape_file
 from cluster_reconciler.actors.shapes.comparison import change_words, node_lines, plan_report
 from cluster_reconciler.actors.shapes.faults import format_faults
@@ -23,6 +24,10 @@ def plan(options: Options, output: Output) -> int:
 
     The code is 2 if either file is invalid, and 3 if `--exit-code` was given and there are changes.
     """
+    resumes = options.resume or options.stale
+    if resumes and (options.old or options.trace):
+        output.inform("--resume and --stale compare with the results; leave out --from and --trace")
+        return INVALID
     old = shape_file.load(options.old) if options.old else None
     new = shape_file.load(options.new)
     report = plan_report(old, new)
@@ -30,6 +35,12 @@ def plan(options: Options, output: Output) -> int:
         from cluster_reconciler.actors.cli.trace.pending_restarts import with_waiting
 
         report = with_waiting(report, options.trace)
+    progress: list[str] = []
+    if resumes and new.loaded is not None:
+        from cluster_reconciler.actors.cli.plan_jobs import with_jobs
+
+        flag: ResumeFlag = "--stale" if options.stale else "--resume"
+        report, progress = with_jobs(report, new.loaded, flag, output.inform_escaped)
     if not report.valid:
         report = replace(report, exit_code=INVALID)
     elif options.exit_code and report.changed:
@@ -39,14 +50,17 @@ def plan(options: Options, output: Output) -> int:
         return report.exit_code
     for caution in report.warnings:
         output.inform(str(caution))
-    lines = format_faults(report.faults, sources=output.stdout_is_terminal) or list(_lines(report))
+    lines = format_faults(report.faults, sources=output.stdout_is_terminal)
+    lines = lines or progress or list(_lines(report))
     if output.colours_data:
         lines = [f"{_COLOURS.get(line[0], '')}{line}\x1b[m" for line in lines]
     output.data("\n".join(lines))
-    if old is None and new.loaded is not None:
+    if old is None and not progress and new.loaded is not None:
         _hint_if_up(new.loaded, output)
         if new.loaded.shape.rows:
-            _hint_if_begun(new.loaded, output)
+            from cluster_reconciler.actors.cli.plan_jobs import hints_if_begun
+
+            output.inform_escaped(*hints_if_begun(new.loaded, output.inform_escaped))
     return report.exit_code
 
 
@@ -63,19 +77,6 @@ def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
             compare = hint(folder, "apply --dry-run", loaded.file)
             cause = f"run {folder.info().name} is up, but this plan starts from nothing"
             output.inform_escaped(f"{cause}; {compare} compares the file with the run")
-
-
-def _hint_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
-    """Mention how many jobs `up --failed` would run, if an earlier run has done some of them."""
-    from cluster_reconciler.actors.control.api.jobs import rerun_command
-    from cluster_reconciler.actors.control.run_dir.projects import full_name
-    from cluster_reconciler.actors.service.resume.earlier_run import jobs_in, left_to_run
-
-    left = left_to_run(loaded)
-    jobs = len(jobs_in(loaded.shape))
-    if left is not None and left < jobs:
-        again = f"{rerun_command(full_name(loaded.file))} would run {left} of these {jobs} jobs"
-        output.inform_escaped(f"this plan starts from nothing, as `up` does; {again}")
 
 
 def _lines(report: plans.PlanReport) -> Iterator[str]:

@@ -13,7 +13,7 @@ from datetime import timedelta
 from itertools import starmap
 from pathlib import Path
 
-from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.arguments import Options, resume_flag
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.cli.up.command import up
@@ -47,8 +47,8 @@ def run(options: Options, output: Output) -> int:
 
 def _rerun_text(options: Options, name: str) -> str:
     """Describe how to rerun the failed jobs of this `run`."""
-    flags = shlex.join([*(() if options.name else ("--name", name)), "--failed"])
-    return "the same command" if options.failed else f"the same command with `{flags}`"
+    flags = shlex.join([*(() if options.name else ("--name", name)), "--resume"])
+    return "the same command" if resume_flag(options) else f"the same command with `{flags}`"
 
 
 @contextmanager
@@ -59,8 +59,8 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
     """
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to another one")
-    if options.failed and not options.name:
-        raise RequestRefused("--failed needs the --name of the earlier run")
+    if (flag := resume_flag(options)) and not options.name:
+        raise RequestRefused(f"{flag} needs the --name of the earlier run")
     if options.idle_timeout and not options.name:
         raise RequestRefused("--idle-timeout needs a --name, by which the next `run` finds the run")
     name = options.name or f"run-{os.urandom(4).hex()}"

@@ -55,14 +55,15 @@ def begun_anew(
     """Return the state changes needed to rerun jobs, as (node id, new state) pairs.
 
     Each live node in `order.stale` is marked as needing its `setup` command again.  If the request
-    is to rerun all jobs from scratch, each node whose machine is destroyed is paired with None,
+    is to rerun jobs from scratch, each of those whose machine is destroyed is paired with None,
     which means "delete this node's record".
     """
     changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
+    afresh = state.nodes.keys() if order.verb == "anew" else set(order.afresh)
     for name, node in state.nodes.items():
         if node.life and name in order.stale and is_live(node):
             changes.append((name, replace(node, life=replace(node.life, set_up=""))))
-        elif order.verb == "anew" and node.life and node.record.stage is DESTROYED:
+        elif name in afresh and node.life and node.record.stage is DESTROYED:
             changes.append((name, None))
     return changes
 

@@ -3,7 +3,8 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.contents import SAMPLED, digest_of
-from cluster_reconciler.actors.records.homes import relative
+from cluster_reconciler.actors.records.homes import absolute, relative
+from cluster_reconciler.actors.records.reader import Start
 from cluster_reconciler.actors.records.summary import read_summary
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.records import JobRecord
@@ -50,3 +51,31 @@ def with_folder(job: JobRecord, folder: str | None, summary: str, *, in_workdir:
     # From a folder that outlasts the job, the file of an earlier run is fetched too.
     found = read_summary(folder, summary, job.began_at if in_workdir else None)
     return replace(job, numbers=found.numbers, summary_fault=found.fault)
+
+
+def origin_of(job: JobRecord, start: Start) -> origins.Origin:
+    """Return the label that the recorded job's folder had before it was copied."""
+    return origins.Origin(
+        ids=(job.fetch,),
+        run=job.run,
+        run_id=start.record.run_id,
+        file=start.file,
+        node=job.node,
+        attempt=job.attempt,
+        fetched_at=job.fetched_at or job.checkpoint_at or job.ended_at or start.record.began_at,
+        began_at=job.began_at,
+        exit_code=job.exit_code,
+        provider=job.provider,
+        image=job.image,
+        setup=job.setup,
+        command=job.command,
+        args=job.args,
+        env=job.env,
+        env_file=tuple(absolute(path, start.project) for path in job.env_file),
+        inputs={name: absolute(path, start.project) for name, path in job.inputs.items()},
+        count=job.count,
+        source=absolute(job.source, start.project),
+        code=job.made_from.code or "",
+        commit=origins.Commit(job.commit, job.is_dirty) if job.commit else None,
+        values=job.values,
+    )

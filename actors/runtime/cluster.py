@@ -433,6 +433,7 @@ class Cluster:
         *,
         stale: Callable[[ClusterShape], Iterable[LogicalNodeId]],
         only_failed: bool,
+        afresh: tuple[str, ...] = (),
     ) -> None:
         checked = shape.canonical()
         refuse_unable_providers(checked, self._providers)
@@ -442,7 +443,7 @@ class Cluster:
             order = OrderNodes("rerun" if only_failed else "anew", (*jobs,), latest.code)
             if shape.generation != self.internals.generation:  # A new group needs its code at once.
                 shape = replace(shape, code=latest.code)
-            self._calls.ask(replace(order, shape=shape, stale=(*stale(latest),)))
+            self._calls.ask(replace(order, shape=shape, stale=(*stale(latest),), afresh=afresh))
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
     def wait_finished(self, timeout: float | timedelta | None = None) -> ClusterStatus:

@@ -9,6 +9,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import Protocol
 
+from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.connection import ANSWER_S
 from cluster_reconciler.actors.control.client.launch import Launch
@@ -16,7 +17,8 @@ from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import finish_down, last_results
+from cluster_reconciler.actors.service.resume.carry_over import checked_history
+from cluster_reconciler.actors.service.resume.earlier_run import finish_down
 from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
@@ -48,7 +50,7 @@ class DetachedStart:
         caller: DetachedCaller,
         *,
         takes_over: str | None,
-        only_failed: bool,
+        resumes: ResumeFlag | None,
         timeout: timedelta | None,
     ) -> None:
         """Find the run's folder, first completing any unfinished `down`.
@@ -64,8 +66,8 @@ class DetachedStart:
             raise RequestRefused(str(error)) from None
         for text in run_identity.earlier_names(loaded):
             caller.inform(printable(f"warning: {text}"))
-        if only_failed and not self.folder.store.exists():
-            last_results(loaded, self.folder)  # The reconciler's refusal would lose its exit code.
+        if resumes and not self.folder.store.exists():
+            checked_history(loaded, resumes)  # The reconciler's refusal would lose its exit code.
 
     def run(self, arguments: Sequence[str], timeout: timedelta | None) -> RunStatus:
         """Launch a reconciler with these `up` arguments if none runs, and wait for the run to

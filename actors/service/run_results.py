@@ -104,7 +104,7 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
         view = replace(view, is_torn=life.is_torn)
         was_done = life.has_succeeded and (life.result or not lifecycle_of(node).together)
         if was_done and view.result is None:
-            # It was to run again, and `up --failed` must not go on from its old results.
+            # It was to run again, and `up --resume` must not go on from its old results.
             return replace(view, outputs=None, origin=None, checkpoint=None, checkpoint_at=None)
         if life.fetched_to:
             return replace(view, outputs=life.fetched_to, origin=life.origin or None)

@@ -9,6 +9,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.costs import view_of
 from cluster_reconciler.actors.control.api.jobs import is_cut_short
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
@@ -25,8 +26,16 @@ from cluster_reconciler.actors.service.given_up import Search
 from cluster_reconciler.actors.service.notify.notifier import Notifier
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
 from cluster_reconciler.actors.service.resume import earlier_run, run_identity
+from cluster_reconciler.actors.service.resume.carry_over import carry_over, checked_history
+from cluster_reconciler.actors.service.resume.progress import progress_of
+from cluster_reconciler.actors.service.resume.stored_jobs import resume_stored
 from cluster_reconciler.actors.service.resume.stored_run import StoredRun
-from cluster_reconciler.actors.service.run_results import RunResults, at_the_end, has_results
+from cluster_reconciler.actors.service.run_results import (
+    RunResults,
+    at_the_end,
+    has_jobs,
+    has_results,
+)
 from cluster_reconciler.actors.service.status_view import run_status, view_of_run
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -74,8 +83,8 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """Whether the run is served from a Python program, which decides when it ends."""
     keep: bool = False
     """Whether the run stays up after its jobs have ended."""
-    only_failed: bool = False
-    """Whether the jobs that succeeded in the last run keep their results, as with `--failed`."""
+    resumes: ResumeFlag | None = None
+    """The option by which jobs keep their earlier results, or None if all jobs run."""
 
 
 Start = Callable[[LoadedShape, RunFolder | None], Cluster]
@@ -223,7 +232,7 @@ class RunService:
 
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
         """Return the price quote for the start, or None if it is free.  Raises RequestRefused."""
-        reruns, background = self._settings.only_failed, self._settings.background
+        reruns, background = bool(self._settings.resumes), self._settings.background
         folder = self._run.folder if self._run else None
         stored = earlier_run.stored_in(folder) if folder else None
         self._has_worked = bool(stored and stored.resting) and not reruns
@@ -251,15 +260,16 @@ class RunService:
                     self._late_readers.add(provider.kind)
 
     def _to_start(self, run: StoredRun, loaded: LoadedShape) -> tuple[LoadedShape, LoadedShape]:
-        settings, earlier = self._settings, None
+        settings, flag, history = self._settings, self._settings.resumes, None
         for text in run_identity.earlier_names(loaded):
             self._warn(printable(text))
-        if settings.only_failed and not run.folder.store.exists():
-            earlier = earlier_run.last_results(loaded, run.folder)
+        if flag and not run.folder.store.exists():
+            history = checked_history(loaded, flag)
         file, start = run.to_start(
             loaded, settings.unattended, self._report, background=settings.background
         )
-        if run.record is not None and not run.folder.store.exists() and earlier is None:
+        is_stored = run.folder.store.exists()
+        if run.record is not None and not is_stored and not (history and history.starts):
             self._repeats = earlier_run.why_repeated(run.record, start.shape)
         if settings.in_program:
             if self._repeats:
@@ -267,9 +277,13 @@ class RunService:
             run.update(program=str(run.folder.store))
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
-        if earlier is not None:
-            shape = earlier_run.carry_over(*earlier, run.folder, start.shape, self._report)
-            start = replace(start, shape=shape)
+        if flag and is_stored:
+            resume_stored(run.folder, start, flag, self._report)
+        elif flag and history:
+            progress = progress_of(start, flag, self._report, history)
+            if history.starts:
+                carry_over(start, progress, flag, run.folder, self._report)
+                start = replace(start, shape=progress.shape)
         return file, start
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
@@ -298,7 +312,7 @@ class RunService:
             return StoredRun(run_identity.folder_of(loaded), create=not settings.only_takes_over)
         except (OSError, ProviderError) as error:
             cause = f"the run cannot be stored: {error}"
-            if settings.background or settings.in_program or settings.only_failed:
+            if settings.background or settings.in_program or settings.resumes:
                 raise RequestRefused(f"{cause}; set XDG_STATE_HOME to another folder") from None
             if not settings.once:
                 self._report(f"{cause}; other terminals do not see it")
@@ -324,7 +338,7 @@ class RunService:
         # A service manager would answer an end with a new start, which rents again.
         is_managed = settings.in_program or (settings.background and not settings.is_detached)
         desired.provisioning.goes_on = is_managed or bool(desired.cluster.found) or self._has_worked
-        if settings.only_failed and not self._is_sealed:
+        if settings.resumes and not self._is_sealed and has_jobs(desired.cluster.shape):
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         if self._run is not None:
             desired.cluster.internals.hosts.serve(self.hint, self._run.folder.is_hurried)

@@ -338,12 +338,12 @@ class Supervisor:
         run.
         """
         settings = self._settings
-        if settings.only_failed and not has_jobs(loaded.shape):
+        if settings.resumes == "--failed" and not has_jobs(loaded.shape):
             raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
         if not settings.background and (idle := idle_run.idle_run(loaded, settings.takes_over)):
             idle_run.end(idle, "this start has a reconciler of its own", self._listener.warn)
         self.results = complete_ending(
-            loaded, settings.takes_over, self._listener.warn, reruns=settings.only_failed
+            loaded, settings.takes_over, self._listener.warn, resumes=settings.resumes
         )
         return self.results is not None
 

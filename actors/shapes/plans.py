@@ -100,6 +100,18 @@ class WaitingNode(Struct, frozen=True, gc=False):
     waits_for: str
 
 
+class JobPlan(Struct, frozen=True):
+    """How far a job has come, and whether `up --resume` or `up --stale` would run it."""
+
+    node: str
+    group: str
+    values: dict[str, str]
+    state: Literal["done", "stale", "not_done"]
+    reasons: tuple[str, ...]
+    """Why the job's result, or its unfinished work, is out of date."""
+    runs: bool
+
+
 class PlanReport(Struct, frozen=True):
     """The changes between two shape files, as `plan --json` prints them.
 
@@ -133,6 +145,8 @@ class PlanReport(Struct, frozen=True):
     waves_complete: bool = True
     waiting: tuple[WaitingNode, ...] = ()
     """The lost nodes that are waiting to be restarted.  They are known only with --trace."""
+    jobs: tuple[JobPlan, ...] = ()
+    """The jobs, as their records show them.  They are known only with --resume or --stale."""
     restarted: int = 0
     """How many of the kept nodes start their command again, on the same machine."""
 

@@ -1,12 +1,13 @@
-"""Writes the initial state file for `up --failed`, which continues the jobs of an ended run."""
+"""Builds the stored state with which a run keeps or repeats the jobs of an earlier reconciler."""
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from datetime import datetime, timedelta
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import Stored, StoredAttempt, shared_part
+from cluster_reconciler.actors.store.first_state import RESERVED_IDS
 from cluster_reconciler.decider import Ending, ExpandedShape, JobResult, Life, expand_shape
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.messages import (
@@ -18,7 +19,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
 )
 from cluster_reconciler.messages.matrix import Row
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_pool, is_pooled
 
 
 class EarlierJob(Struct, frozen=True):
@@ -76,6 +77,62 @@ def continued(
         resting.append(replace(entry, cost=job.cost) if job.is_done else entry)
     following = max((job.attempt for job in jobs.values()), default=0) + 1
     return Stored(desired.shape, following, specs=specs, resting=tuple(resting), spent=spent)
+
+
+def with_successes(
+    stored: Stored, shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime
+) -> Stored:
+    """Return the state with these jobs as successes that hold for `shape`."""
+    rebuilt = continued(shape, jobs, at)
+    shift = max(stored.specs, default=0)
+    done = {entry.node: replace(entry, spec=entry.spec + shift) for entry in rebuilt.resting}
+    specs = stored.specs | {key + shift: spec for key, spec in rebuilt.specs.items()}
+    resting = [entry for entry in stored.resting if entry.node not in done]
+
+    def updated(entry: StoredAttempt) -> StoredAttempt:
+        """Leave an attempt its lease and its bill, until its machine is known to be gone."""
+        if entry.node not in done or entry.attempt != done[entry.node].attempt:
+            return entry
+        new = done.pop(entry.node)
+        life = new.life and replace(new.life, place=entry.life and entry.life.place)
+        old_spec, new_spec = specs[entry.spec], specs[new.spec]
+        is_alike = old_spec.provider == new_spec.provider and is_pooled(old_spec) == is_pooled(
+            new_spec
+        )
+        return replace(entry, life=life, ending=True, spec=new.spec if is_alike else entry.spec)
+
+    attempts = tuple(map(updated, stored.attempts))
+    is_behind = rebuilt.next_attempt > stored.next_attempt
+    return replace(
+        stored,
+        attempts=attempts,
+        resting=(*resting, *done.values()),
+        specs=specs,
+        next_attempt=rebuilt.next_attempt + RESERVED_IDS if is_behind else stored.next_attempt,
+    )
+
+
+def with_reruns(stored: Stored, nodes: Container[str]) -> Stored:
+    """Return the state changed so that these jobs run again from scratch, and so that every job
+    that starts gets the latest code.
+    """
+    lifecycles = {group.group_id: group.boot.lifecycle for group in stored.shape.groups}
+    jobs = {name for name, lifecycle in lifecycles.items() if lifecycle and lifecycle.is_job}
+    code = {name: snapshot for name, snapshot in stored.shape.code.items() if name not in jobs}
+
+    def again(entry: StoredAttempt) -> StoredAttempt:
+        if (life := entry.life) is None or stored.specs[entry.spec].group_id not in jobs:
+            return entry
+        if entry.node not in nodes:
+            return replace(
+                entry, life=replace(life, renews_code=bool(life.code) and not life.is_done)
+            )
+        return replace(entry, life=replace(life, is_overtaken=True, is_discarded=True))
+
+    attempts, resting = tuple(map(again, stored.attempts)), tuple(map(again, stored.resting))
+    return replace(
+        stored, shape=replace(stored.shape, code=code), attempts=attempts, resting=resting
+    )
 
 
 def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:

@@ -144,7 +144,7 @@ def test_a_new_run_keeps_the_last_checkpoint_copy_of_the_previous_run(new):
     job.write("echo first >ckpt/last; after end")
     job.up()
     job.has_copied(1)
-    assert "--failed" in job.run("down")[1]
+    assert "--resume" in job.run("down")[1]
     job.process.wait(DEADLINE_S)
 
     job.write("echo second >ckpt/last; after end; touch model")

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes
-from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.arguments import Options, resume_flag
 from cluster_reconciler.actors.cli.controller import requests
 from cluster_reconciler.actors.cli.controller.dial import connected
 from cluster_reconciler.actors.cli.controller.link import Link
@@ -247,12 +247,12 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
             _refuse_unless_own(run)
         _mirror(link, project)
-        if starts and not options.failed and awaits_fetch(link, run):
+        if starts and not resume_flag(options) and awaits_fetch(link, run):
             _download_outputs(link, [run], options, output)
             raise RequestRefused(
                 f"run {run.name} had ended on {run.host}, so nothing was started; `wait` shows its "
                 f"results\nonce its outputs are home, a further `{options.verb}` runs all jobs "
-                "again, or with --failed only those that have not succeeded"
+                "again, or with --resume only those that have not succeeded"
             )
         _hand_over(link, run)
         with _recording():

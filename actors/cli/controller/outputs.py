@@ -1,6 +1,6 @@
 """Downloads output folders from the controller to the matching paths on the laptop.
 
-The controller keeps its copies, which `after` and `up --failed` need.  Each laptop records which
+The controller keeps its copies, which `after` and `up --resume` need.  Each laptop records which
 folders it has downloaded.
 """
 

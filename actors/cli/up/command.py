@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, log, results
-from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.arguments import Options, resume_flag
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
@@ -43,7 +43,7 @@ _CODES = {
 def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     """Run `up`, and return the exit code.
 
-    `rerun` is the command to suggest for failed jobs, in place of `up --failed`.
+    `rerun` is the command to suggest for failed jobs, in place of `up --resume`.
     """
     if options.handed_over:
         take_secrets()
@@ -97,7 +97,7 @@ def _settings(options: Options) -> RunSettings:
         takes_over=options.run,
         only_takes_over=options.only_takes_over,
         keep=options.keep,
-        only_failed=options.failed,
+        resumes=resume_flag(options),
     )
 
 

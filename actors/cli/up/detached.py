@@ -6,7 +6,7 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 
-from cluster_reconciler.actors.cli.arguments import Options
+from cluster_reconciler.actors.cli.arguments import Options, resume_flag
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running import reporting
@@ -51,7 +51,7 @@ def up(options: Options, output: Output) -> int:
     if ended := caller.settle_last_run(caller.agree):
         return reporting.print_success(successful(ended), options, output)
     start = DetachedStart(
-        loaded, caller, takes_over=options.run, only_failed=options.failed, timeout=timeout
+        loaded, caller, takes_over=options.run, resumes=resume_flag(options), timeout=timeout
     )
     if timeout:  # The end of an earlier run may have used a part of it.
         timeout -= timedelta(seconds=monotonic() - began)
@@ -96,7 +96,11 @@ def launch(
     if ended := caller.settle_last_run(ask):
         return ended
     folder = DetachedStart(
-        loaded, caller, takes_over=options.run, only_failed=options.failed, timeout=options.timeout
+        loaded,
+        caller,
+        takes_over=options.run,
+        resumes=resume_flag(options),
+        timeout=options.timeout,
     ).folder
     if not caller.has_repeated:
         if is_over():
@@ -148,7 +152,8 @@ def _arguments(options: Options) -> list[str]:
     times = {"unattended": options.unattended, "drain-timeout": drain}
     texts = {"trace": options.trace, "log": options.log_file, "run": options.run}
     texts["metrics"] = options.metrics
-    flags = {"watch": options.watch, "keep": options.keep, "failed": options.failed}
+    flags = {"watch": options.watch, "keep": options.keep}
+    flags |= {"failed": options.failed, "resume": options.resume, "stale": options.stale}
     words = [
         f"--{key}={span if isinstance(span, str) else span.total_seconds()}"
         for key, span in times.items()
@@ -183,18 +188,18 @@ class _Caller:
 
         Return the previous run's results if they still have to be shown to the user, or else None.
         """
-        loaded, options, failed = self._loaded, self._options, self._options.failed
+        loaded, options, flag = self._loaded, self._options, resume_flag(self._options)
         if idle := idle_run.idle_run(loaded, options.run):
             inform = (lambda _: None) if options.quiet else self.inform
             given = options.watch, options.keep, options.trace, options.unattended
             why = "the options need a new reconciler" if any(given) else None
-            if why := why or idle_run.repeat(idle, loaded, inform, ask, only_failed=failed):
+            if why := why or idle_run.repeat(idle, loaded, inform, ask, resumes=flag):
                 idle_run.end(idle, why, self.inform)
             else:
                 self.has_repeated = True
                 return None
         ended = complete_ending(
-            loaded, options.run, self.inform, reruns=failed, timeout=options.timeout
+            loaded, options.run, self.inform, resumes=flag, timeout=options.timeout
         )
         if ended:
             self._output.last_step = partial(mark_reported, ended)

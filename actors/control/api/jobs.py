@@ -161,14 +161,14 @@ def short_path(path: str) -> str:
         return path
 
 
-def rerun_command(file: str, *, background: bool = False) -> str:
-    """Return the `up --failed` command for this shape file, in backticks."""
+def rerun_command(file: str, *, background: bool = False, flag: str = "--resume") -> str:
+    """Return the `up --resume` command for this shape file, in backticks."""
     file = short_path(file)
     named = [] if file == PROJECT_FILE else [file]
     if file.startswith("-"):
         named.insert(0, "--")
     flags = ["-d"] if background else []
-    return f"`{shlex.join(['up', *flags, '--failed', *named])}`"
+    return f"`{shlex.join(['up', *flags, flag, *named])}`"
 
 
 class FetchProgress:

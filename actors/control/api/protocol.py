@@ -110,6 +110,8 @@ class Again(_Message, frozen=True):
     """A hash of the environment variables that the shape file uses, as set in the user's shell.
     The reconciler uses it to notice that its own values differ.
     """
+    afresh: tuple[str, ...] = ()
+    """The jobs that run from scratch in spite of `only_failed`, such as those that are stale."""
 
 
 class Stop(_Message, frozen=True):

@@ -383,7 +383,7 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     removed: tuple[NodeView, ...] = ()
     """The tasks whose rows were deleted from the group's `matrix` after they had started.
 
-    They are listed only once the run is ending, so that `up --failed` can resume them if the rows
+    They are listed only once the run is ending, so that `up --resume` can resume them if the rows
     are added again.
     """
     is_warm: bool = False

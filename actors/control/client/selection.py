@@ -245,7 +245,7 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
 
 
 def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
-    """Return a hint on resuming this ended run with `up --failed`.
+    """Return a hint on resuming this ended run with `up --resume`.
 
     Return "" if no jobs remain, or if there are no results or checkpoints to resume from.
     """
@@ -266,7 +266,7 @@ def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
     """Describe the command that reruns the unsuccessful jobs of this ended run."""
     origin = ended.origin()
     if origin.is_command:
-        return f"the same `run` with `{shlex.join(['--name', origin.name, '--failed'])}`"
+        return f"the same `run` with `{shlex.join(['--name', origin.name, '--resume'])}`"
     return rerun_command(file, background=background)
 
 

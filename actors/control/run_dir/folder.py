@@ -427,12 +427,8 @@ class RunFolder:
         self._unlink("untold")
 
     def is_continuation(self) -> bool:
-        """Return whether `up --failed` started this run from the results of an earlier one."""
+        """Return whether `up --failed` of release 0.4.0 started this run from earlier results."""
         return os.path.exists(self.path / "continuation")
-
-    def mark_continuation(self) -> None:
-        """Record that this run continues an earlier one.  The marker is archived with the run."""
-        self._touch("continuation")
 
     def info(self) -> RunInfo:
         """Build the run's summary from its files, without asking the reconciler."""

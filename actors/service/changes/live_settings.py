@@ -69,7 +69,7 @@ def refuse_to_move(
             lifecycles = (group.boot.lifecycle for group in running.groups)
             again = "`up -d`"
             if any(lifecycle and lifecycle.is_job for lifecycle in lifecycles):
-                again = "`up -d --failed`, which keeps the results and outputs of its jobs"
+                again = "`up -d --resume`, which keeps the results and outputs of its jobs"
             raise RequestRefused(
                 f"providers.{name}.{key} has changed, and a run that is up cannot move; "
                 f"undo that, or end the run with `down` and start it with {again}"

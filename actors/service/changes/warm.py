@@ -126,7 +126,12 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
                 decision = f"is repeated: {why}" if why else f"is not repeated: {kept}"
                 lines[f"the setup of {served_by(group.group_id)} {decision}"] = None
 
-    update = partial(cluster.internals.run_again, stale=stale, only_failed=request.only_failed)
+    update = partial(
+        cluster.internals.run_again,
+        stale=stale,
+        only_failed=request.only_failed,
+        afresh=request.afresh,
+    )
     desired.use(new, keeps_scales=False, update=update)
     if not all(group.boot.lifecycle for group in new.shape.groups):
         cluster.update_code()

@@ -6,26 +6,24 @@ forever.
 """
 
 import os
-import shutil
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime, timedelta
-from graphlib import TopologicalSorter
+from datetime import timedelta
 from hashlib import sha256
 from pathlib import Path
 
 import msgspec
 
+from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.costs import spent_text
-from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, with_rows_of
-from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus, SpendView
+from cluster_reconciler.actors.control.api.jobs import is_spent
+from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.control.client.connection import ANSWER_S, Connection
 from cluster_reconciler.actors.control.client.selection import hint, way_to_continue
 from cluster_reconciler.actors.control.client.teardown import complete_teardown, down, way_out
 from cluster_reconciler.actors.control.errors import (
-    BudgetUsedUp,
     ControlError,
     NotReady,
     RequestRefused,
@@ -34,27 +32,16 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import (
     RunFolder,
     RunRecord,
-    is_command,
     runs_dir,
-)
-from cluster_reconciler.actors.control.run_dir.journal import output_folder
-from cluster_reconciler.actors.control.run_dir.moved_outputs import (
-    current_outputs_folder,
-    original_outputs_folder,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.spared import with_spared
+from cluster_reconciler.actors.service.resume.carry_over import plain_start_warnings
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
-from cluster_reconciler.actors.store.rerun import EarlierJob, continued
-from cluster_reconciler.actors.system.text import counted, printable
-from cluster_reconciler.decider.life import Version
+from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.addresses import group_of
-from cluster_reconciler.messages.matrix import identity_of
 
 RETRY_TIMEOUT_S = 10.0
 """The seconds that `up` waits while the previous run's reconciler keeps failing to remove machines.
@@ -67,7 +54,7 @@ def complete_ending(
     named: str | None,
     inform: Callable[[str], None],
     *,
-    reruns: bool,
+    resumes: ResumeFlag | None,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
     """Finish shutting down the shape file's previous run, and return its results if the user has
@@ -77,7 +64,7 @@ def complete_ending(
     caller must show any returned results, and then call `mark_reported`.  If there are no results
     to show, the user is warned about any finished jobs that a new start would repeat.
 
-    `reruns` is set for `up --failed`, and the result is then always None.  `named` is the run that
+    With the flag `resumes`, the result is always None.  `named` is the run that
     the user has asked to take over.  Raises ControlError.
     """
     try:
@@ -88,204 +75,40 @@ def complete_ending(
     record = folder.record()
     is_own = record is not None and not run_identity.is_foreign(loaded, record)
     was_spent = is_own and _end_if_spent(folder)
-    if reruns and folder.pid() is not None and not folder.is_ending():
+    if resumes and folder.pid() is not None and not folder.is_ending():
         run_identity.refuse_other_run(loaded, folder, named)
         again = hint(folder, "restart --failed")
-        raise RequestRefused(f"the run is still up; {again} runs its failed jobs again")
-    if record is None and not reruns and (last := next(_ended_runs(loaded, folder), None)):
-        results = last.results() if last.is_unreported() else None
-        if results is None or not results.finished or folder.store.exists():
-            if not folder.store.exists():
-                _warn_of_repeated_work(last, inform)
-                _warn_of_repeated_rows(last, loaded.shape, inform)
+        ways = f"{again} runs its failed jobs again"
+        if resumes != "--failed":
+            ways += f", {hint(folder, 'apply')} adds new ones, and {resumes} works after its end"
+        raise RequestRefused(f"the run is still up; {ways}")
+    if record is None and not resumes:
+        last = next(_ended_runs(loaded, folder), None)
+        results = last.results() if last and last.is_unreported() else None
+        if folder.store.exists():
             return None
-    elif is_own and (was_spent or (results is not None and (reruns or results.finished))):
+        if results is None or not results.finished:
+            if last is not None:
+                _warn_of_repeated_work(last, inform)
+            for warning in plain_start_warnings(loaded):
+                inform(printable(warning))
+            return None
+    elif is_own and (was_spent or (results is not None and (resumes or results.finished))):
         run_identity.refuse_other_run(loaded, folder, named)
         inform("the last run has not come to its end yet; that is completed first")
         with folder.hurried():
             results = complete_teardown(Connection(folder, None), timeout)
     else:
         return None
-    if not reruns and not is_spent(results):
+    if not resumes and not is_spent(results):
         inform("its jobs had ended, so nothing runs now; the next start runs them anew")
-    return None if reruns else results
-
-
-def last_results(loaded: LoadedShape, folder: RunFolder) -> tuple[list[RunFolder], RunStatus]:
-    """Return the folders of the shape file's past runs, latest first, and the latest run's results.
-
-    Raises RequestRefused if `up --failed` cannot continue from those results.
-    """
-    runs = [*_ended_runs(loaded, folder)]
-    results = runs[0].results() if runs else None
-    if results is None or not jobs_of(results):
-        raise RequestRefused(
-            f"--failed: no results of an earlier run of {loaded.file} are kept; "
-            "without --failed all jobs run"
-        )
-    before = len(results.nodes)
-    now = sum(group.count for group in loaded.shape.groups)
-    if is_command(loaded.file) and before != now and not loaded.shape.rows:
-        raise RequestRefused(f"--failed: the earlier run had -n {before}; give the same options")
-    spend = results.run.spend
-    total = loaded.shape.budget and loaded.shape.budget.total
-    used_up = (spend.budget_total or 0) if spend and spend.is_spent else 0
-    if spend and total and total <= max(spend.total, used_up):
-        raise BudgetUsedUp(
-            f"--failed goes on counting from the last run, with {spent_text(spend)}; "
-            "raise budget.total"
-        )
-    return runs, results
+    return None if resumes else results
 
 
 def _warn_of_repeated_work(last: RunFolder, inform: Callable[[str], None]) -> None:
     results = last.results()
     if results and (way := way_to_continue(last, background=results.run.background)):
         inform(printable(f"warning: this start runs all jobs anew; {way}"))
-
-
-def _warn_of_repeated_rows(
-    last: RunFolder, shape: ClusterShape, inform: Callable[[str], None]
-) -> None:
-    """Warn that `up` will repeat tasks that succeeded in the last run, if the user has since added
-    rows to a `matrix`.
-
-    The warning suggests `up --failed`, which skips those tasks.
-    """
-    if not shape.rows or (results := last.results()) is None:
-        return
-    wanted = {(name, identity_of(row)) for name, rows in shape.rows.items() for row in rows}
-    had = {(node.group, identity_of(node.values)): node.state for node in results.nodes}
-    done = sum(had.get(task) == "succeeded" for task in wanted)
-    if done and wanted - had.keys():
-        is_in_place = any(group.shape.options.get("workdir") for group in shape.groups)
-        later = "" if is_in_place else ", also if you end this start"
-        inform(
-            f"warning: this start repeats {counted(done, 'task')} of the last run; "
-            f"`up --failed` runs only what is new or has not succeeded{later}"
-        )
-
-
-def left_to_run(loaded: LoadedShape) -> int | None:
-    """Return how many jobs `up --failed` would run, or None if there is no run to continue."""
-    with suppress(ProviderError, ControlError):
-        if not (folder := run_identity.folder_of(loaded)).store.exists():
-            runs, results = last_results(loaded, folder)
-            results, _ = with_spared(runs, results, loaded.shape)
-            shape = with_rows_of(results, loaded.shape)
-            return len(jobs_in(shape) - _done(results, shape))
-    return None
-
-
-def jobs_in(shape: ClusterShape) -> set[str]:
-    """Return the names of all jobs in the shape."""
-    groups = (
-        group for group in shape.groups if group.boot.lifecycle and group.boot.lifecycle.is_job
-    )
-    return {node for group in groups for node in shape.tasks_of(group)}
-
-
-def carry_over(
-    runs: Sequence[RunFolder],
-    last: RunStatus,
-    folder: RunFolder,
-    shape: ClusterShape,
-    inform: Callable[[str], None],
-) -> ClusterShape:
-    """Copy the results, spend and logs of earlier runs into a new run's folder, for `--failed`.
-
-    Returns the shape, renumbered so that earlier tasks keep their names.  Raises RequestRefused.
-    """
-    results, spared = with_spared(runs, last, shape)
-    shape = with_rows_of(results, shape)
-    done = _done(results, shape)
-    earlier = (*results.nodes, *results.removed)
-    jobs = {
-        node.node: EarlierJob(
-            node.attempt,
-            node.node in done,
-            None if node.duration is None else timedelta(seconds=node.duration),
-            # A job that has succeeded, and runs again all the same, starts afresh.
-            ""
-            if node.is_torn or (node.state == "succeeded" and node.node not in done)
-            else original_outputs_folder(node),
-            node.origin or "",
-            Version(node.code or "", node.command_digest or ""),
-            _copy_of(node),
-            node.checkpoint_at,
-            node.values,
-            node.cost,
-        )
-        for node in earlier
-        if node.attempt is not None
-    }
-    usable = done & {node for group in shape.groups for node in shape.tasks_of(group)}
-    for group in shape.groups:
-        needed = (
-            dependency
-            for dependency in earlier
-            if dependency.group in group.after and dependency.node in usable
-        )
-        for dependency in needed if shape.tasks_of(group).keys() - done else ():
-            if dependency.outputs and not current_outputs_folder(dependency):
-                raise RequestRefused(
-                    f"--failed: {group.group_id} needs the outputs of {dependency.node}, but "
-                    f"what it fetched to {dependency.outputs} is gone; "
-                    "put it back, or run all jobs without --failed"
-                )
-    spent = results.run.spend.total if results.run.spend else 0.0
-    try:
-        RunStore(folder.store).write(continued(shape, jobs, datetime.now(UTC), spent))
-    except OSError as error:
-        cause = f"{folder.store} cannot be written: {error.strerror}"
-        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
-    folder.mark_continuation()
-    for job in earlier:
-        with suppress(OSError):  # Missing logs are no reason to refuse the run.
-            logs = output_folder(spared.get(job.node, runs[0]).path, job.node)
-            shutil.copytree(logs, output_folder(folder.path, job.node), dirs_exist_ok=True)
-    if kept := [node for node in spared if node in done]:
-        jobs_kept = f"the success of {counted(len(kept), 'job')}"
-        inform(printable(f"--failed keeps {jobs_kept} from before the last run: {some(kept, 3)}"))
-    return shape
-
-
-def _copy_of(job: NodeView) -> str:
-    """Return the checkpoint folder from which an unfinished job resumes, or "" if none exists.
-
-    A job without a checkpoint resumes from its fetched outputs instead, provided that they are
-    complete.
-    """
-    folder = job.checkpoint or ""
-    return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
-
-
-def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
-    """Return the successful jobs that `up --failed` need not run again.
-
-    A successful job must still run again if another member of its gang has not succeeded.  The same
-    holds if a group that it depends on (`after`) runs again or has changed `matrix` rows.
-    """
-    tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
-    values = {str(name): row for some in tasks.values() for name, row in some.items()}
-    done = {
-        node.node
-        for node in (*results.nodes, *results.removed)
-        if node.state == "succeeded" and node.values == values.get(node.node, node.values)
-    }
-    groups = {group.group_id: group for group in shape.groups}
-    had = {node.node for node in results.nodes if node.values}
-    has = {name for name, row in values.items() if row}
-    edited = set(map(group_of, had ^ has))
-    for name in TopologicalSorter(
-        {name: group.after for name, group in groups.items()}
-    ).static_order():
-        group = groups[name]
-        is_gang = group.boot.lifecycle is not None and group.boot.lifecycle.together
-        needed = (*group.after, name) if is_gang else group.after
-        if any(dependency in edited or tasks[dependency].keys() - done for dependency in needed):
-            done -= tasks[name].keys()
-    return done
 
 
 def mark_reported(results: RunStatus) -> None:

@@ -4,14 +4,18 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
+from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.teardown import complete_teardown
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.service.changes.warm import variables_of
 from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service.resume.carry_over import summary_lines
 from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
+from cluster_reconciler.actors.service.resume.progress import progress_of
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
@@ -42,7 +46,7 @@ def repeat(
     inform: Callable[[str], None],
     agree: Callable[[Quote], None],
     *,
-    only_failed: bool,
+    resumes: ResumeFlag | None,
 ) -> str | None:
     """Rerun the jobs on the run's idle machines.  Raises ControlError.
 
@@ -56,16 +60,25 @@ def repeat(
         return str(refused)
     if plan.needs_restart:
         return f"a setting needs a new reconciler: {plan.needs_restart[0]}"
-    if only_failed and plan.repeated:
+    afresh: list[str] = []
+    notes: list[str] = []
+    if resumes and resumes != "--failed":
+        progress, start = progress_of(loaded, resumes, inform), start_id(run.folder.store)
+        own = next((past.jobs for past in progress.history.starts if past.record.id == start), {})
+        wanted = progress.records.keys() & progress.assessment.verdicts.keys()
+        if not own or any(progress.records[task].id not in own for task in wanted):
+            return "it lacks the records of earlier results"
+        afresh, notes = progress.from_scratch(resumes), [*summary_lines(progress, resumes)]
+    if resumes and {*plan.repeated}.difference(afresh):
         return "the edited file would repeat the jobs that have succeeded"
     if plan.quote:
         agree(plan.quote)
     try:
-        request = protocol.Again(plan.file, only_failed, variables_of(loaded))
+        request = protocol.Again(plan.file, bool(resumes), variables_of(loaded), (*afresh,))
         lines = run.ask(request, protocol.Done).lines
     except RequestRefused as refused:
         return str(refused)
-    for line in f"run {run.name} is still up, and its jobs run again", *lines:
+    for line in f"run {run.name} is still up, and its jobs run again", *notes, *lines:
         inform(printable(line))
     return None
 

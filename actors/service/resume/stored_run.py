@@ -37,7 +37,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
 from cluster_reconciler.actors.service.changes.live_settings import following
 from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.actors.service.resume.lost_results import restore_results
+from cluster_reconciler.actors.service.resume.stored_jobs import follow_move, restore_results
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, version_of
 from cluster_reconciler.executors.durations import FINISH, Unattended, format_duration
@@ -131,6 +131,8 @@ class StoredRun:
         typed = projects.typed_name(given.file)
         given = run_identity.settled(given)
         record = self._earlier
+        if record is not None:
+            follow_move(self.folder, record, given, inform)
         stored = stored_in(self.folder)
         if record is None and not self._is_new:
             inform(f"{self.folder.path}/run.json cannot be read; it is written anew from the file")
@@ -202,7 +204,7 @@ class StoredRun:
             if stored is not None and (record is None or record.leaves_nodes):
                 _refuse_without_secrets(start, stored)
             last = run_identity.stored_file(record) if record else None
-            restore_results(self.folder, (last or file).shape, inform)
+            restore_results(self.folder, last or file, inform)
         if record is not None:
             start = _with_earlier_providers(start, record, stored)
         start = replace(

@@ -45,7 +45,7 @@ function silence({ run, warnings, nodes: all }) {
 
 const afterEnd = (run) =>
   run.succeeded < run.jobs && run.file
-    ? ["To run only the jobs that have not succeeded:", `cluster-reconciler up -d --failed ${quoted(run.file)}`]
+    ? ["To run only the jobs that have not succeeded:", `cluster-reconciler up -d --resume ${quoted(run.file)}`]
     : ["Its results and logs remain."];
 
 const quoted = (path) => (/^[\w./-]+$/.test(path) ? path : `'${path.replaceAll("'", "'\\''")}'`);

@@ -144,5 +144,5 @@ def test_the_rerun_failed_method_refuses_an_ended_run_and_names_the_command_to_u
     # given a run that has failed, when Python asks it for a rerun, then it learns the command
     write_jobs(user, "false", NEVER)
     user("up", 5)
-    with pytest.raises(RequestRefused, match="has ended; `up --failed` runs"):
+    with pytest.raises(RequestRefused, match="has ended; `up --resume` runs"):
         connect().rerun_failed()

@@ -79,9 +79,9 @@ def test_up_with_the_failed_flag_reruns_only_jobs_that_have_not_succeeded(user):
     assert "no results of an earlier run" in user("up --failed", 2)
 
     said = user("up --once", 5)
-    assert "2 of 4 jobs failed: task-" in said and "`up --failed`" in said
+    assert "2 of 4 jobs failed: task-" in said and "`up --resume`" in said
     assert ["merge-0", "skipped", "-", "-", "-"] in rows(said)
-    assert "`up --failed`" in user("wait", 5) and "`up --failed`" in user("restart --failed", 2)
+    assert "`up --resume`" in user("wait", 5) and "`up --resume`" in user("restart --failed", 2)
 
     # when the failed ones run again, twice
     Path("fixes").write_text("1")
@@ -323,7 +323,7 @@ def test_run_command_with_the_failed_flag_repeats_only_the_job_that_failed(user)
     failing = (
         "-n 2 -- sh -c 'echo $CLUSTER_RECONCILER_NODE >> witness; exit $CLUSTER_RECONCILER_INDEX'"
     )
-    assert "`--failed`" in user(f"run --name sweep {failing}", 5)
+    assert "`--resume`" in user(f"run --name sweep {failing}", 5)
 
     user(f"run --name sweep --failed {failing}", 5)
 

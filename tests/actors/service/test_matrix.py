@@ -51,14 +51,14 @@ def test_resuming_a_run_with_an_edited_matrix_keeps_each_rows_outputs_with_that_
 
     # and a plain start of a larger grid says what it repeats
     write_grid(user, "af")
-    assert "repeats 1 task of the last run" in user("up")
+    assert "repeats 1 task that had finished" in user("up")
 
 
 def start_by_mistake(user, values, line, more=""):
     """A plain start of a grown grid, which is ended when it has come to the task a."""
     write_grid(user, values, line, more)
     Path("hold").touch()
-    assert "--failed" in user("up -d")
+    assert "--resume" in user("up -d")
     until(Path("held").exists, "a runs again")
     user("down")
     Path("hold").unlink()
@@ -76,14 +76,14 @@ def test_resuming_an_aborted_run_skips_tasks_whose_earlier_successful_outputs_ar
     write_grid(user, "abc", holding(user), "parallel = 1")
     user("up")
     start_by_mistake(user, "cadb", holding(user), "parallel = 1")
-    assert "would run 2 of these 4 jobs" in user("plan cluster.toml")
+    assert "would run 1 of these 4 jobs" in user("plan cluster.toml")
 
     # when
     said = user("up --failed")
 
-    # then b stays.  The folder of a has been taken by c
-    assert "keeps the success of 1 job from before the last run: t-1" in said
-    assert starts() == [*"aaabccd"]
+    # then a and b stay, although c has taken the folder of a
+    assert "--failed runs 1 of 4 jobs" in said
+    assert starts() == [*"aabccd"]
     assert results(user) == {x: [x] for x in "abcd"}
     assert "said b" in (logs := user("logs t-1 --all")) and "said a" not in logs
 
@@ -186,9 +186,9 @@ def test_tasks_of_a_matrix_edited_mid_run_keep_their_numbers_after_the_reconcile
     user("up -d --keep")
     user("wait")
 
-    # then no result is another task's.  Without the store, only those after `apply` are proven.
+    # then no result is another task's.
     assert results(user) == {x: [x] for x in "abcd"}
-    assert starts() == [*("aabbcd" if loses_store else "abcd")]
+    assert starts() == [*"abcd"]
 
 
 def test_run_command_accepts_machine_reuse_flags_for_local_nodes_but_says_they_have_no_effect(user):

@@ -25,7 +25,7 @@ def test_detached_run_prints_wait_logs_and_down_commands_for_its_job(user):
     assert "is up already" in user(f"run -d --name {name} -e A=3 {JOB}")
     Path("go").touch()
 
-    assert f"the same `run` with `--name {name} --failed`" in user(wait, 5)
+    assert f"the same `run` with `--name {name} --resume`" in user(wait, 5)
     assert user(logs) == "job-0 | on\n"
     assert Path("outputs/job-0/out").read_text() == "3\n"
 

@@ -449,7 +449,7 @@ def test_dashboard_actions_ask_for_confirmation_in_a_dialog_that_correctly_says_
     expect(dialog).to_contain_text(re.compile("(stays, moves|moves, stays): First the outputs"))
     press(page, "End the run")
     expect(page.locator(".notices code")).to_have_text(
-        f"cluster-reconciler up -d --failed {desk.folder}/files/cluster.toml"
+        f"cluster-reconciler up -d --resume {desk.folder}/files/cluster.toml"
     )
     expect(page.locator(".action, .tag")).to_have_count(0)
 

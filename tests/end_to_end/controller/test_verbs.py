@@ -256,7 +256,7 @@ def test_a_succeeded_run_and_a_failed_run_keep_separate_logs_on_the_controller(l
 
     failed = laptop(*run_on_h0, "--", "sh", "-c", "echo bad; exit 3", code=5)
 
-    assert "bad" in failed.stdout and "--failed`" in failed.stderr
+    assert "bad" in failed.stdout and "--resume`" in failed.stderr
     ended = json.loads(laptop("ps", "--all", "-H", "h0", "--json").stdout)["runs"]
     logs = sorted(laptop("logs", run["id"]).stdout for run in ended)
     assert logs == ["job-0 | bad\n", "job-0 | good\n"]

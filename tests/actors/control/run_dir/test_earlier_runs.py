@@ -46,8 +46,8 @@ def test_commands_can_select_an_older_run_by_its_id_when_a_newer_run_has_the_sam
     assert connect(old["id"]).status().nodes[0].outputs == old["outputs"][0]
     assert old["outputs"][0].rpartition("/")[2] in user(f"status {old['id']}")
     assert "failed" in user(f"results {old['id']}") and "failed" not in user("results a")
-    # `--failed` would continue the later run.
-    assert "--failed" not in user(f"status {old['id']}") + user(f"wait {old['id']}", 5)
+    # `--resume` would continue the later run.
+    assert "--resume" not in user(f"status {old['id']}") + user(f"wait {old['id']}", 5)
     assert f"`status -r {old['id']}`" in user(f"down {old['id']}", 2)
     assert [str(one.path) for _, one in _folders(old["id"])[0].values()] == [old["folder"]]
 

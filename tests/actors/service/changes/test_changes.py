@@ -35,7 +35,7 @@ def test_apply_command_refuses_to_change_the_kind_of_a_provider(user, half_done_
     said = " ".join(user("apply --yes", 2).split())
 
     assert "providers.lab.kind has changed" in said
-    assert "`down` and start it with `up -d --failed`" in said
+    assert "`down` and start it with `up -d --resume`" in said
     assert run.status().generation == generation
 
 

@@ -101,6 +101,23 @@ def test_two_consecutive_up_commands_that_reuse_one_rented_machine_each_send_a_n
 
 
 @pytest.mark.process
+def test_kept_machines_repeat_a_job_for_edited_code_only_with_the_stale_flag(user, shop):
+    (user.folder / "code").mkdir()
+    script, ran = user.folder / "code/train.sh", user.folder / "ran"
+    script.write_text(f"echo 1 >> {ran}")
+    shop.write(f'{KEPT}copy = "code"\ncommand = "sh train.sh"', count=1)
+    user("up --yes")
+    script.write_text(f"echo 2 >> {ran}")
+
+    assert "keeps 1 stale job (train.sh has changed)" in user("up --yes --resume")
+    assert ran.read_text().split() == ["1"]
+    user("up --yes --stale")
+    user("up --yes --stale")
+
+    assert (ran.read_text().split(), shop.orders) == (["1", "2"], 1)
+
+
+@pytest.mark.process
 def test_a_local_job_gets_the_environment_variables_of_the_latest_up_command(shop):
     local = 'inherit_env = true\nrestart = "never"\ncommand = "echo $RATE >> FOLDER/rates"'
     shop.write(f'{KEPT}command = "true"\n[groups.here]\nprovider = "process"\n{local}', count=1)

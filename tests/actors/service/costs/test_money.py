@@ -220,7 +220,7 @@ def test_a_job_stopped_by_a_spent_budget_resumes_from_its_outputs_after_the_budg
     # then the run has ended, and says how to go on
     assert "the budget has stopped the run: about $" in said
     assert "1 job had not finished: w-0" in said
-    assert "raise budget.total; `up --failed` then" in said
+    assert "raise budget.total; `up --resume` then" in said
     assert "1 of 2 jobs succeeded, 1 stopped" in user("wait", 6)
     assert (shop.machines, step.read_text()) == (0, "first\n")
 
@@ -414,7 +414,7 @@ def test_down_command_saves_output_printed_while_no_reconciler_ran(user, shop, l
 
 
 @pytest.mark.process
-def test_commands_suggest_the_failed_flag_when_starting_the_run_again_would_repeat_succeeded_jobs(
+def test_commands_suggest_the_resume_flag_when_starting_the_run_again_would_repeat_succeeded_jobs(
     user, shop
 ):
     # given a run that has ended with one of its two jobs done
@@ -424,7 +424,7 @@ def test_commands_suggest_the_failed_flag_when_starting_the_run_again_would_repe
     user("down")
 
     # then all that leads to a new start says how to keep that job
-    way = "`up -d --failed` keeps the job that has succeeded in the last run"
+    way = "`up -d --resume` keeps the job that has succeeded in the last run"
     assert way in user("status")
     assert way in user("apply --yes", 2)
     assert f"warning: this start runs all jobs anew; {way}" in shop.asked("up -d", "n")[1]

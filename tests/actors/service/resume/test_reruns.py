@@ -39,7 +39,7 @@ def test_a_job_resumes_from_fetched_outputs_only_when_the_up_command_has_the_fai
 
 
 @pytest.mark.process
-def test_down_and_up_commands_suggest_the_failed_flag_to_resume_from_fetched_outputs(user):
+def test_down_and_up_commands_suggest_the_resume_flag_to_resume_from_fetched_outputs(user):
     # given a job that has saved a step
     line = "echo 7 >saved; touch {here}/begun; exec sleep 1000"
     write_jobs(user, line, NEVER + 'outputs = ["saved"]')
@@ -47,15 +47,15 @@ def test_down_and_up_commands_suggest_the_failed_flag_to_resume_from_fetched_out
     until(Path("begun").exists, "it has saved")
 
     # when the run is ended and started again, then both say how to continue
-    way = "`up -d --failed` gives the jobs of the last run their fetched outputs back"
+    way = "`up -d --resume` gives the jobs of the last run their fetched outputs back"
     assert way in user("down")
     assert user("up -d").count(f"this start runs all jobs anew; {way}") == 1
 
 
 @pytest.mark.process
-def test_repeating_a_failed_run_command_suggests_the_failed_flag(user):
+def test_repeating_a_failed_run_command_suggests_the_resume_flag(user):
     Path("train").write_text("echo 7 >saved; exit 1")
-    run, way = "run --name a --copy . --outputs saved -- sh train", "`--name a --failed` gives"
+    run, way = "run --name a --copy . --outputs saved -- sh train", "`--name a --resume` gives"
 
     assert way not in user(run, code=5)
     assert way in user(run, code=5)

@@ -1,0 +1,64 @@
+"""`plan --resume` and `plan --stale`: compares a shape file with the records of its results."""
+
+from collections.abc import Iterator
+from typing import Literal
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control import ResumeFlag
+from cluster_reconciler.actors.control.api.jobs import rerun_command
+from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
+from cluster_reconciler.actors.service.resume.progress import Inform, Progress, progress_of
+from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import counted, printable
+from cluster_reconciler.messages.records import task_key
+from cluster_reconciler.messages.verdicts import Done, NotDone, Stale
+
+_STATES: dict[type, Literal["done", "stale", "not_done"]] = {
+    Done: "done",
+    Stale: "stale",
+    NotDone: "not_done",
+}
+
+
+def with_jobs(
+    report: PlanReport, loaded: LoadedShape, flag: ResumeFlag, inform: Inform
+) -> tuple[PlanReport, list[str]]:
+    """Return the report with its `jobs`, and the lines that show them.  Services have no lines."""
+    progress = progress_of(loaded, flag, inform)
+    groups, verdicts = progress.assessment.groups, progress.assessment.verdicts
+    if not groups:
+        return report, []
+    if progress.history.starts and progress.history.starts[-1].record.ended_at is None:
+        inform("the last start has not ended, so it may have more results; `status` shows them")
+    jobs, width = tuple(_jobs(progress, flag)), max(map(len, groups))
+    lines = [
+        f"{name:{width}}   {verdicts_text(verdicts[task] for task in group.tasks)}"
+        for name, group in groups.items()
+    ]
+    running = sum(job.runs for job in jobs)
+    command = rerun_command(full_name(loaded.file), flag=flag)
+    lines.append(f"{command} would run {running} of {counted(len(jobs), 'job')}")
+    return replace(report, jobs=jobs, changed=running > 0), [*map(printable, lines)]
+
+
+def hints_if_begun(loaded: LoadedShape, inform: Inform) -> Iterator[str]:
+    """Mention how many jobs `up --resume` would run, if earlier starts have done some of them."""
+    progress = progress_of(loaded, inform=inform)
+    left, jobs = len(progress.to_run("--resume")), len(progress.assessment.verdicts)
+    if left < jobs:
+        again = f"{rerun_command(full_name(loaded.file))} would run {left} of these {jobs} jobs"
+        yield f"this plan starts from nothing, as `up` does; {again}"
+
+
+def _jobs(progress: Progress, flag: ResumeFlag) -> Iterator[JobPlan]:
+    running = progress.to_run(flag)
+    for group in progress.shape.groups:
+        for node, row in progress.shape.tasks_of(group).items():
+            task = task_key(group.group_id, node, row)
+            if (verdict := progress.assessment.verdicts.get(task)) is not None:
+                reasons = () if isinstance(verdict, Done) else verdict.reasons
+                state, texts = _STATES[type(verdict)], tuple(map(reason_text, reasons))
+                yield JobPlan(node, group.group_id, row, state, texts, task in running)

@@ -1,0 +1,247 @@
+"""Begins a new run from the records of earlier starts, for `--resume`, `--stale` and `--failed`."""
+
+import os
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control import ResumeFlag
+from cluster_reconciler.actors.control.api.costs import spent_text
+from cluster_reconciler.actors.control.api.jobs import short_path
+from cluster_reconciler.actors.control.api.reports import SpendView
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, is_command
+from cluster_reconciler.actors.records.groups import portable_digest
+from cluster_reconciler.actors.records.homes import homes_of
+from cluster_reconciler.actors.records.reader import Records
+from cluster_reconciler.actors.records.writer import hand_over
+from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.actors.reports.versions import command_digest
+from cluster_reconciler.actors.service.resume.history import standing_in, tasks_of
+from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.service.resume.progress import (
+    History,
+    Inform,
+    Progress,
+    history_of,
+    project_folder,
+)
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.rerun import EarlierJob, continued
+from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.decider.freshness import wanted_in
+from cluster_reconciler.decider.life import Version
+from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.verdicts import NotDone, OutputsGone, Stale
+
+NAMED_MAX = 3
+
+
+def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
+    """Return the run's history.  Raises RequestRefused if this flag cannot continue from it."""
+    history = history_of(loaded)
+    if not history.starts:
+        if flag == "--failed":
+            cause = f"--failed: no results of an earlier run of {loaded.file} are kept"
+            advice = f"{cause}; without --failed all jobs run"
+            raise RequestRefused("\n".join([*history.found.faults, advice]))
+        return history
+    last, shape = history.starts[-1].record, loaded.shape
+    if flag == "--failed" and is_command(loaded.file) and not shape.rows:
+        before = len(tasks_of(history.starts[-1]))
+        if before != sum(group.count for group in shape.groups):
+            cause = f"--failed: the earlier run had -n {before}"
+            raise RequestRefused(f"{cause}; give the same options")
+    total = shape.budget and shape.budget.total
+    used_up = (last.budget_total or 0) if last.is_spent else 0
+    if total and total <= max(last.spent or 0, used_up):
+        spent = spent_text(SpendView(last.spent or 0, 0, 0, budget_total=last.budget_total))
+        cause = f"{flag} goes on counting from the last run, with {spent}"
+        raise BudgetUsedUp(f"{cause}; raise budget.total")
+    return history
+
+
+def carry_over(
+    loaded: LoadedShape, progress: Progress, flag: ResumeFlag, folder: RunFolder, inform: Inform
+) -> None:
+    """Put the results, spend and logs that the start keeps into the new run's folder.
+
+    Raises RequestRefused.
+    """
+    shape, history, dropped = progress.shape, progress.history, set(progress.from_scratch(flag))
+    if flag == "--failed":
+        _refuse_without_inputs(progress, progress.to_run(flag))
+    found, nodes, digests = history.found, _nodes_in(shape), command_digests(shape)
+    files, homes = KeptFiles(loaded, found), homes_of(shape, project_folder(loaded))
+    kept: dict[TaskKey, JobRecord] = {}
+    jobs: dict[str, EarlierJob] = {}
+    for task, job in progress.records.items():
+        node = nodes.get(task)
+        if node is None or node in dropped:
+            continue
+        if job.outcome == "succeeded":
+            files.label(job)
+            is_in_place = (node, homes[job.group]) == (job.node, found.home_of(job))
+            kept[task] = job if is_in_place else _placed(files, job, node, homes[job.group])
+            jobs[node] = success_of(kept[task], homes[job.group], digests)
+        elif node == job.node and (unfinished := _unfinished(job, found)):
+            files.label(job)
+            kept[task], jobs[job.node] = job, unfinished
+    last = history.starts[-1]
+    logged = [job for job in (last.latest() | kept).values() if nodes.get(job.task) == job.node]
+    stored = continued(shape, jobs, datetime.now(UTC), last.record.spent or 0.0)
+    following = max((job.attempt for job in logged), default=0) + 1
+    try:
+        hand_over(folder.store, kept.values())
+        RunStore(folder.store).write(replace(stored, next_attempt=following))
+    except OSError as error:
+        cause = f"{folder.store} cannot be written: {error.strerror}"
+        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+    files.copy_logs(logged, folder)
+    notes = summary_lines(progress, flag), _old_work(progress, kept.values()), _left(history, shape)
+    for lines in notes:
+        for line in lines:
+            inform(line)
+
+
+def command_digests(shape: ClusterShape) -> dict[tuple[str, str], str]:
+    """Map each group, with its command's digest in records, to the digest that a status shows."""
+    return {
+        (group.group_id, portable_digest(group)): command_digest(group.boot, group.shape.image)
+        for group in shape.groups
+    }
+
+
+def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -> EarlierJob:
+    """Convert the record of a success for the store.  `digests` comes from `command_digests`."""
+    command = job.made_from.command or ""
+    return EarlierJob(
+        job.attempt,
+        True,
+        None if job.duration is None else timedelta(seconds=job.duration),
+        job.outputs and f"{home}/{job.outputs}",
+        job.fetch,
+        Version(job.made_from.code or "", digests.get((job.group, command), command)),
+        values=job.values,
+        cost=job.cost,
+    )
+
+
+def summary_lines(progress: Progress, flag: ResumeFlag) -> Iterator[str]:
+    """Say how many jobs a start runs, and which stale results it repeats or keeps."""
+    running, verdicts = progress.to_run(flag), progress.assessment.verdicts
+    yield f"{flag} runs {len(running)} of {counted(len(verdicts), 'job')}"
+    stale = {task: v.reasons for task, v in verdicts.items() if isinstance(v, Stale)}
+    for tasks, text in (
+        ([task for task in stale if task in running], "it repeats {}"),
+        ([task for task in stale if task not in running], "it keeps {}; --stale repeats such jobs"),
+    ):
+        if tasks:
+            why = reasons_text(reason for task in tasks for reason in stale[task])
+            names = some(progress.nodes_of(tasks), NAMED_MAX)
+            yield text.format(f"{counted(len(tasks), 'stale job')} ({why}): {names}")
+
+
+def plain_start_warnings(loaded: LoadedShape) -> Iterator[str]:
+    """Say how many finished tasks a plain start repeats, and which old folders it leaves."""
+    history = history_of(loaded)
+    if not history.starts:
+        return
+    records = standing_in(history.starts).records
+    tasks = (task for group in wanted_in(loaded.shape).values() for task in group.tasks)
+    if done := sum(task in records and records[task].outcome == "succeeded" for task in tasks):
+        yield (
+            f"this start repeats {counted(done, 'task')} that had finished; "
+            "--resume runs only what is not done, and --stale also what is out of date"
+        )
+    yield from _left(history, loaded.shape)
+
+
+def _nodes_in(shape: ClusterShape) -> dict[TaskKey, str]:
+    """Return the node of each task, including the rows that were taken out of a matrix."""
+    nodes = {}
+    for group in shape.groups:
+        if group.boot.lifecycle and group.boot.lifecycle.is_job:
+            whole = replace(group, matrix=tuple(filter(None, shape.rows.get(group.group_id, ()))))
+            for node, row in shape.tasks_of(whole).items():
+                nodes[task_key(group.group_id, node, row)] = str(node)
+    return nodes
+
+
+def _placed(files: KeptFiles, job: JobRecord, node: str, home: str) -> JobRecord:
+    try:
+        return files.placed(job, node, home)
+    except OSError as error:
+        cause = f"the kept outputs of {node} cannot be put into {home}: {error.strerror or error}"
+        raise RequestRefused(f"{cause}; move its folder there away, or make room") from None
+
+
+def _unfinished(job: JobRecord, found: Records) -> EarlierJob | None:
+    """Return the files that an unfinished job continues from, or None if it has left none."""
+    # The job's start finds out whether the folder was moved, removed or restored, and says so.
+    outputs = f"{found.home_of(job)}/{job.outputs}" if job.outputs and not job.is_torn else ""
+    if outputs and found.outputs_of(job) != outputs:
+        other = found.job_in(outputs) if os.path.isdir(outputs) else None
+        if other and other.run == job.run and other.task != job.task:
+            outputs = ""  # Another row has had this number since.
+    copy = found.checkpoint_of(job) or ""
+    if not (outputs or copy):
+        return None
+    earlier = EarlierJob(job.attempt, False, None, outputs, job.fetch, values=job.values)
+    return replace(earlier, saved_to=copy, saved_at=job.checkpoint_at)
+
+
+def _refuse_without_inputs(progress: Progress, running: set[TaskKey]) -> None:
+    """Refuse to repeat a success only because its outputs are gone, which `--failed` never does."""
+    groups, verdicts = progress.assessment.groups, progress.assessment.verdicts
+    for name, group in groups.items():
+        steps = () if running.isdisjoint(group.tasks) else group.after
+        for task in (task for step in steps for task in groups[step].tasks):
+            verdict = verdicts[task]
+            if isinstance(verdict, Stale) and OutputsGone() in verdict.reasons:
+                earlier = (groups[step].tasks for step in groups[task[0]].after)
+                if all(map(running.isdisjoint, earlier)):
+                    job = progress.records[task]
+                    raise RequestRefused(
+                        f"--failed: {name} needs the outputs of {job.node}, but what it fetched to "
+                        f"{progress.history.found.home_of(job)}/{job.outputs} is gone; "
+                        "put it back, or let --resume run that job again"
+                    )
+
+
+def _old_work(progress: Progress, kept: Iterable[JobRecord]) -> Iterator[str]:
+    """Warn of the jobs that continue from files which were made before a change."""
+    found, alike = progress.history.found, dict[str, list[JobRecord]]()
+    for job in kept:
+        verdict = progress.assessment.verdicts.get(job.task)
+        if (
+            isinstance(verdict, NotDone)
+            and verdict.reasons
+            and (found.checkpoint_of(job) or found.outputs_of(job))
+        ):
+            alike.setdefault(reasons_text(verdict.reasons), []).append(job)
+    for why, (job, *others) in alike.items():
+        source = short_path(found.checkpoint_of(job) or found.outputs_of(job) or "")
+        more = f", and so for {counted(len(others), 'more job')}" if others else ""
+        yield (
+            f"warning: {job.node} continues from {source}, which is out of date ({why}){more}; "
+            "to start from scratch, end this run and use --stale"
+        )
+
+
+def _left(history: History, shape: ClusterShape) -> Iterator[str]:
+    """Name the run's earlier folders of outputs that no job of this shape will replace."""
+    nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
+    left = {
+        short_path(folder)
+        for start in history.starts
+        for job in start.jobs.values()
+        if job.node not in nodes and (folder := history.found.outputs_of(job))
+        if os.path.basename(folder) == job.outputs
+    }
+    if left:
+        yield f"left from an earlier start, and not of this one: {some(sorted(left), NAMED_MAX)}"

@@ -1,0 +1,108 @@
+"""Chooses which record stands for each task among a run's starts, and numbers the rows.  No I/O."""
+
+from collections.abc import Container, Iterable, Mapping, Sequence
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.records.reader import Start
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.matrix import Row, identity_of
+from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+
+NUMBER_DIGITS_MAX = 6
+
+
+class Standing(Struct, frozen=True):
+    """The latest record of each task that has left a result or files."""
+
+    records: dict[TaskKey, JobRecord]
+    """The records, beginning with those of the latest start."""
+    asked_again: set[TaskKey]
+    """The successes that a later start set out to repeat, without getting to them.  That start may
+    have been a mistake, so they still count if they are known to be current.
+    """
+
+
+def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Standing:
+    """Find each task's record in these starts, which are given oldest first.
+
+    The tasks in `asked` are treated as if the last start had wanted them.
+    """
+    standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
+    anew: set[TaskKey] = set()
+    for start in reversed(starts):
+        latest = start.latest()
+        # A plain `up` of nothing but finished tasks is no mistake: the user wants new results.
+        if all(task in latest and latest[task].outcome == "succeeded" for task in anew):
+            closed |= anew
+        for task, job in latest.items():
+            if task in closed or not _has_left_something(job):
+                continue
+            closed.add(task)
+            if task not in wanted_later:
+                standing.records[task] = job
+            elif job.outcome == "succeeded":
+                standing.records[task] = job
+                standing.asked_again.add(task)
+        wanted = tasks_of(start)
+        wanted_later.update(wanted, asked)
+        anew = set() if start.record.is_continuation else wanted
+        if not any(group.rows for group in start.record.groups):  # No matrix can have grown.
+            closed |= anew
+    for task, job in starts[-1].latest().items() if starts else ():
+        if job.outcome == "started":  # It may still run, with code or data that is out of date.
+            standing.records.setdefault(task, job)
+    return standing
+
+
+def tasks_of(start: Start) -> set[TaskKey]:
+    """Return the tasks that the start wanted."""
+    groups = start.record.groups
+    return {task_key(group.name, *task) for group in groups for task in group.tasks.items()}
+
+
+def numbered(
+    shape: ClusterShape,
+    starts: Sequence[Start],
+    records: Mapping[TaskKey, JobRecord],
+    wanted: Container[TaskKey],
+) -> ClusterShape:
+    """Return the shape with its rows numbered as in `records`, or else as in the last start.
+
+    Two starts may have given a number to different rows.  The older result then gets a number that
+    no start has used.
+    """
+    known = {}
+    for name in shape.rows:
+        pasts = [g.rows for start in starts for g in start.record.groups if g.name == name]
+        last = pasts[-1] if pasts else ()
+        listed = {*map(identity_of, last)}
+        rows: dict[int, Row] = {}
+        displaced = []
+        for task, job in records.items():
+            if job.group != name or not job.values:
+                continue
+            if task in wanted or identity_of(job.values) in listed:
+                number = _number_of(job.node)
+                is_taken = number is None or rows.setdefault(number, job.values) != job.values
+                if is_taken and job.outcome == "succeeded":
+                    displaced.append(job.values)
+        placed = {*map(identity_of, (*rows.values(), *displaced))}
+        for number, row in enumerate(last):
+            if row and identity_of(row) not in placed:
+                rows.setdefault(number, row)
+                placed.add(identity_of(row))
+        rows.update(enumerate(displaced, max([max(rows, default=-1) + 1, *map(len, pasts)])))
+        known[name] = tuple(rows.get(number, {}) for number in range(max(rows, default=-1) + 1))
+    return shape.with_rows(known)
+
+
+def _number_of(node: str) -> int | None:
+    digits = node.rpartition("-")[2]
+    return int(digits) if digits.isdecimal() and len(digits) <= NUMBER_DIGITS_MAX else None
+
+
+def _has_left_something(job: JobRecord) -> bool:
+    """Return whether the record has a result or files, or withdraws an earlier success."""
+    is_final = job.outcome in {"succeeded", "failed"}
+    return is_final or bool(job.outputs or job.checkpoint or job.replaces)

@@ -1,0 +1,94 @@
+"""Prepares the folders and logs of the jobs that a new start keeps, wherever the project is now."""
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.journal import output_folder
+from cluster_reconciler.actors.records.details import origin_of
+from cluster_reconciler.actors.records.reader import Records
+from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.lifecycle import folder_name
+from cluster_reconciler.messages.records import JobRecord
+
+
+class KeptFiles:
+    """Makes the files of recorded jobs usable for a run of this shape file."""
+
+    def __init__(self, loaded: LoadedShape, found: Records) -> None:
+        self._loaded, self._found = loaded, found
+
+    def label(self, job: JobRecord) -> None:
+        """Label the job's folders as this run's, because a running cluster finds them by label.
+
+        A copy of a folder has no label, and that of a moved folder names the old shape file.
+        """
+        outputs, checkpoint = self._found.outputs_of(job), self._found.checkpoint_of(job)
+        with suppress(OSError):  # A folder without a label is still found in its first place.
+            if outputs and job.fetch:
+                self._label(outputs, job, job.fetch)
+            if checkpoint:
+                self._label(checkpoint, job, "")
+
+    def placed(self, job: JobRecord, node: str, home: str) -> JobRecord:
+        """Give a success a folder under another node's name or in another home, and return its
+        record for that place.  The old folder stays.  Raises OSError.
+        """
+        new = replace(job, node=node, outputs=job.outputs and folder_name(node))
+        source, target = self._found.outputs_of(job), f"{home}/{new.outputs}"
+        origin = origins.read(target)
+        if source and not (origin and job.fetch in origin.ids):
+            os.makedirs(home, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=home, prefix=".kept-") as staging:
+                shutil.copytree(source, f"{staging}/files", symlinks=True, copy_function=_link)
+                os.rename(f"{staging}/files", target)
+            self._label(target, new, job.fetch)
+        if node != job.node and (logs := self._found.logs_of(job)):
+            _copy_log(output_folder(logs, job.node), output_folder(logs, node))
+        return new
+
+    def copy_logs(self, jobs: Iterable[JobRecord], folder: RunFolder) -> None:
+        """Copy the logs of these jobs to the new run's folder, as far as they still exist."""
+        own = (past for past in ended_runs() if past.origin().name == self._loaded.name)
+        archived = {start_id(past.store): past.path for past in own}
+        for job in jobs:
+            if logs := self._found.logs_of(job) or archived.get(job.start):
+                _copy_log(output_folder(logs, job.node), output_folder(folder.path, job.node))
+
+    def _label(self, folder: str, job: JobRecord, fetch: str) -> None:
+        old = origins.read(folder)
+        starts = (start for start in self._found.starts if job.id in start.jobs)
+        new = old or replace(origin_of(job, next(starts)), ids=(fetch or job.id,))
+        if fetch and fetch not in new.ids:  # The folder was recognised by its content.
+            new = replace(new, ids=(*new.ids, fetch))
+        if new.run == job.run and fetch in {"", new.ids[0]}:
+            loaded = self._loaded
+            new = replace(new, file=loaded.file, run_id=loaded.shape.run_id, node=job.node)
+        if new != old:
+            origins.write(folder, new)
+
+
+def _link(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy2(source, target)
+
+
+def _copy_log(source: Path, target: Path) -> None:
+    def links(folder: str, names: list[str]) -> list[str]:
+        return [name for name in names if os.path.islink(f"{folder}/{name}")]
+
+    # Missing logs are no reason to refuse the run.  A colleague's links could lead anywhere.
+    with suppress(OSError):
+        if not any(map(os.path.islink, (source, source.parent, target))):
+            shutil.copytree(source, target, ignore=links, dirs_exist_ok=True)

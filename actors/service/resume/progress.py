@@ -1,0 +1,164 @@
+"""Compares a shape file with the records of its earlier starts: what is done, stale or not done."""
+
+import os
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.control import ResumeFlag
+from cluster_reconciler.actors.control.client.selection import current_directory
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs
+from cluster_reconciler.actors.control.run_dir.folder import is_command
+from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.records.groups import portable_digest
+from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
+from cluster_reconciler.actors.records.reader import Records, Start, read
+from cluster_reconciler.actors.records.writer import noted_start
+from cluster_reconciler.actors.runtime.snapshots import left_out_of
+from cluster_reconciler.actors.service.resume.history import Standing, numbered, standing_in
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.decider.freshness import Assessment, Mode, assess, to_run, wanted_in
+from cluster_reconciler.executors.made_from import Fingerprinter, sources_of
+from cluster_reconciler.executors.origins import RESULTS
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.verdicts import Done, NotDone
+
+Inform = Callable[[str], None]
+
+
+class History(Struct, frozen=True):
+    """The recorded starts of a shape file's run."""
+
+    starts: list[Start]
+    """The starts, oldest first."""
+    found: Records
+    """All that was read, including the records of other runs that share a folder of outputs."""
+
+
+class Progress(Struct, frozen=True):
+    """How far the jobs of a shape have come."""
+
+    shape: ClusterShape
+    """The shape, with its rows numbered so that tasks keep the names of their nodes."""
+    history: History
+    records: dict[TaskKey, JobRecord]
+    assessment: Assessment
+
+    def to_run(self, flag: ResumeFlag) -> set[TaskKey]:
+        """Return the tasks that a start with this flag runs."""
+        return to_run(self.assessment, Mode.STALE if flag == "--stale" else Mode.RESUME)
+
+    def from_scratch(self, flag: ResumeFlag) -> list[str]:
+        """Return the nodes whose result or unfinished work a start with this flag does not use."""
+
+        def is_dropped(task: TaskKey) -> bool:
+            verdict = self.assessment.verdicts[task]
+            return not isinstance(verdict, NotDone) or (flag == "--stale" and bool(verdict.reasons))
+
+        return self.nodes_of(filter(is_dropped, self.to_run(flag)))
+
+    def nodes_of(self, tasks: Iterable[TaskKey]) -> list[str]:
+        """Return the names of these tasks' nodes, in the order of the shape."""
+        chosen = set(tasks)
+        return [
+            node
+            for group in self.shape.groups
+            for node, row in self.shape.tasks_of(group).items()
+            if task_key(group.group_id, node, row) in chosen
+        ]
+
+
+def project_folder(loaded: LoadedShape) -> str:
+    """Return the folder of the shape file, or the folder in which `run` was called."""
+    with suppress(ProviderError):
+        if is_command(loaded.file):
+            return str(current_directory() or "")
+    return os.path.dirname(full_name(loaded.file))
+
+
+def history_of(loaded: LoadedShape, only: str = "") -> History:
+    """Read the records of the shape file's run, or only those of the start with this id."""
+    project, run = project_folder(loaded), loaded.name or str(loaded.shape.run_id)
+    homes: list[str] = []
+    faults: list[str] = []
+    with suppress(ProviderError):
+        homes += homes_of(loaded.shape, project).values()
+        if homes:
+            faults = take_in(project)
+            # Of a record that is in several homes, the reader takes the last.
+            homes[:0] = sorted({state_home(project), *_last_homes(run, project)} - {*homes})
+    found = read(homes, only)
+    found.faults += faults
+    named = (start for start in found.starts if start.record.run == run)
+    return History([start for start in named if only or _is_of(start, loaded, project)], found)
+
+
+def progress_of(
+    loaded: LoadedShape,
+    flag: ResumeFlag = "--resume",
+    inform: Inform = lambda _: None,
+    history: History | None = None,
+) -> Progress:
+    """Judge each job of the shape file by its records.  This may read all of the jobs' inputs."""
+    shape, history = loaded.shape, history or history_of(loaded)
+    for fault in history.found.faults:
+        inform(f"warning: {fault}")
+    wanted = wanted_in(shape)
+    tasks = {task for group in wanted.values() for task in group.tasks}
+    # `--failed` continues the last start, so it keeps no older result that may be out of date.
+    standing = standing_in(history.starts, tasks if flag == "--failed" else ())
+    jobs = [job for task, job in standing.records.items() if task in tasks]
+    gone = {job.id for job in jobs if job.outputs and not history.found.outputs_of(job)}
+    begun = {job.group for job in jobs}
+    with closing(Fingerprinter(inform)) as fingerprinter:
+        current = {
+            str(group.group_id): fingerprinter.now(
+                sources_of(group, portable_digest(group), left_out_of(group, shape)), wait_s=None
+            )
+            for group in shape.groups
+            if group.group_id in begun
+        }
+        folders = sorted({f"{history.found.home_of(job)}/{RESULTS}" for job in jobs})
+        pairs = ((job.made_from, current[job.group]) for job in jobs)
+        differences = fingerprinter.differences(folders, pairs)
+    records = standing.records
+    assessment = assess(wanted, current, records, gone, differences)
+    if standing.asked_again:
+        records = still_counting(standing, assessment)
+        assessment = assess(wanted, current, records, gone, differences)
+    return Progress(numbered(shape, history.starts, records, tasks), history, records, assessment)
+
+
+def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, JobRecord]:
+    """Return the records without the successes that were asked for again and may be out of date."""
+
+    def counts(task: TaskKey) -> bool:
+        verdict = assessment.verdicts.get(task)
+        is_current = isinstance(verdict, Done) and not verdict.unknown
+        return is_current or task not in standing.asked_again
+
+    return {task: job for task, job in standing.records.items() if counts(task)}
+
+
+def _last_homes(run: str, project: str) -> Iterable[str]:
+    """Return where the run's last start kept its records, since `outputs_to` may have changed."""
+    for folder in ended_runs():
+        start = noted_start(folder.store) if folder.origin().name in {run, ""} else None
+        if start and (start.run, start.project) == (run, project):
+            return homes_for({g.name: g.outputs_to for g in start.groups}, project).values()
+    return ()
+
+
+def _is_of(start: Start, loaded: LoadedShape, project: str) -> bool:
+    """Return whether a start with the run's name belongs to this shape file."""
+    if not (start.record.run_id or start.record.file):  # Only its name has survived some damage.
+        return True
+    if not loaded.name and start.record.file != os.path.basename(full_name(loaded.file)):
+        return False
+    # Projects can share an `outputs_to`, and one that lies outside stays behind in a move.
+    is_here = os.path.realpath(start.project) == os.path.realpath(project)
+    return is_here or not os.path.exists(start.project)

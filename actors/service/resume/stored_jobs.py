@@ -1,0 +1,143 @@
+"""Brings the store of a run without a reconciler up to date before the run is taken over.
+
+Call these functions with the run's folder locked, before the cluster reads the store.
+"""
+
+import os
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control import ResumeFlag
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir import projects
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
+from cluster_reconciler.actors.control.run_dir.journal import EventReader
+from cluster_reconciler.actors.records.writer import noted_start, start_id
+from cluster_reconciler.actors.service.resume.carry_over import (
+    command_digests,
+    success_of,
+    summary_lines,
+)
+from cluster_reconciler.actors.service.resume.earlier_run import stored_in
+from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.service.resume.progress import Inform, history_of, progress_of
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, warning_of
+from cluster_reconciler.actors.store.moved import moved
+from cluster_reconciler.actors.store.rerun import with_reruns, with_successes
+from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.messages import NodeGroupId
+
+
+def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, inform: Inform) -> None:
+    """Point the stored jobs to the project's new folder if it has moved.  Raises RequestRefused."""
+    before = record.owner or record.first_file
+    old, new = os.path.dirname(before), os.path.dirname(loaded.file)
+    if old in {"", new} or os.path.exists(before) or (stored := stored_in(folder)) is None:
+        return
+    start = start_id(folder.store)
+    history = history_of(loaded, start)
+    if not (start and history.starts) and record.inode != projects.inode_of(Path(new)):
+        return  # This is another project, which lacks the results.
+    if (updated := moved(stored, old, new)) != stored:
+        _write(folder, updated)
+        inform(f"the project has moved from {old}; its jobs keep their results")
+    files = KeptFiles(loaded, history.found)
+    for past in history.starts:
+        for job in past.latest().values():
+            files.label(job)
+
+
+def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
+    """Add the recorded successes that a damaged or outdated store lacks.
+
+    `last` is the run's last shape file, which is used if the whole store is lost.
+    """
+    store, stored, is_refused = RunStore(folder.store), None, False
+    try:
+        stored = store.read()
+        loss = store.loss if stored else f"{store.path} is missing"
+    except StoreRefused as refused:
+        loss, is_refused = f"{refused}; it is kept as {store.backup_path().name}", True
+    base, start = stored or Stored(last.shape), noted_start(folder.store)
+    if base.draining:
+        return
+    lost = {}
+    if start is not None:
+        if last.shape.rows and not base.shape.rows:  # Only the store's change log has survived.
+            base = replace(base, shape=last.shape)
+        if loss:
+            rows = {NodeGroupId(group.name): group.rows for group in start.groups}
+            base = replace(base, shape=base.shape.with_rows(rows))
+        known = {str(entry.node): int(entry.attempt) for entry in base.resting}
+        for entry in base.attempts:
+            known[entry.node] = entry.attempt - (not (entry.life and entry.life.result))
+        history, digests = history_of(last, start.id), command_digests(base.shape)
+        nodes = {node for group in base.shape.groups for node in base.shape.tasks_of(group)}
+        lost = {
+            job.node: success_of(job, history.found.home_of(job), digests)
+            for past in history.starts
+            for job in past.latest().values()
+            if job.outcome == "succeeded" and job.node in nodes
+            if job.attempt > known.get(job.node, 0)
+        }
+    # An intact store may lag by a moment, and may have dropped an older success on purpose.
+    newest = max(
+        (entry.attempt for entry in (*base.attempts, *base.resting) if entry.life), default=0
+    )
+    if not loss and any(job.attempt > newest for job in lost.values()):
+        loss = f"{store.path} is older than the run's records"
+    if loss and lost:
+        with suppress(OSError):  # The cluster reports both the loss and the disk error.
+            if is_refused:
+                with suppress(FileNotFoundError):
+                    store.move_to(store.backup_path())
+            store.write(with_successes(base, base.shape, lost, datetime.now(UTC)))
+            inform(warning_of(loss))
+            inform(f"the records prove the success of {counted(len(lost), 'more job')}")
+    elif loss and stored is None and not is_refused:
+        events = EventReader(folder.path).read()
+        if any(event.attempt for event in events):
+            inform(warning_of(loss))  # The cluster cannot tell this from a first start.
+
+
+def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, inform: Inform) -> None:
+    """Keep or repeat the stored jobs as the flag asks, even after an edit of the shape file.
+
+    Raises RequestRefused.
+    """
+    stored, start = stored_in(folder), start_id(folder.store)
+    if stored is None or stored.draining or not start:
+        return
+    history = history_of(loaded, start)
+    if not history.starts:
+        return
+    progress = replace(progress_of(loaded, flag, inform, history), shape=loaded.shape)
+    running, digests = progress.to_run(flag), command_digests(loaded.shape)
+    ended = {
+        (str(entry.node), int(entry.attempt))
+        for entry in (*stored.resting, *stored.attempts)
+        if entry.life and entry.life.is_done
+    }
+    kept = {
+        job.node: success_of(job, history.found.home_of(job), digests)
+        for task, job in progress.records.items()
+        if job.outcome == "succeeded" and task not in running and (job.node, job.attempt) in ended
+    }
+    stored = with_successes(stored, loaded.shape, kept, datetime.now(UTC))
+    if flag != "--failed":  # That repeats no success of a run that has not ended.
+        stored = with_reruns(stored, set(progress.from_scratch(flag)))
+        for line in summary_lines(progress, flag):
+            inform(line)
+    _write(folder, stored)
+
+
+def _write(folder: RunFolder, stored: Stored) -> None:
+    try:
+        RunStore(folder.store).write(stored)
+    except OSError as error:
+        cause = f"{folder.store} cannot be written: {error.strerror}"
+        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None

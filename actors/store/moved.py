@@ -1,0 +1,84 @@
+"""Rewrites the paths in a run's state after the project's folder has moved."""
+
+from typing import TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt
+from cluster_reconciler.messages import LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.spec_changes import COPY
+
+_Spec = TypeVar("_Spec", LogicalNodeSpec, RunNodeGroupSpec)
+
+
+def moved(stored: Stored, old: str, new: str) -> Stored:
+    """Return the state with the jobs' paths below the folder `old` changed to `new`.
+
+    A job that has no result yet keeps the paths that its machine was given, such as those of its
+    inputs.  If it has any, it differs from the shape file and starts again.
+    """
+    move, shift = _Move(old, new), max(stored.specs, default=0) + 1
+    specs = {key: move.local_paths(spec) for key, spec in stored.specs.items()}
+
+    def attempt(entry: StoredAttempt, *, has_machine: bool) -> StoredAttempt:
+        if (life := entry.life) is None:
+            return entry
+        if life.is_done or not has_machine:
+            specs[entry.spec + shift] = move.all_paths(stored.specs[entry.spec])
+            entry = replace(entry, spec=entry.spec + shift)
+        life = replace(
+            life,
+            fetched_to=move.path(life.fetched_to),
+            resumes=move.path(life.resumes),
+            saved_to=move.path(life.saved_to),
+            shared=tuple(map(move.path, life.shared)),
+        )
+        return replace(entry, life=life)
+
+    attempts = tuple(attempt(entry, has_machine=True) for entry in stored.attempts)
+    resting = tuple(attempt(entry, has_machine=False) for entry in stored.resting)
+    groups = tuple(move.all_paths(group) for group in stored.shape.groups)
+    shape = replace(stored.shape, groups=groups)
+    return replace(stored, shape=shape, specs=specs, attempts=attempts, resting=resting)
+
+
+class _Move(Struct, frozen=True):
+    old: str
+    new: str
+
+    def path(self, path: str) -> str:
+        is_inside = f"{path}/".startswith(f"{self.old}/")
+        return self.new + path.removeprefix(self.old) if is_inside else path
+
+    def local_paths(self, spec: _Spec) -> _Spec:
+        """Move the paths that only the reconciler uses."""
+        if (lifecycle := spec.boot.lifecycle) is None:
+            return spec
+        lifecycle = replace(lifecycle, outputs_to=self.path(lifecycle.outputs_to))
+        spec = replace(spec, boot=replace(spec.boot, lifecycle=lifecycle))
+        return self._option(spec, COPY) if lifecycle.is_job else spec
+
+    def all_paths(self, spec: _Spec) -> _Spec:
+        """Move the paths that a job's machine is given, too."""
+        spec = self.local_paths(spec)
+        boot, lifecycle = spec.boot, spec.boot.lifecycle
+        if lifecycle is None or not lifecycle.is_job:
+            return spec
+        inputs = {name: self.path(path) for name, path in lifecycle.inputs.items()}
+        boot = replace(
+            boot,
+            lifecycle=replace(lifecycle, inputs=inputs),
+            env={name: self._reference(value) for name, value in boot.env.items()},
+            env_file=tuple(map(self.path, boot.env_file)),
+            mounts=tuple(replace(m, host_path=self.path(m.host_path)) for m in boot.mounts),
+        )
+        return self._option(replace(spec, boot=boot), "workdir")
+
+    def _reference(self, value: str) -> str:
+        path = value.removeprefix("file:")
+        return value if path == value else f"file:{self.path(path)}"
+
+    def _option(self, spec: _Spec, key: str) -> _Spec:
+        options = {k: self.path(v) if k == key else v for k, v in spec.shape.options.items()}
+        return replace(spec, shape=replace(spec.shape, options=options))

@@ -1,0 +1,99 @@
+"""Which record stands for a task after several starts, and which number its row gets."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
+from cluster_reconciler.actors.records.reader import Start
+from cluster_reconciler.actors.service.resume.history import numbered, standing_in, tasks_of
+from cluster_reconciler.actors.service.resume.progress import still_counting
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.decider.freshness import Assessment
+from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.verdicts import CodeChanged, Done, OutputsGone, Stale
+
+DONE, FAILED, STOPPED = ({"outcome": word} for word in ("succeeded", "failed", "stopped"))
+
+
+def start(values, *, resumed=False, has_matrix=True, **ends):
+    """Return a start with a task for each letter, and a record for each keyword."""
+    tasks = {f"t-{n}": {"x": x} if has_matrix else {} for n, x in enumerate(values)}
+    group = GroupRecord(name="t", tasks=tasks, rows=tuple(filter(None, tasks.values())))
+    record = StartRecord(
+        id="s", run="r", began_at=datetime.now(UTC), is_continuation=resumed, groups=(group,)
+    )
+    jobs = {
+        x: JobRecord(id=x, group="t", node=node, values=tasks[node], **ends[x])
+        for x, node in zip(values, tasks, strict=True)
+        if x in ends
+    }
+    return Start(record, "/project", jobs)
+
+
+def successes(records):
+    return "".join(sorted(job.id for job in records.values() if job.outcome == "succeeded"))
+
+
+FINISHED = start("ab", a=DONE, b=DONE)
+
+
+@pytest.mark.parametrize(
+    ("later", "kept"),
+    [
+        pytest.param([start("abc", a=STOPPED), start("abc")], "ab", id="starts by mistake"),
+        pytest.param([start("abc", a=FAILED), start("abc")], "b", id="a later failure"),
+        pytest.param([start("abc", a=STOPPED | {"outputs": "t-0"})], "b", id="later outputs"),
+        pytest.param([start("abc", a=STOPPED | {"checkpoint": "c"})], "b", id="a later checkpoint"),
+        pytest.param([start("abc", a=STOPPED | {"replaces": "a"})], "b", id="a later restart"),
+        pytest.param([start("ab", a=DONE)], "a", id="a repeat of a finished sweep"),
+        pytest.param([start("ab"), start("ab", resumed=True)], "", id="that repeat, resumed"),
+        pytest.param([start("c", c=DONE)], "abc", id="other rows"),
+        pytest.param([start("ab", resumed=True, a=DONE)], "ab", id="a damaged line"),
+    ],
+)
+def test_which_successes_of_a_finished_sweep_outlast_later_starts(later, kept):
+    assert successes(standing_in([FINISHED, *later]).records) == kept
+
+
+def test_a_plain_start_without_a_matrix_withdraws_the_earlier_successes():
+    starts = [start("ab", has_matrix=False, a=DONE), start("ab", has_matrix=False)]
+
+    assert standing_in(starts).records == {}
+
+
+@pytest.mark.parametrize(
+    ("verdict", "kept"),
+    [
+        (Done(), "ab"),
+        (Done(unknown=("code",)), "b"),
+        (Stale((CodeChanged(),)), "b"),
+        (Stale((OutputsGone(),)), "b"),
+    ],
+)
+def test_a_success_that_a_later_start_wanted_again_counts_only_if_it_is_current(verdict, kept):
+    standing = standing_in([FINISHED, start("ac")])
+    assessment = Assessment({}, dict.fromkeys(standing.records, verdict))
+
+    assert successes(still_counting(standing, assessment)) == kept
+
+
+@pytest.mark.parametrize(
+    ("later", "values", "rows"),
+    [
+        ([], "cb", "abc"),
+        ([start("cab")], "cab", "abc"),
+        ([start("c", c=DONE)], "abcd", "cbad"),
+        ([start("c", c=DONE)], "cd", "cd"),
+    ],
+)
+def test_rows_keep_their_numbers_unless_a_later_result_has_taken_them(
+    tmp_path, later, values, rows
+):
+    file = tmp_path / "c.toml"
+    file.write_text(f"[groups.t]\ncommand = 'go'\nrestart = 'never'\nmatrix.x = {list(values)}")
+    starts, wanted = [FINISHED, *later], tasks_of(start(values))
+
+    shape = numbered(load(str(file)).loaded.shape, starts, standing_in(starts).records, wanted)
+
+    assert "".join(row["x"] for row in shape.rows["t"]) == rows

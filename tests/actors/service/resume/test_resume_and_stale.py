@@ -1,0 +1,206 @@
+"""Continuing a project's jobs with `--resume` and `--stale`, on real local nodes."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.kits.waiting import until
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(user, monkeypatch):
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    Path("train.csv").write_text("old\n")
+
+
+def write_sweep(user, values, *, then="true", top=""):
+    def job(name, label, command):
+        return (
+            f"[groups.{name}]\nrestart = 'never'\noutputs = ['out']\n"
+            f"command = 'echo {label} >> {user.folder}/ran; {command}'\n"
+        )
+
+    Path("cluster.toml").write_text(
+        f"name = 'job'\n{top}\n"
+        + job("prepare", "prepare", "echo ready > out")
+        + job("trial", "$x", f"echo $x-$(cat train.csv) >> out; {then}")
+        + f"after = ['prepare']\ninputs.'train.csv' = 'train.csv'\nmatrix.x = {list(values)}\n"
+        + job("best", "best", "cat outputs/trial-*/out > out")
+        + "after = ['trial']\n"
+    )
+
+
+def ran(user):
+    """Return the jobs that have started since the last call."""
+    witness = user.folder / "ran"
+    names = sorted(witness.read_text().split())
+    witness.write_text("")
+    return names
+
+
+def best():
+    return sorted(Path("outputs/best-0/out").read_text().split())
+
+
+def test_a_copied_project_without_its_state_runs_only_what_is_stale_or_new(user, monkeypatch):
+    # given a sweep whose data was changed between its first and its second row
+    write_sweep(user, "a")
+    user("up --resume")
+    assert ran(user) == ["a", "best", "prepare"]
+    Path("train.csv").write_text("new\n")
+    write_sweep(user, "ba")
+    assert "--stale" in user("up --resume")
+    assert ran(user) == ["b", "best"]
+
+    # when it is copied to another computer, and grows there
+    subprocess.run(["cp", "-r", ".", "../copy"], check=True)
+    monkeypatch.chdir("../copy")
+    shutil.rmtree("../project")
+    shutil.rmtree(os.environ["XDG_STATE_HOME"])
+    write_sweep(user, "cba")
+
+    # then the plan says what is left, and only that runs
+    assert user("plan --stale --exit-code", code=3).splitlines()[:3] == [
+        "prepare   1 done",
+        "trial     1 done, 1 stale (train.csv has changed), 1 not run",
+        "best      1 stale (after trial, which is not done)",
+    ]
+    user("up --stale")
+    assert ran(user) == ["a", "best", "c"]
+    assert best() == ["a-new", "b-new", "c-new"]
+    user("plan --stale --exit-code")
+    assert "5 of 5 jobs succeeded" in user("up --stale")
+    assert ran(user) == []
+
+
+def test_removed_outputs_are_made_again_only_for_a_step_that_needs_them(user):
+    write_sweep(user, "ab")
+    user("up")
+    ran(user)
+    shutil.rmtree("outputs/trial-1")
+
+    assert "gone" in user("up --failed")
+    assert ran(user) == []
+
+    write_sweep(user, "abc")
+    assert "--resume" in user("up --failed", code=2)
+    user("up --resume")
+    assert ran(user) == ["b", "best", "c"]
+    assert best() == ["a-old", "b-old", "c-old"]
+
+
+def test_unfinished_work_continues_on_another_provider_and_says_what_has_changed(user):
+    write_sweep(user, "ab", then="test $x = a")
+    user("up", code=5)
+    ran(user)
+
+    other = f"[providers.other]\nkind = 'process'\nstate_dir = '{user.folder}/other'"
+    write_sweep(user, "ab", top=other)
+    said = user("up -d --failed")
+    user("wait")
+
+    assert "trial-1 continues from outputs/trial-1" in said and "from scratch" in said
+    assert ran(user) == ["b", "best"]
+    assert best() == ["a-old", "b-old", "b-old"]
+    user("up --stale")
+    assert best() == ["a-old", "b-old"]
+
+
+def test_a_plain_start_says_what_it_repeats_and_which_folders_are_left_over(user):
+    write_sweep(user, "abc")
+    user("up")
+
+    write_sweep(user, "de")
+    said = user("up")
+
+    assert "repeats 2 tasks" in said
+    assert "from an earlier start, and not of this one: outputs/trial-2" in said
+
+    # and the rows that had the same numbers in both starts can be put together
+    ran(user)
+    write_sweep(user, "abcde")
+    user("up --resume")
+    assert ran(user) == ["best"]
+    assert best() == [f"{x}-old" for x in "abcde"]
+
+
+def test_a_takeover_in_a_renamed_folder_repeats_nothing_and_fetches_to_the_new_path(user):
+    wait = f"until [ $x = a -o -e {user.folder}/go ]; do sleep 0.05; done"
+    write_sweep(user, "ab", then=wait)
+    user("up -d")
+    until(lambda: user.json("status")["run"]["succeeded"] == 2)
+    user.kill()
+
+    (user.folder / "project").rename(user.folder / "renamed")
+    user("up -d -r job")
+    (user.folder / "go").touch()
+    user("wait")
+
+    assert [name for name in ran(user) if name != "b"] == ["a", "best", "prepare"]
+    assert {*best()} == {"a-old", "b-old"}
+    assert not (user.folder / "project").exists()
+
+
+@pytest.mark.parametrize(("flag", "repeated"), [("--resume", []), ("--stale", ["a", "best"])])
+def test_a_takeover_with_an_edited_command_repeats_successes_only_on_request(user, flag, repeated):
+    write_sweep(user, "a")
+    user("up -d --keep")
+    user("wait")
+    user.kill()
+    ran(user)
+
+    write_sweep(user, "a", then="echo more >> out")
+    user(f"up -d {flag}")
+    user("wait")
+
+    assert ran(user) == repeated
+
+
+def test_run_command_repeats_a_job_for_edited_code_only_with_the_stale_flag(user):
+    Path("train").write_text(f"echo 1 >> {user.folder}/ran")
+    user("run --name a --copy . --resume -- sh train")
+    Path("train").write_text(f"echo 2 >> {user.folder}/ran")
+
+    user("run --name a --copy . --resume -- sh train")
+    assert ran(user) == ["1"]
+    user("run --name a --copy . --stale -- sh train")
+    assert ran(user) == ["2"]
+    assert "--stale needs the --name" in user("run --stale -- true", code=2)
+
+
+def test_kept_results_follow_an_edited_outputs_folder(user):
+    write_sweep(user, "a")
+    user("up")
+    ran(user)
+    write_sweep(user, "ab")
+    file = Path("cluster.toml")
+    file.write_text(file.read_text().replace("outputs = ", "outputs_to = 'new'\noutputs = "))
+
+    user("up --failed")
+
+    assert ran(user) == ["b", "best"]
+    assert Path("new/best-0/out").read_text().split() == ["a-old", "b-old"]
+    assert {job["state"] for job in user.json("plan --stale")["jobs"]} == {"done"}
+
+
+def test_a_takeover_with_the_stale_flag_gives_finished_and_running_jobs_the_edited_code(user):
+    Path("train").write_text(f"echo old >> out; [ $x = a ] || (touch {user.folder}/on; sleep 300)")
+    Path("cluster.toml").write_text(
+        "name = 'job'\n[groups.t]\ncopy = '.'\ncommand = 'sh train'\nrestart = 'never'\n"
+        "outputs = ['out']\nmatrix.x = ['a', 'b', 'c']\nparallel = 1"
+    )
+    user("up -d")
+    until((user.folder / "on").exists)
+    user.kill()
+    Path("train").write_text("echo new >> out")
+
+    user("up -d --stale")
+
+    assert "stale (" not in user("wait --timeout 1m")
+    assert [Path(f"outputs/t-{n}/out").read_text() for n in range(3)] == ["new\n"] * 3
