@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import asdict, replace
 
-from cluster_reconciler.decider.freshness import Mode, Wanted, assess, to_run
+from cluster_reconciler.decider.freshness import Mode, Wanted, assess, to_run, wanted_in
 from cluster_reconciler.messages.records import (
     EarlierStep,
     Fingerprints,
@@ -25,6 +25,7 @@ from cluster_reconciler.messages.verdicts import (
     OutputsGone,
     Stale,
 )
+from tests.kits.decider.lives_kit import gang, grid, service, shape
 
 NOW = Fingerprints(code="now", command="now", env_file="now", inputs={"data": "now"})
 BARE = Fingerprints(code="", command="now", env_file="", inputs={})
@@ -197,3 +198,11 @@ def test_removed_outputs_are_made_again_for_the_steps_that_need_them(is_gang, tr
     run.remove_outputs(PREP, ONE)
     run.amend(BEST, outcome="failed")
     assert run.runs() == {PREP, *trials, BEST}
+
+
+def test_a_shape_wants_its_jobs_by_values_or_name_and_no_services():
+    groups = service("web"), grid("1e-3", name="trial"), gang("best", 2, after=("trial",))
+    assert wanted_in(shape(*groups)) == {
+        "trial": Wanted((("trial", (("x", "1e-3"),)),)),
+        "best": Wanted((("best", "best-0"), ("best", "best-1")), ("trial",), is_gang=True),
+    }

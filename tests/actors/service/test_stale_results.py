@@ -81,3 +81,14 @@ def test_a_table_of_two_data_sets_marks_the_old_row_and_the_mixed_mean(user):
     rows = json.loads(user("results --json"))["rows"]
     assert [row["note"] for row in rows] == ["stale: data/rows has changed", None]
     assert "mixed mean of 1 stale and 1 current" in user("results --mean-over seed")
+
+
+def test_a_job_that_continues_from_the_files_of_other_code_is_stale(user):
+    run = "run --name a --copy code --outputs model"
+    write("code/train", "echo 1 > model; false")
+    user(f"{run} -- sh train", code=5)
+
+    write("code/train", "test -e model")
+    said = user(f"{run} --failed -- sh train")
+
+    assert "1 stale (continued from a checkpoint, since which train has changed): job-0" in said
