@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -121,8 +122,10 @@ def test_a_dask_job_gives_the_right_result_when_a_worker_on_an_ssh_host_is_kille
         text = re.sub(r"(?m)^# (?=\[providers|kind =|hosts =|provider =)", "", example)
         ours = f'hosts = {[host.name for host in hosts]}\nssh_config = "{lab.config}"'
         text = re.sub(r"(?m)^hosts = .*", ours, text)
-        text = text.replace("exec dask", f"TMPDIR={tmp_path} exec {sys.executable} -m dask")
-        text = text.replace("exec python3", f"exec {sys.executable}")
+        text = text.replace(
+            "exec dask", f"TMPDIR={tmp_path} exec {shlex.quote(sys.executable)} -m dask"
+        )
+        text = text.replace("exec python3", f"exec {shlex.quote(sys.executable)}")
         (tmp_path / "dask.toml").write_text(text)
 
         running = up("dask.toml", "--logs")

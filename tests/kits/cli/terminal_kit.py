@@ -8,6 +8,7 @@ import json
 import os
 import pty
 import select
+import shlex
 import shutil
 import subprocess
 import sys
@@ -131,7 +132,8 @@ class Terminal:
 
     def __init__(self, folder, columns, lines):
         self._name = f"reconciler-{os.getpid()}-{uuid.uuid4().hex[:8]}"
-        shell = f"cd {folder}; exec env PS1='$ ' TZ=UTC PY={sys.executable} bash --norc --noprofile"
+        folder, python = shlex.quote(str(folder)), shlex.quote(sys.executable)
+        shell = f"cd {folder}; exec env PS1='$ ' TZ=UTC PY={python} bash --norc --noprofile"
         size = "-x", str(columns), "-y", str(lines)
         self._tmux("-f", "/dev/null", "new-session", "-d", "-s", "t", *size, shell)
         self.wait(lambda rows: rows[0].startswith("$"))

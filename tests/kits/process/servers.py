@@ -1,12 +1,13 @@
 """Commands of servers, for tests of readiness and of stop signals."""
 
+import shlex
 import sys
 
 from tests.kits.process import web_server
 
 
 def serve(port):
-    return f"exec {sys.executable} -S {web_server.__file__} 127.0.0.1 {port}"
+    return f"exec {shlex.join([sys.executable, '-S', web_server.__file__])} 127.0.0.1 {port}"
 
 
 MASTER = """
@@ -38,7 +39,11 @@ def master_in(folder):
     """The variables of a command that runs `$MASTER`."""
     (folder / "master.py").write_text(MASTER)
     (folder / "record").touch()
-    master = f"{sys.executable} -IS {folder / 'master.py'}"
+    # The shell splits `$MASTER` at spaces and ignores quotes in it, so Python gets a plain path.
+    python = folder / "master-python"
+    python.unlink(missing_ok=True)
+    python.symlink_to(sys.executable)
+    master = f"{python} -IS {folder / 'master.py'}"
     return {"MASTER": master, "RECORD": str(folder / "record"), "HERE": str(folder)}
 
 

@@ -5,6 +5,7 @@ python slow_line.py ADDRESS PORT BYTES_PER_SECOND SECONDS_EACH_WAY COUNT_FILE
 
 import os
 import queue
+import shlex
 import socket
 import sys
 import threading
@@ -20,7 +21,8 @@ class SlowLine:
     def __init__(self, lab, host, rate=10**12, round_trip=0.0):
         self._counts = lab.folder / f"{host.name}.sent"
         self._counts.touch()
-        words = f"{sys.executable} -IS {__file__} %h %p {rate} {round_trip / 2} {self._counts}"
+        program = shlex.join([sys.executable, "-IS", __file__])
+        words = f"{program} %h %p {rate} {round_trip / 2} {self._counts}"
         lab.configure_first(f"Host {host.name}\n ProxyCommand {words}")
 
     @contextmanager

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -137,14 +138,15 @@ def test_a_failure_notification_has_the_cause_but_no_secrets_or_chat_mentions(us
 
 def test_a_notification_shows_a_traceback_line_by_line_and_its_error_once(user):
     (user.folder / "t.py").write_text("losses = {}\nprint(losses['val'] + 1)\n")
-    write(user, TO_FILE, f'copy = "."\ncommand = "{sys.executable} t.py"\nrestart = "never"')
+    script = shlex.join([sys.executable, "t.py"])
+    write(user, TO_FILE, f'copy = "."\ncommand = "{script}"\nrestart = "never"')
 
     user("up", 5)
 
     [sent] = notifications(user)
     _head, cause, command, *output = sent["message"].split("\n")
     assert (sent["type"], cause) == ("notification", "w-0: exited with code 1: KeyError: 'val'")
-    assert command == f"command: '{sys.executable} t.py'"
+    assert command == f"command: {script!r}"
     assert output[:2] == ["output:", "  Traceback (most recent call last):"]
     assert output[2].startswith('    File "…/')
     assert output[3:] == ["      print(losses['val'] + 1)"]

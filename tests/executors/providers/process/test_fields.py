@@ -1,5 +1,6 @@
 """Events and the status have exit code, stream and host, for local nodes and for a `Machines`."""
 
+import shlex
 import sys
 from contextlib import ExitStack
 
@@ -119,7 +120,7 @@ def test_an_output_event_has_its_stream_and_line_number(start):
 @pytest.mark.process
 def test_a_node_that_is_taken_over_has_host_address_and_port(start, tmp_path):
     port = free_port()
-    server = f"{sys.executable} -m http.server -b 127.0.0.1 {port}"
+    server = f"{shlex.quote(sys.executable)} -m http.server -b 127.0.0.1 {port}"
 
     def resume():
         provider = ProcessProvider(unattended=60, address="127.0.0.2")

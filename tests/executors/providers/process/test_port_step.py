@@ -1,7 +1,5 @@
 """Nodes of one group on one machine: each can have a port of its own, or learns who has its port."""
 
-import sys
-
 import pytest
 
 from cluster_reconciler import Group, ShapeFileError
@@ -9,12 +7,12 @@ from cluster_reconciler.messages import ReadyCheck
 from cluster_reconciler.messages.boot import ready_of
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ports import free_port
-from tests.kits.process import web_server
+from tests.kits.process.servers import serve
 from tests.kits.waiting import until
 
 # ruff: noqa: F811  # `user` is a fixture
 
-SERVE = f"exec {sys.executable} -S {web_server.__file__} 127.0.0.1 $CLUSTER_RECONCILER_PORT"
+SERVE = serve("$CLUSTER_RECONCILER_PORT")
 
 
 @pytest.mark.parametrize(
@@ -52,7 +50,7 @@ def test_the_ports_of_two_groups_must_not_overlap(user):
 def test_a_port_conflict_names_the_other_replica_and_port_step_resolves_the_conflict(user):
     port = free_port(2)
     text = (
-        f"[groups.w]\ncount = 2\ncommand = '{SERVE}'\nready.http = 'http://localhost:{port}/200'\n"
+        f"[groups.w]\ncount = 2\ncommand = {SERVE!r}\nready.http = 'http://localhost:{port}/200'\n"
     )
     (user.folder / "cluster.toml").write_text(f"name = 'api'\n{text}")
     assert "ready.port_step = 1" in user("up -d --timeout 10ms", 4)

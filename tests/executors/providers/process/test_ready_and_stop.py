@@ -1,6 +1,7 @@
 """When a node counts as ready, and how it is stopped."""
 
 import os
+import shlex
 import signal
 import socket
 import sys
@@ -23,7 +24,7 @@ WORKER = "sh -c 'trap \"sleep 0.3; echo saved; exit\" TERM; echo up; while :; do
 
 def serve(port):
     code = f"import socket, time; s = socket.create_server(('127.0.0.1', {port})); time.sleep(99)"
-    return f'{sys.executable} -c "{code}"'
+    return f'{shlex.quote(sys.executable)} -c "{code}"'
 
 
 @pytest.mark.parametrize("kind", ["port", "command", "output", "unfinished output", "file"])
@@ -122,7 +123,7 @@ def test_a_verify_command_fails_after_verify_time(ground):
 
 
 IN_A_THREAD = (
-    f"{sys.executable} -c 'import subprocess, sys, threading; threading.Thread("
+    f"{shlex.quote(sys.executable)} -c 'import subprocess, sys, threading; threading.Thread("
     "target=lambda: subprocess.run(sys.argv[1:], start_new_session=True)).start()'"
 )
 

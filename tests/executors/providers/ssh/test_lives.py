@@ -4,6 +4,7 @@ import gc
 import json
 import os
 import random
+import shlex
 import signal
 import subprocess
 import sys
@@ -292,7 +293,8 @@ def test_a_fetch_resumed_after_a_reconciler_restart_transfers_only_the_missing_d
 def bound_by_modes():
     """A Python that cannot read every file, even for root."""
     limit = "setpriv --bounding-set -dac_override,-dac_read_search"
-    return f"{limit} {sys.executable}" if os.getuid() == 0 else sys.executable
+    python = shlex.quote(sys.executable)
+    return f"{limit} {python}" if os.getuid() == 0 else python
 
 
 UNREADABLE = "mkdir -p out/shut; echo 1 > out/good; echo 2 > out/bad; chmod 0 out/bad out/shut"
