@@ -5,8 +5,10 @@ import signal
 import socket
 import subprocess
 import sys
-import time
+from contextlib import suppress
 from functools import partial
+from itertools import pairwise
+from pathlib import Path
 
 import pytest
 
@@ -26,6 +28,7 @@ from tests.executors.providers.exec.conftest import Node, trial_of
 from tests.kits.docker.engines import IMAGE
 from tests.kits.exec_streams import SLEEP, STUBBORN, all_of, read_until, sleepers
 from tests.kits.ssh.hosts import QUICK, Lab, run
+from tests.kits.ssh.pings import SILENCE_S, STEPPED_PYTHON, Pings, host_clock
 from tests.kits.variants import proofs
 from tests.kits.waiting import until
 from tests.proofs.ssh_start import unpacked
@@ -202,43 +205,87 @@ def test_the_node_side_exec_process_still_reports_its_error_if_sigterm_arrives_r
             all_of(visit)
 
 
+def stepped_trial(lab, host):
+    """Return a trial on a host that follows its `host_clock`."""
+    return trial_of(partial(SshProvider, [host.name], ssh_config=lab.config, python=STEPPED_PYTHON))
+
+
+def bytes_on(cable):
+    """Return the bytes that the network interface has carried in both directions."""
+    counters = Path("/proc/net/dev").read_text().partition(f"{cable}:")[2].split()
+    return int(counters[0]) + int(counters[8])
+
+
 @pytest.mark.server
 @pytest.mark.parametrize("way", ["tar", *proofs("tree")])
 def test_cp_saturating_a_slow_connection_does_not_trigger_the_ping_timeout(
     lab, tmp_path, monkeypatch, way
 ):
-    monkeypatch.setattr(link, "PING_S", 0.6)
+    # Time is counted in bytes on the cable, so none passes while a slow machine stalls the copy.
+    def note_and_take(connection, message):
+        heard_at.append(SILENCE_S * bytes_on(host.cable) // bytes_per_timeout)
+        clock.advance(heard_at[-1] - heard_at[-2])
+        take(connection, message)
+
+    Pings(monkeypatch)
     host, data = lab.isolated_host(), os.urandom(2_000_000)
+    clock, take = host_clock(host), link.Link._take
+    bytes_per_timeout = 750_000
     (tmp_path / "sent").write_bytes(data)
-    with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
+    with stepped_trial(lab, host) as trial, monkeypatch.context() as during_copy:
         node, logins = Node(trial), host.logins()
         slow = ["root", "tbf", "rate", "2mbit", "burst", "32k", "latency", "200ms"]
         run("tc", "qdisc", "add", "dev", host.cable, *slow)
         run(*host._prefix[:4], "tc", "qdisc", "add", "dev", "eth0", *slow)
+        heard_at = [SILENCE_S * bytes_on(host.cable) // bytes_per_timeout]
+        during_copy.setattr(link.Link, "_take", note_and_take)
 
         node.takes_only_tar = way == "tar"
         node.put(tmp_path / "sent", "there")
         node.get("there", tmp_path / "back")
 
         assert (tmp_path / "back").read_bytes() == data
+        until(lambda: heard_at[-1] - heard_at[0] > 5 * SILENCE_S, "the host is heard again")
+        assert max(later - earlier for earlier, later in pairwise(heard_at)) < SILENCE_S
         own_connections = 0 if way == "tar" else 2
         assert host.logins() == logins + own_connections and not node.session.ends()
+
+
+def await_read_by_receiver(folder):
+    """Wait until the process that has a file open below `folder` has read more input."""
+
+    def receiver():
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if any(folder in file.readlink().parents for file in (process / "fd").iterdir()):
+                    return process
+        return None
+
+    counters = until(receiver, "the node receives the copy") / "io"
+    before = counters.read_text().splitlines()[0]
+    until(lambda: counters.read_text().splitlines()[0] != before, "a heartbeat arrives")
 
 
 @pytest.mark.server
 def test_cp_survives_a_local_read_slower_than_the_ping_timeout(lab, tmp_path, monkeypatch):
     def read_slowly(*given):
-        time.sleep(1.5 * link.PING_S * link.PINGS_MAX + 1)
+        for _ in range(8):
+            clock.advance(SILENCE_S / 4)
+            pings.await_answers(host)
+            await_read_by_receiver(work)
         return read(*given)
 
     host, read = lab.host(), sync.Sender.read
-    monkeypatch.setattr(link, "PING_S", 0.6)
+    pings, clock = Pings(monkeypatch), host_clock(host)
     monkeypatch.setattr(client_sync, "BEAT_S", 0.1)
     monkeypatch.setattr(client_sync, "RECONNECT_S", 0)
     monkeypatch.setattr(sync.Sender, "read", read_slowly)
     (tmp_path / "sent").write_bytes(os.urandom(500_000))
-    with trial_of(partial(SshProvider, [host.name], ssh_config=lab.config)) as trial:
-        assert Node(trial).put(tmp_path / "sent", ".") == (1, 500_000)
+    with stepped_trial(lab, host) as trial:
+        node = Node(trial)
+        work = Path(node.sh("pwd -P").strip())
+
+        assert node.put(tmp_path / "sent", ".") == (1, 500_000)
 
 
 @pytest.mark.process

@@ -20,7 +20,8 @@ pytestmark = pytest.mark.process
 DEAF = "trap 'echo TERM' TERM; echo up; while :; do sleep 1; done"
 FILE = f'[groups.w]\ncommand = "{DEAF}"\nready.output = "up"\n'
 STOP_CLOCK = """
-from cluster_reconciler.actors.runtime import drain_time
+from cluster_reconciler.actors.runtime import assembly, drain_time
+from cluster_reconciler.actors.system.clock import SystemClock
 from cluster_reconciler.executors.providers.common import stop_limits
 from cluster_reconciler.executors.providers.process import sessions
 now = 0.0
@@ -30,8 +31,9 @@ def step():
     return now
 sessions.monotonic = step
 drain_time.monotonic = stop_limits.monotonic = lambda: now
+assembly.SystemClock = lambda: SystemClock(monotonic=lambda: now)
 """
-"""A clock for the drain timeout that advances only while the provider polls a stopping node."""
+"""A clock for the run's timeouts that advances only while the provider polls a stopping node."""
 
 
 @pytest.fixture

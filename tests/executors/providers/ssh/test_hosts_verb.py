@@ -1,5 +1,8 @@
 """`hosts`, and a background run with a host that is dead or needs maintenance."""
 
+from contextlib import nullcontext
+from unittest.mock import patch
+
 import pytest
 
 from cluster_reconciler import RequestRefused, connect
@@ -7,6 +10,7 @@ from cluster_reconciler.actors.cli.running.hosts import host_lines
 from cluster_reconciler.actors.control.api.host_reports import HostView
 from cluster_reconciler.actors.control.client import hosts as control
 from cluster_reconciler.actors.control.client import teardown
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.fleet import HostGpu
 from tests.kits.cli.timeouts import timing_out
 from tests.kits.control.fixtures import user  # noqa: F401
@@ -112,7 +116,8 @@ def test_a_run_can_be_started_again_after_the_down_command_timed_out_on_an_unrea
     )
 
     # when the run is started anew, it waits for that host no longer than it is told to
-    assert "nothing was started" in user("up -d --timeout 1ms", 4)
+    with patch.object(RunFolder, "hurried", nullcontext):  # So the `down` cannot end first.
+        assert "nothing was started" in user("up -d --timeout 1ms", 4)
     assert "not checked: h0 does not answer" in user(f"up -d --timeout {DEADLINE_S}s")
     await_commands(hosts, [1, 1])
 
