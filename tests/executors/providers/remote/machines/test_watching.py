@@ -1,8 +1,10 @@
 """How `MachinesProvider` follows its machines: listings, addresses, logins and losses."""
 
+import os
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -13,6 +15,7 @@ from cluster_reconciler import Cluster, EventKind, MachinesProvider, ProviderErr
 from cluster_reconciler.actors.runtime.monitors.leases import MissingLeases
 from cluster_reconciler.actors.testing.words import at
 from cluster_reconciler.executors.machines import CommandAddress
+from cluster_reconciler.executors.node.machine import marked
 from cluster_reconciler.executors.node.trees.stream import Receiver
 from cluster_reconciler.executors.providers.remote.agent import download, node
 from cluster_reconciler.executors.providers.remote.machines import addresses, listing, logins
@@ -41,6 +44,23 @@ LOST_AFTER_S = 200
 @pytest.fixture(autouse=True)
 def quick_reconnects(own_state, monkeypatch):
     monkeypatch.setattr(node, "RECONNECT_S", 0.2)
+
+
+@pytest.fixture(autouse=True)
+def no_keeper_left(tmp_path, monkeypatch):
+    """Kill the processes of the test's machines, which a fake cloud's `destroy` leaves running."""
+
+    def are_gone():
+        pids = marked([mark], "TEST_MACHINES").get(mark, ())
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        return not pids
+
+    mark = str(tmp_path)
+    monkeypatch.setenv("TEST_MACHINES", mark)
+    yield
+    until(are_gone, "the keepers have ended")
 
 
 @pytest.fixture
