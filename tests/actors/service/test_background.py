@@ -202,8 +202,9 @@ def test_a_run_with_unattended_set_to_finish_is_stored_in_a_format_version_that_
     ],
 )
 def test_starting_a_background_run_warns_what_jobs_would_lose_if_the_reconciler_went_offline(
-    user, top, kind, keys, cost
+    user, monkeypatch, top, kind, keys, cost
 ):
+    monkeypatch.setenv("KUBECONFIG", str(user.folder / "no-kubeconfig"))
     tables = {"ssh": "hosts = ['lab1']", "kubernetes": "image = 'a'", "process": ""}
     job = f"provider = '{kind}'\nrestart = 'never'\n{keys}\n[providers.{kind}]\n{tables[kind]}"
     user.write(top=top, more=job)
