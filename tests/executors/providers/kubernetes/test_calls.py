@@ -97,8 +97,14 @@ def test_kubectl_calls_keep_the_kuberc_credential_policy_and_drop_its_default_fl
 
     [option] = (word for word in server.calls[-1] if "kuberc" in word.lower().partition("=")[0])
     assert yaml.safe_load(Path(option.removeprefix("--kuberc=")).read_text()) == policy
+
+
+def test_kubectl_calls_turn_off_a_kuberc_that_has_only_default_flags(server, machines):
+    (folder := Path.home() / ".kube").mkdir()
     (folder / "kuberc").write_text("kind: Preference\ndefaults: [{command: get}]")
+
     machines.list(TAGS)
+
     assert server.calls[-1][:2] == ("env", "KUBERC=off")
 
 

@@ -368,9 +368,7 @@ def test_a_pod_with_a_missing_volume_is_deleted_at_start_timeout_and_recreated_b
 
 @proof
 @pytest.mark.parametrize("more", [{}, {"credentialPluginPolicy": "DenyAll"}])
-def test_a_new_reconciler_keeps_a_pod_despite_removed_labels_and_interfering_kubectl_settings(
-    project, more
-):
+def test_a_new_reconciler_keeps_a_pod_despite_interfering_default_flags_in_kuberc(project, more):
     options = {"delete": "interactive", "create": "edit", "get": "watch", "exec": "tty"}
     defaults = [
         {"command": verb, "options": [{"name": name, "default": "true"}]}
@@ -384,9 +382,39 @@ def test_a_new_reconciler_keeps_a_pod_despite_removed_labels_and_interfering_kub
     project.write("unattended = '5m'", w=SERVICE)
     project.up()
     project.says("| started")
+    before = uids(project.cluster)
+
+    project.kill()
+    project.up()
+
+    project.shows('"converged":true')
+    assert uids(project.cluster) == before
+    project.run("down")
+    assert not project.cluster.pods()
+
+
+def test_a_new_reconciler_keeps_a_pod_whose_labels_were_removed(project):
+    project.write("unattended = '5m'", w=SERVICE)
+    project.up()
+    project.says("| started")
     before, [(name, pod)] = uids(project.cluster), project.cluster.pods().items()
 
     project.cluster.admin("label", "pod", name, *(f"{key}-" for key in pod["metadata"]["labels"]))
+    project.kill()
+    project.up()
+
+    project.shows('"converged":true')
+    assert uids(project.cluster) == before
+    project.run("down")
+    assert not project.cluster.pods()
+
+
+def test_a_kubeconfig_that_names_another_server_is_refused_until_the_run_has_ended(project):
+    project.write("unattended = '5m'", w=SERVICE)
+    project.up()
+    project.says("| started")
+    before = uids(project.cluster)
+
     project.kill()
     with project.editing_kubeconfig() as config:
         config["clusters"][0]["cluster"]["server"] += "/other"

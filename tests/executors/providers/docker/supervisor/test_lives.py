@@ -65,12 +65,22 @@ def test_restarts_in_the_same_container_keep_files_but_no_processes(make, engine
 
     assert node.lines == ["hush 1 mine /work 0", "on"]
     assert (end.life, end.cause, end.exit_code) == (3, EndCause.STOPPED, None)
-    assert node.live(4).end().cause is EndCause.STOPPED
-    assert node.live(2, "other").end().cause is EndCause.OUTDATED
     assert "hush" not in str(engine.api.inspect_container(node.name))
     node.destroy()
     assert "killed while stopping" in warnings[0]
     assert "(note)" in warnings[1] and "`outputs`" in warnings[1]
+
+
+@pytest.mark.parametrize("shell", EACH_SHELL)
+def test_a_container_refuses_to_start_a_stopped_or_outdated_command(make, engine, shell):
+    image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
+    node = Lives(make(user="1234"), image=image)
+    node.live(3, POLITE, ready=ReadyCheck(output="on")).ready()
+
+    node.stop(4)
+
+    assert node.live(4).end().cause is EndCause.STOPPED
+    assert node.live(2, "other").end().cause is EndCause.OUTDATED
 
 
 def test_each_kind_of_command_failure_reports_its_cause_and_the_container_keeps_running(
@@ -244,7 +254,9 @@ def test_a_jobs_container_is_kept_when_a_declared_output_path_matches_no_file(
 
 
 @pytest.mark.parametrize("shell", EACH_SHELL)
-def test_docker_uploads_code_and_inputs_and_fetches_outputs_by_glob(make, engine, tmp_path, shell):
+def test_a_code_update_in_a_container_keeps_written_files_inputs_and_mounts(
+    make, engine, tmp_path, shell
+):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     app = write(tmp_path / "app", {"a": "1", "old/b": "2", "data/c": "copied"})
     data = write(tmp_path / "data", {"c": "mounted"})
@@ -255,14 +267,31 @@ def test_docker_uploads_code_and_inputs_and_fetches_outputs_by_glob(make, engine
     assert node.live(life, "echo 4 >old/mine && echo 5 >>outputs/prepare-0/set").end().is_success
     (app / "old/b").unlink()
     life = LifeSpec(2, code=code.snapshot(write(app, {"a": "6"}), tmp_path / "code"), inputs=inputs)
+
+    assert node.live(life, "true").end().is_success
+
+    node.fetch(tmp_path / "out", "a", "old", "outputs/", "data/c")
+    assert tree(tmp_path / "out") == {
+        "a": "6",
+        "old/mine": "4",
+        "outputs/prepare-0/set": "35",
+        "data/c": "mounted",
+    }
+
+
+@pytest.mark.parametrize("shell", EACH_SHELL)
+def test_fetching_from_a_container_expands_globs_and_resolves_links(make, engine, tmp_path, shell):
+    image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
+    node = Lives(make(user="1234:5"), image=image)
     job = (
+        "mkdir old; echo 4 >old/mine; echo 6 >a; "
         "mkdir -p runs/x many; echo 7 >'runs/x/a b.pt'; echo 8 >runs/.h.pt; ln -s $PWD/a last; "
         "ln -s ../a old/out; ln -s mine old/in; ln -s .. old/up; ln -s loop loop; echo 9 >many/0; "
         "ln many/0 many/0.n; for n in $(seq 40); do echo $n >many/$n.n; done"
     )
-    assert node.live(life, job).end().is_success
+    assert node.live(LifeSpec(1), job).end().is_success
 
-    paths = "old", "**/*.pt", "last", "outputs/", "data/c", "many/*.n", "a/b", "loop", "no*"
+    paths = "old", "**/*.pt", "last", "many/*.n", "a/b", "loop", "no*"
     fetched = node.fetch(tmp_path / "out", *paths)
 
     assert fetched.missing == ("a/b", "loop", "no*")
@@ -272,8 +301,6 @@ def test_docker_uploads_code_and_inputs_and_fetches_outputs_by_glob(make, engine
         "old/out": "6",
         "runs/x/a b.pt": "7",
         "last": "6",
-        "outputs/prepare-0/set": "35",
-        "data/c": "mounted",
         "many/0.n": "9",
         **{f"many/{n}.n": str(n) for n in range(1, 41)},
     }
