@@ -289,7 +289,9 @@ def test_time_that_a_machine_spends_powered_off_does_not_use_up_the_budget_of_a_
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("is_away", [*proofs(False), True], ids=["watched", "takeover"])
-def test_an_offline_machine_with_a_result_is_kept_beyond_fetch_timeout(cloud, is_away):
+def test_an_offline_machine_with_unfetched_outputs_is_not_destroyed_at_the_fetch_timeout(
+    cloud, is_away
+):
     cloud.configure(SOON_LOST)
     # `down` waits out `stop_time` for an offline machine, and this job is never asked to stop.
     job = JOB.replace(f"stop_time = {STOP_S}", "stop_time = 2")
@@ -397,7 +399,9 @@ def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(clou
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("outputs", [OUTPUTS, *proofs("")], ids=["outputs", "none"])
-def test_abandon_outputs_destroys_a_stopped_machine_that_cannot_restart(cloud, outputs):
+def test_down_command_with_the_abandon_outputs_flag_destroys_a_machine_that_cannot_boot_again(
+    cloud, outputs
+):
     box = start(cloud, f"restart = 'on-failure'\n{outputs}")
     leave(cloud, "killed")
     end_and_stop(cloud, box)
@@ -481,9 +485,7 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 
 @ON_VAST
-def test_down_command_fetches_outputs_from_a_machine_powered_off_mid_download_by_the_budget_limit(
-    cloud, clock
-):
+def test_down_command_completes_a_fetch_that_was_interrupted_when_the_budget_ran_out(cloud, clock):
     clock.stay_awake()
     top = f"budget = {{ total = 0.30, margin = {10 * CENT_S} }}\n{PATIENT}"
     box, project = start(cloud, PATIENT_FETCH, top, LARGE_JOB), cloud.project
@@ -504,7 +506,9 @@ def test_down_command_fetches_outputs_from_a_machine_powered_off_mid_download_by
 
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
-def test_completely_fetched_files_are_kept_when_the_budget_destroys_the_machine(cloud, clock):
+def test_fully_fetched_files_are_kept_when_the_budget_runs_out_in_the_middle_of_a_fetch(
+    cloud, clock
+):
     clock.stay_awake()
     top = f"budget = {{ total = 0.25, margin = {10 * CENT_S} }}\n{PATIENT}"
     cloud.write(top, LARGE_JOB + PATIENT_FETCH)

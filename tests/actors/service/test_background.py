@@ -41,7 +41,9 @@ def test_two_concurrent_detached_up_commands_both_succeed_and_create_a_single_ru
 
 
 @pytest.mark.process
-def test_a_repeated_detached_start_suggests_apply_only_after_an_edit(user):
+def test_up_command_on_a_live_background_run_suggests_the_apply_command_only_if_the_file_was_edited(
+    user,
+):
     user("up -d")
     assert "apply" not in user("up -d")
 
@@ -52,7 +54,7 @@ def test_a_repeated_detached_start_suggests_apply_only_after_an_edit(user):
 
 
 @pytest.mark.process
-def test_two_concurrent_downs_both_succeed_and_leave_nothing(user):
+def test_two_concurrent_requests_to_shut_down_a_run_both_succeed(user):
     user("up -d")
 
     with ThreadPoolExecutor() as threads:
@@ -106,7 +108,9 @@ def test_up_command_refuses_to_take_over_an_unnamed_run_with_a_different_cluster
 
 
 @pytest.mark.process
-def test_down_command_ends_the_nodes_without_the_shape_file_and_with_a_damaged_store(user):
+def test_down_command_stops_nodes_even_if_the_cluster_file_is_missing_and_the_state_file_is_damaged(
+    user,
+):
     user.write(top="")
     user("up -d")
     user.kill()
@@ -143,7 +147,7 @@ def test_a_failed_start_is_reported_and_leaves_no_run(user):
 
 
 @pytest.mark.process
-def test_nodes_stop_themselves_when_their_reconciler_is_dead_for_longer_than_the_unattended_setting(
+def test_nodes_stop_themselves_after_the_configured_time_without_a_reconciler(
     user,
 ):
     user.write(top='unattended = "500ms"')
@@ -156,7 +160,7 @@ def test_nodes_stop_themselves_when_their_reconciler_is_dead_for_longer_than_the
 
 
 @pytest.mark.process
-def test_gc_removes_only_the_machines_of_a_lost_run(user):
+def test_gc_command_removes_a_runs_machines_only_after_the_runs_stored_state_was_deleted(user):
     # given a run without a reconciler, and the cluster of a program
     user("up -d")
     user.kill()
@@ -174,7 +178,7 @@ def test_gc_removes_only_the_machines_of_a_lost_run(user):
 
 
 @pytest.mark.parametrize("in_file", [True, False])
-def test_a_run_with_unattended_set_to_finish_is_stored_in_a_format_version_that_older_releases_refuse(
+def test_a_run_set_to_finish_its_jobs_without_a_reconciler_is_stored_in_format_version_3(
     user, in_file
 ):
     path = Path("cluster.toml")

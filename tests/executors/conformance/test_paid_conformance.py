@@ -115,12 +115,12 @@ def started(project, *words, stdin=subprocess.DEVNULL, stderr=subprocess.STDOUT)
             process.kill()
 
 
-def test_paid_conformance_schedules_every_law_exactly_once():
+def test_a_conformance_run_on_rented_machines_schedules_every_check_exactly_once():
     assert sorted(laws_in_order()) == sorted([*LAWS, *ACCOUNT_LAWS])
     assert SKIPPED.keys() <= LAWS.keys()
 
 
-def test_paid_conformance_sets_shutdown_timers_so_that_abandoned_machines_stay_within_the_spend_limit():
+def test_shutdown_timers_keep_an_abandoned_conformance_run_within_its_spend_limit():
     now, ends = [0.0], []
     meter = Meter(1.00, 0.50, lambda: now[0])
 
@@ -140,7 +140,7 @@ def test_spend_meter_accepts_a_machines_price_rise_only_within_the_hourly_limit(
 
 
 @pytest.mark.server
-def test_paid_conformance_stops_before_the_spend_limit_and_leaves_the_users_run_untouched(project):
+def test_a_conformance_run_stops_within_its_spend_limit_without_touching_other_runs(project):
     project.up()
     project.until(lambda: "| started" in project.said(), "the real node runs")
     [real] = project.fake.running()
@@ -158,7 +158,7 @@ def test_paid_conformance_stops_before_the_spend_limit_and_leaves_the_users_run_
 
 
 @pytest.mark.server
-def test_paid_conformance_on_ec2_runs_the_selected_laws_and_leaves_no_instance(tmp_path):
+def test_a_conformance_run_on_ec2_runs_the_selected_checks_and_leaves_no_instance(tmp_path):
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'\ncopy = '.'")
         laws = "--law", "outputs_are_fetched", "--law", "cancel_ends_every_process"
@@ -184,7 +184,7 @@ def interrupt_after_renting(project, number):
 
 
 @pytest.mark.server
-def test_paid_conformance_destroys_its_machine_on_sigint(project):
+def test_a_conformance_run_destroys_its_rented_machine_on_sigint(project):
     said = interrupt_after_renting(project, signal.SIGINT)
 
     assert "--from outputs_are_fetched" in said and "no machine is left" in said
@@ -192,7 +192,7 @@ def test_paid_conformance_destroys_its_machine_on_sigint(project):
 
 
 @pytest.mark.server
-def test_a_killed_paid_conformance_run_leaves_a_machine_with_a_shutdown_timer_that_gc_can_remove(
+def test_a_machine_left_by_a_killed_conformance_run_has_a_shutdown_timer_and_is_removed_by_gc(
     project,
 ):
     interrupt_after_renting(project, signal.SIGKILL)
@@ -205,7 +205,9 @@ def test_a_killed_paid_conformance_run_leaves_a_machine_with_a_shutdown_timer_th
 
 
 @pytest.mark.server
-def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project, patch_program):
+def test_a_conformance_run_reports_a_failed_check_and_still_destroys_its_rented_machine(
+    project, patch_program
+):
     patch_program(SKIP_ENDPOINT_WAIT)
     project.fake.load = 600
 
@@ -217,7 +219,9 @@ def test_paid_conformance_reports_a_broken_law_and_destroys_the_machine(project,
 
 
 @pytest.mark.server
-def test_paid_conformance_warns_of_a_billed_machine_that_cannot_be_destroyed(project):
+def test_a_conformance_run_warns_of_further_charges_if_it_cannot_destroy_its_rented_machine(
+    project,
+):
     project.fake.load = 600
     with started(project, "1", "--from", "outputs_are_fetched") as process:
         until(project.fake.existing, "a machine is rented")
@@ -233,7 +237,7 @@ def test_paid_conformance_warns_of_a_billed_machine_that_cannot_be_destroyed(pro
 
 
 @pytest.mark.server
-def test_paid_conformance_on_a_terminal_asks_for_confirmation_before_renting(project):
+def test_an_interactive_conformance_run_asks_for_confirmation_before_renting_machines(project):
     ours, theirs = pty.openpty()
     with open(ours, "wb", 0) as keys, started(project, "1", stdin=theirs, stderr=theirs) as process:
         os.close(theirs)
@@ -253,7 +257,9 @@ def test_paid_conformance_on_a_terminal_asks_for_confirmation_before_renting(pro
         (("1", "--law", "none"), "there is no law 'none'"),
     ],
 )
-def test_paid_conformance_rejects_an_invalid_spend_or_law_before_renting(project, words, cause):
+def test_a_conformance_run_rejects_an_invalid_spend_limit_or_check_name_before_renting(
+    project, words, cause
+):
     code, said = project.run(*KIT, *words)
 
     assert code == 2 and cause in said, said
@@ -261,7 +267,7 @@ def test_paid_conformance_rejects_an_invalid_spend_or_law_before_renting(project
 
 
 @pytest.mark.server
-def test_paid_conformance_refuses_a_provider_that_reports_no_prices(project):
+def test_a_conformance_run_refuses_to_rent_from_a_provider_that_reports_no_prices(project):
     (project.folder / "mine.py").write_text(
         "class Mine:\n    create = list = address = destroy = print\n"
     )
@@ -296,7 +302,7 @@ def report_in(said):
 
 
 @pytest.mark.server
-def test_paid_conformance_checks_on_vast_verify_cuda_and_that_machines_destroy_and_stop_themselves(
+def test_a_conformance_run_on_vast_ai_verifies_cuda_and_the_machines_shutdown_timers(
     project, patch_program
 ):
     patch_program(NO_WIND_DOWN)
@@ -339,7 +345,9 @@ def test_paid_conformance_checks_on_ec2_verify_the_host_key_and_the_shutdown_tim
 
 
 @pytest.mark.proof
-def test_paid_conformance_reports_an_ec2_console_that_shows_no_host_key(tmp_path, patch_program):
+def test_a_conformance_run_fails_if_the_ec2_console_output_shows_no_ssh_host_key(
+    tmp_path, patch_program
+):
     patch_program(TIME_OUT_AT_CONSOLE)
     with project_at_ec2(tmp_path) as project:
         project.write("[groups.worker]\ncommand = 'true'")
@@ -358,7 +366,7 @@ def await_failed_shutdown(fake, index):
 
 
 @pytest.mark.proof
-def test_paid_conformance_report_lists_cuda_and_shutdown_timer_failures_and_contains_no_secrets(
+def test_the_conformance_report_lists_cuda_and_shutdown_timer_failures_without_leaking_secrets(
     project, patch_program
 ):
     patch_program(NO_WIND_DOWN + TIME_OUT_ON_REQUEST)
@@ -381,7 +389,7 @@ def test_paid_conformance_report_lists_cuda_and_shutdown_timer_failures_and_cont
 
 
 @pytest.mark.server
-def test_conformance_check_does_not_mistake_a_wrongly_empty_machine_list_for_a_working_shutdown_timer(
+def test_a_broken_shutdown_timer_fails_conformance_even_if_the_provider_lists_no_machines(
     project, patch_program
 ):
     patch_program(NO_WIND_DOWN + TIME_OUT_ON_REQUEST)
@@ -397,7 +405,7 @@ def test_conformance_check_does_not_mistake_a_wrongly_empty_machine_list_for_a_w
 
 
 @pytest.mark.server
-def test_ctrl_c_in_paid_conformance_destroys_a_stopped_machine_and_writes_the_report(
+def test_a_conformance_run_ended_by_ctrl_c_destroys_its_powered_off_machine_and_writes_a_report(
     project, patch_program
 ):
     patch_program(NO_WIND_DOWN)
@@ -436,7 +444,7 @@ def test_conformance_report_redacts_addresses_accounts_paths_and_keys(line, show
     assert anonymous(line) == shown
 
 
-def test_conformance_report_redaction_keeps_law_names_times_and_prices():
+def test_redacting_a_conformance_report_leaves_check_names_times_and_prices_unchanged():
     line = (
         "  held  outputs_are_fetched (12 s, $0.01) at 10:20:30; Ec2Machines.list; budget.per_hour"
     )

@@ -195,7 +195,7 @@ def test_a_failing_notify_command_causes_a_warning_but_does_not_fail_the_run(use
     assert warning in user("events")
 
 
-def test_a_python_cluster_notifies_each_time_its_jobs_finish(user):
+def test_a_cluster_started_from_python_sends_a_notification_each_time_its_jobs_finish(user):
     write(user, TO_FILE, QUICK)
     with Cluster.from_file("cluster.toml") as cluster:
         await_notification(user, "succeeded")
@@ -204,7 +204,7 @@ def test_a_python_cluster_notifies_each_time_its_jobs_finish(user):
     assert events(user) == ["succeeded", "succeeded"]
 
 
-def test_a_crash_loop_is_notified_once_and_the_final_notification_counts_the_repeats(user):
+def test_repeated_crash_loop_alerts_are_suppressed_and_counted_in_the_runs_final_notification(user):
     # given a service that crashes, and that was told of
     write(user, TO_FILE, 'command = "echo broken; exit 1"')
     with Cluster.from_file("cluster.toml", serve=True) as cluster:
@@ -335,7 +335,7 @@ def test_a_new_reconciler_resends_only_undelivered_notifications(user, hook):
     assert hook.got == notifications(user) * 2
 
 
-def test_down_without_a_reconciler_still_notifies_a_webhook_whose_url_is_not_stored(user, hook):
+def test_down_command_notifies_the_cluster_files_webhook_even_if_the_reconciler_is_dead(user, hook):
     write(user, f'notify = "{hook.url}"', JOB)
     user("up -d")
     user.kill(signal.SIGTERM)
@@ -346,7 +346,7 @@ def test_down_without_a_reconciler_still_notifies_a_webhook_whose_url_is_not_sto
     assert "the run was ended; 0 of 1 job succeeded" in hook.got[0]["text"]
 
 
-def test_a_budget_is_notified_when_it_is_low_and_again_when_it_is_spent(user, shop):  # noqa: F811
+def test_a_notification_is_sent_when_the_budget_runs_low_and_again_when_it_is_spent(user, shop):  # noqa: F811
     shop.knobs(price=3600)
     shop.write(JOB, count=1, budget="total = 4")
     add_notify(user)
@@ -366,7 +366,10 @@ def test_a_run_that_gets_no_machines_sends_a_notification_with_the_cause(user, s
     assert "the quota is used up" in notifications(user)[0]["text"]
 
 
-def test_leftover_machines_are_notified_and_so_is_their_later_removal(user, shop):  # noqa: F811
+def test_a_notification_is_sent_when_machines_survive_shutdown_and_again_when_they_are_removed(
+    user,
+    shop,  # noqa: F811
+):
     # given a machine that outlasts the drain
     shop.write(count=1)
     add_notify(user)

@@ -158,7 +158,9 @@ def test_an_exec_session_survives_a_crash_of_the_nodes_command_but_ends_when_the
 
 
 @pytest.mark.server
-def test_a_process_detached_from_exec_ends_when_the_unattended_time_expires(without_namespace):
+def test_a_daemon_started_through_exec_ends_when_its_node_times_out_without_a_reconciler(
+    without_namespace,
+):
     with trial_of(partial(without_namespace, unattended=1)) as trial:
         Node(trial).sh(DETACH)
         until(sleepers)
@@ -180,7 +182,7 @@ def test_node_stop_kills_detached_exec_processes_after_their_supervisor_was_kill
         assert not sleepers()
 
 
-def test_the_node_side_exec_process_still_reports_its_error_if_sigterm_arrives_right_after_a_send(
+def test_an_exec_session_interrupted_by_sigterm_just_after_sending_data_can_still_send_an_error(
     monkeypatch,
 ):
     class Interrupted(socket.socket):

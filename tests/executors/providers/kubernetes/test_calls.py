@@ -291,7 +291,7 @@ def stuck_terminating(pod, *, hours):
 
 
 @pytest.mark.parametrize(("at_creation", "now"), [(True, True), (True, False), (False, True)])
-def test_a_stuck_pod_is_not_force_deleted_if_its_job_may_finish_unattended(
+def test_a_stuck_pod_is_not_force_deleted_if_its_job_may_keep_running_without_a_reconciler(
     server, at_creation, now
 ):
     machines, pod = job_pod(server, finishes=at_creation)
@@ -303,7 +303,9 @@ def test_a_stuck_pod_is_not_force_deleted_if_its_job_may_finish_unattended(
     assert [*server.pods] == ["p"]
 
 
-def test_a_stuck_pod_of_an_unattended_job_is_force_deleted_only_after_its_time_limit(server):
+def test_a_stuck_pod_whose_job_may_still_run_is_force_deleted_only_after_the_jobs_time_limit(
+    server,
+):
     machines, pod = job_pod(server, finishes=True, time_limit=timedelta(hours=2))
 
     with pytest.raises(ProviderError, match="is removed by force after"):
@@ -314,7 +316,7 @@ def test_a_stuck_pod_of_an_unattended_job_is_force_deleted_only_after_its_time_l
     assert not server.pods
 
 
-def test_without_finish_the_stuck_pod_of_a_job_is_force_deleted(server):
+def test_a_stuck_pod_is_force_deleted_if_its_job_is_not_set_to_finish_without_a_reconciler(server):
     machines, pod = job_pod(server, finishes=False)
 
     machines._force_if_due(stuck_terminating(pod, hours=1))

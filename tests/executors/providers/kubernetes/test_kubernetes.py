@@ -608,7 +608,7 @@ def test_an_invalid_pod_does_not_fail_the_other_pods_created_in_the_same_batch(k
         assert '"Wrong" is invalid' in wrong and "too small" in large.result()
 
 
-def test_destroy_spares_a_new_pod_of_the_same_name(kubernetes):
+def test_destroying_an_already_deleted_pod_does_not_delete_a_new_pod_of_the_same_name(kubernetes):
     with closing(KubernetesProvider()) as provider:
         machines = provider.machines
         machines.create("a", {"n": "a"}, DesiredNodeShape(IMAGE))

@@ -88,7 +88,7 @@ def test_a_nodes_last_exit_code_is_still_reported_after_its_restart(start, on_cu
     [(None, 7), (lambda _: 1 / 0, None), (str, None)],
     ids=["known", "raises", "text"],
 )
-def test_exit_code_is_queried_from_the_provider_if_the_swarm_reports_the_exit_first(
+def test_the_provider_is_asked_for_the_exit_code_if_a_node_leaves_before_its_exit_is_reported(
     start, on_cue, monkeypatch, answer, code
 ):
     provider, (command, end) = ProcessProvider(), on_cue
@@ -103,7 +103,7 @@ def test_exit_code_is_queried_from_the_provider_if_the_swarm_reports_the_exit_fi
 
 
 @pytest.mark.parametrize("reason", [None, "its check failed: `ready.command` exited with code 1"])
-def test_a_command_stopped_by_its_keeper_reports_no_exit_code(reason):
+def test_a_command_stopped_by_its_keeper_process_reports_no_exit_code(reason):
     assert end_in({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
 
 
@@ -118,7 +118,9 @@ def test_an_output_event_has_its_stream_and_line_number(start):
 
 
 @pytest.mark.process
-def test_a_node_that_is_taken_over_has_host_address_and_port(start, tmp_path):
+def test_status_still_shows_a_nodes_host_address_and_port_after_a_reconciler_restart(
+    start, tmp_path
+):
     port = free_port()
     server = f"{shlex.quote(sys.executable)} -m http.server -b 127.0.0.1 {port}"
 

@@ -47,7 +47,7 @@ def test_the_ports_of_two_groups_must_not_overlap(user):
 
 
 @pytest.mark.process
-def test_a_port_conflict_names_the_other_replica_and_port_step_resolves_the_conflict(user):
+def test_the_suggested_port_step_setting_resolves_a_port_conflict_between_replicas(user):
     port = free_port(2)
     text = (
         f"[groups.w]\ncount = 2\ncommand = {SERVE!r}\nready.http = 'http://localhost:{port}/200'\n"

@@ -174,7 +174,7 @@ def test_a_timed_out_ready_check_leaves_no_child_process(keeper_clock, ground):
 
 
 @ANY_CONTAINMENT
-def test_kept_logs_contain_the_tail_of_a_large_source_file_and_the_exit_reason(ground):
+def test_a_destroyed_nodes_logs_keep_the_end_of_a_large_log_file_and_the_exit_reason(ground):
     node = ground.start("seq 3000000 >f; echo last >>f; echo no >&2; exit 3", stdout_sources=("f",))
     node.wait_lost()
     ground.destroy(node)

@@ -403,7 +403,7 @@ def test_up_command_reports_a_slurm_state_dir_that_cannot_be_created(project):
 
 
 @pytest.mark.server
-def test_a_job_that_ends_without_a_reconciler_is_not_run_again(project, slurm):
+def test_a_slurm_job_that_finishes_while_no_reconciler_is_running_is_not_rerun(project, slurm):
     command = (
         "echo pid; until [ -e ~/go ]; do sleep 0.1; done; echo ran | tee -a ~/runs > result.txt"
     )

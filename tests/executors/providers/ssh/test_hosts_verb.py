@@ -82,9 +82,7 @@ def test_hosts_command_rejects_invalid_arguments_with_a_hint(user):
 
 
 @pytest.mark.server
-def test_declaring_a_dead_host_gone_with_the_command_that_status_suggests_moves_its_nodes_elsewhere(
-    user, lab
-):
+def test_hosts_gone_command_moves_the_nodes_of_an_unreachable_host_to_other_hosts(user, lab):
     hosts = up(user, lab, 3, {"w": workers(2)})
     assert "answers" in user("hosts gone h0", 2)
     mend = cut_off(lab, hosts[0])
@@ -132,7 +130,9 @@ def test_a_run_can_be_started_again_after_the_down_command_timed_out_on_an_unrea
 
 
 @pytest.mark.server
-def test_declaring_a_host_gone_without_a_reconciler_lets_down_finish(user, lab):
+def test_down_command_finishes_after_a_dead_host_is_declared_gone_while_no_reconciler_runs(
+    user, lab
+):
     hosts = up(user, lab, 2, {"w": workers(2)})
     user.kill()
     hosts[0].power_off()
@@ -230,7 +230,7 @@ def test_force_draining_a_host_restarts_a_job_elsewhere_with_its_outputs(user, l
 
 
 @pytest.mark.server
-def test_a_drained_host_takes_no_further_task_of_a_pool(user, lab):
+def test_the_next_task_avoids_a_drained_host_even_if_its_group_reuses_machines(user, lab):
     tasks = {"count": 2, "parallel": 1, "reuse": True, "command": JOB, "restart": "never"}
     hosts = up(user, lab, 2, {"job": tasks | {"outputs": ["model"]}})
     until(lambda: paths_under(hosts[0].home, "model"), "it has begun")

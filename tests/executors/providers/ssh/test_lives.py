@@ -253,7 +253,9 @@ def test_an_ssh_fetch_resumes_after_a_network_outage(lab, provider, tmp_path, pi
     ]
 
 
-def test_fetching_a_random_output_tree_over_ssh_matches_rsync(lab, provider, tmp_path):
+def test_fetching_a_random_output_folder_over_ssh_gives_the_same_files_as_rsync(
+    lab, provider, tmp_path
+):
     host, job = lab.host(), Job(provider(), ("tree",))
     job.run(1, "true")
     random_tree((work := host.places()[0] / "work") / "tree", random.Random(3))
@@ -317,7 +319,7 @@ def test_an_unreadable_output_makes_the_fetch_incomplete_and_is_kept_on_the_ssh_
     assert len([*host.home.glob("**/kept/*/out/bad")]) == 1
 
 
-def test_fetch_from_a_rented_machine_stays_retryable_until_an_unreadable_output_is_fixed(
+def test_a_fetch_that_fails_on_an_unreadable_output_succeeds_once_the_permissions_are_fixed(
     provider, tmp_path
 ):
     job = Job(provider(Here(), python=bound_by_modes()), ("out",))

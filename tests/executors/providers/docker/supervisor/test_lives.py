@@ -148,7 +148,7 @@ def test_a_killed_container_with_unfetched_outputs_is_kept_when_its_node_is_dest
     assert isinstance(node.fetch("/nowhere", "model"), NotFetched)
 
 
-def test_an_interrupted_checkpoint_upload_to_a_container_is_not_fetched_back(
+def test_a_checkpoint_that_was_only_partly_uploaded_to_a_container_is_not_fetched_as_an_output(
     make, tmp_path, monkeypatch
 ):
     node, note = Lives(make()), Uploader._note
@@ -167,7 +167,7 @@ def test_an_interrupted_checkpoint_upload_to_a_container_is_not_fetched_back(
 
 
 @pytest.mark.parametrize(("line", "kept"), [("echo >model", 1), ("true", 0)])
-def test_a_job_without_outputs_keeps_its_container_only_after_writing_files(
+def test_the_container_of_a_job_with_no_declared_outputs_is_kept_only_if_the_job_wrote_files(
     make, engine, line, kept
 ):
     node = Lives(make())
@@ -187,7 +187,7 @@ def test_a_job_without_outputs_keeps_its_container_only_after_writing_files(
         ("echo >model", "", True, 0),
     ],
 )
-def test_the_container_of_a_job_that_declares_only_a_summary_file_is_kept_if_it_holds_unfetched_files(
+def test_a_container_with_unfetched_files_is_kept_when_its_jobs_only_output_is_a_summary_file(
     make, engine, tmp_path, line, summary, is_fetched, kept
 ):
     node, job = Lives(make()), {"outputs": ("m",), "summary": summary}
@@ -212,7 +212,9 @@ def test_a_container_is_kept_if_its_jobs_summary_file_was_fetched_but_another_ou
     assert len(engine.containers()) == 1
 
 
-def test_kept_containers_are_listed_and_pruned_at_the_size_limit(make, engine, monkeypatch):
+def test_containers_kept_for_their_unfetched_files_are_pruned_when_they_exceed_the_size_limit(
+    make, engine, monkeypatch
+):
     monkeypatch.setattr(leases, "KEPT_BYTES_MAX", 50_000)
     provider = make()
 
