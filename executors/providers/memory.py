@@ -138,14 +138,17 @@ class MemoryProvider:
         return self._play(CallKind.CREATE_LEASE, identity, spec, lambda: self._make(identity, spec))
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Assign an existing machine of a pool to a task.  The task gets its lease later, when
-        `lookup_endpoint` is first called for the task.
+        """Assign the task `identity` to the existing, reusable machine that `place` names.
+
+        The task does not occupy the machine until the first call of `lookup_endpoint` for it.
         """
         self._lent[identity] = place
         self.turns[place.lease_id] = Turn(identity, digest_of(spec), place)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease, or None if it has none or `read_lag` still hides it."""
+        """Look up the node's simulated machine.  Return None if it has none, or if the machine is
+        younger than `read_lag`, the delay with which new machines become visible.
+        """
 
         def find() -> LeaseCreated | None:
             seen = [lease for lease in self.world.leases_of(identity) if self._shows(lease)]
@@ -204,7 +207,9 @@ class MemoryProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Close the session of a node that has joined, and report it as closed."""
+        """Finish the simulated startup of a node that has joined the cluster, and report
+        `BootstrapClosed` to the reconciler.
+        """
 
         def accept() -> None:
             session = self.world.session(identity, session_id)
@@ -223,8 +228,8 @@ class MemoryProvider:
         return self._play(CallKind.CANCEL_BOOTSTRAP, identity, session_id, cancel)
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """Destroy the lease's machine, and return whether the lease is gone.  If a task has only
-        borrowed the machine from a pool, the machine is released and kept.
+        """Destroy the node's simulated machine, and return True unless a test has injected a fault.
+        For a task on a reusable machine, only free the machine for the next task.
         """
 
         def destroy() -> bool:
@@ -236,7 +241,9 @@ class MemoryProvider:
         return self._play(CallKind.DESTROY_LEASE, identity, handle, destroy)
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the run's leases, except those that `read_lag` still hides."""
+        """List the run's simulated machines.  Like a real cloud, this omits very new ones if the
+        test has set `read_lag`.
+        """
 
         def listed() -> Sequence[ListedLease]:
             return tuple(
@@ -281,8 +288,8 @@ class MemoryProvider:
         return self._play(CallKind.FETCH_OUTPUTS, identity, folder, fetch)
 
     def close(self) -> None:
-        """Mark the provider as closed, remove its scripted faults, and unblock the calls that they
-        hold.
+        """Close the provider.  This removes all injected faults, and unblocks any calls that a test
+        has made hang.
         """
         self.closed = True
         self._lent.clear()
@@ -291,7 +298,9 @@ class MemoryProvider:
     # -- what a test does to the machines ---------------------------------------------------------
 
     def join(self, identity: AttemptIdentity) -> bool:
-        """Make the attempt's session join the swarm.  Return False if no session is alive."""
+        """Simulate the node joining the cluster.  Return False if its startup is not in
+        progress.
+        """
         session = self.world.session(identity)
         if session is None or not session.alive:
             return False
@@ -303,8 +312,9 @@ class MemoryProvider:
         return True
 
     def end_session(self, identity: AttemptIdentity, failure: str | None = None) -> bool:
-        """Close the attempt's session, or fail it with `failure`.  Return False if none is
-        alive."""
+        """Simulate the end of the node's session: a normal close, or a failure with the message
+        `failure`.  Return False if the node has no running session.
+        """
         session = self.world.session(identity)
         if session is None or not self.world.end(session, failure or "closed"):
             return False
@@ -326,11 +336,10 @@ class MemoryProvider:
         return self.lives.end(identity, EndCause.EXIT, f"exited with code {code}", code)
 
     def remove(self, identity: AttemptIdentity) -> bool:
-        """Delete the attempt's machines without notifying the reconciler, as a person might by
-        hand.
+        """Simulate someone deleting the node's machines behind the reconciler's back.  Return False
+        if it has none.
 
-        For a task with `reuse`, this deletes the pool's machine.  Return False if there is no
-        machine.
+        If the node is a task on a reusable machine, that whole machine is deleted.
         """
         leases = self.world.leases_of(identity)
         for lease in leases:
@@ -390,9 +399,10 @@ class MemoryProvider:
         return self._now() - lease.created_at >= self.endpoint_delay
 
     def _begin(self, session: MemorySession, fate: Fate, reason: str) -> None:
-        """Make a new session join, close, fail or keep waiting, as `fate` says.
+        """Simulate the startup of a node.  Depending on `fate`, the node joins the cluster, never
+        joins, exits early, or fails with `reason`.
 
-        No lock is held meanwhile, so the session's callbacks may call the provider.
+        This holds no lock, so the callbacks that it triggers may call the provider.
         """
         report = session.context.report
         report(BootstrapObserved(session.session_id, BootstrapStage.WAITING_FOR_SWACTOR_JOIN))

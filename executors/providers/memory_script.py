@@ -127,8 +127,9 @@ class CallScript:
     def end_attempt(
         self, reason: str = "the token belongs to a terminated instance", *, times: int | None = 1
     ) -> None:
-        """Make matching calls fail with an error that ends the attempt, so that it is not
-        retried."""
+        """Make the next `times` matching calls fail so that the reconciler gives up on this machine
+        instead of repeating the call.  With None, all of them fail.
+        """
         self.refuse(reason, times=times, disposition=Disposition.ATTEMPT_ENDING)
 
     def fail(self, error: BaseException, *, times: int | None = 1) -> None:
@@ -202,7 +203,9 @@ class LookupScript(CallScript):
         self.answer(EndpointLookup(), times=looks)
 
     def gone(self, *, times: int | None = 1) -> None:
-        """Make matching look-ups report that the lease is absent."""
+        """Make the next `times` matching look-ups answer that the machine does not exist.  With
+        None, all of them do.
+        """
         self.answer(LeaseAbsent(), times=times)
 
 
@@ -212,15 +215,21 @@ class StartScript(CallScript):
     """
 
     def never_join(self, *, times: int | None = 1) -> None:
-        """Make matching sessions run without ever joining the swarm."""
+        """Make the next `times` matching nodes start but never join the cluster.  With None, this
+        applies to all of them.
+        """
         self._fated(Fate.NEVER_JOINS, "", times)
 
     def close_early(self, *, times: int | None = 1) -> None:
-        """Make matching sessions close before they join the swarm."""
+        """Make the next `times` matching nodes end their startup without an error, but before they
+        join the cluster.  With None, this applies to all of them.
+        """
         self._fated(Fate.CLOSES, "", times)
 
     def fail_later(self, reason: str = "a check failed", *, times: int | None = 1) -> None:
-        """Make matching sessions start, and then report a failure with this reason."""
+        """Let the next `times` matching nodes start, and then have them fail with `reason`.  With
+        None, this applies to all of them.
+        """
         self._fated(Fate.FAILS, reason, times)
 
     def _fated(self, fate: Fate, reason: str, times: int | None) -> None:
@@ -253,7 +262,9 @@ S = TypeVar("S", bound=CallScript)
 
 
 class Calls(Generic[S]):
-    """Selects the calls of one provider method that get a fault, as in `script.create("g-0")`."""
+    """Lets a test choose which calls of one provider method should go wrong.  For example,
+    `script.create("g-0")` selects the calls that create the machine of node g-0.
+    """
 
     def __init__(self, script: "Script", kind: CallKind, lines: type[S]) -> None:
         self._script = script
@@ -311,7 +322,9 @@ class Script:
             self._lines.append(line)
 
     def hang(self, limit: timedelta) -> Hang:
-        """Create a `Hang` that is also released when the script is cleared."""
+        """Create a `Hang`, which blocks a provider call for up to `limit`.  Calling `clear` on this
+        object unblocks the call early.
+        """
         hang = Hang(limit)
         with self._lock:
             self._hangs.append(hang)
@@ -330,7 +343,9 @@ class Script:
         return line.fault if line is not None else None
 
     def fate_of(self, call: Call) -> tuple[Fate, str]:
-        """Return the scripted behaviour and failure reason of the session that this call starts."""
+        """Return what the test wants to happen to the node that `call` starts, and the reason to
+        report if that is a failure.  By default the node joins the cluster.
+        """
         line = self._take(call, lambda line: line.fault is None)
         return line.fate if line is not None else (Fate.JOINS, "")
 

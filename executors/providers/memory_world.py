@@ -62,7 +62,9 @@ class Call(Struct, frozen=True):
 
 
 class MemoryLease(Struct, frozen=True):
-    """A simulated machine, or a task's temporary use of a simulated machine from a pool."""
+    """The record of a simulated machine.  Where tasks take turns on a reusable machine, each task
+    also gets such a record while it is there.
+    """
 
     identity: AttemptIdentity
     facts: LeaseFacts
@@ -146,8 +148,11 @@ class MemoryWorld:
 
     @property
     def doubles(self) -> frozenset[AttemptIdentity]:
-        """Return the attempts that had two machines or two live sessions at once, and the tasks
-        that were sent to an occupied machine.  A correct reconciler leaves this empty.
+        """Return the nodes for which the reconciler made a double booking.  Tests expect this to be
+        empty.
+
+        A node is listed if it had two machines at once, was started twice at once, or was sent to a
+        machine that another task occupied.
         """
         with self.lock:
             return frozenset(self._doubles)
@@ -219,8 +224,10 @@ class MemoryWorld:
             return lease
 
     def enter(self, task: AttemptIdentity, assignment: Place) -> None:
-        """Give the task a lease on its assigned machine.  Do nothing if the task already has that
-        lease, or if the machine is gone.
+        """Let the task occupy the simulated machine that `assignment` names.  Do nothing if the
+        task is already there or the machine is gone.
+
+        If another task occupies the machine, only record the conflict.
         """
         facts = assignment.lease_of(self._kind, task.attempt)
         with self.lock:
@@ -236,9 +243,10 @@ class MemoryWorld:
             self._leases[facts.lease_id], self._leases_of[task] = lease, {facts.lease_id: lease}
 
     def destroy(self, lease_id: ProviderLeaseId) -> MemoryLease | None:
-        """Remove a lease and its sessions, and return the lease, or None if it does not exist.
+        """Delete a simulated machine, together with its sessions and any task that occupies it.
+        Return the deleted record, or None if the id is unknown.
 
-        If a task is borrowing the lease's machine, that task's lease is removed too.
+        If `lease_id` is a task's, only the task is removed from its machine.
         """
         with self.lock:
             if lease_id in self._task_leases:
@@ -259,7 +267,11 @@ class MemoryWorld:
             return lease
 
     def start(self, context: BootstrapContext) -> MemorySession:
-        """Start a simulated startup session, even if the attempt already has a session."""
+        """Record a simulated start of a node, and return the new session.
+
+        A second start while the first is still running is not refused.  It is noted as a duplicate,
+        so that tests can detect it.
+        """
         with self.lock:
             sessions = self._sessions.setdefault(context.identity, [])
             if any(session.alive for session in sessions):
@@ -272,7 +284,9 @@ class MemoryWorld:
     def session(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId | None = None
     ) -> MemorySession | None:
-        """Return the attempt's session with this id, or without an id its latest session."""
+        """Return the record of a simulated start of this node, or None if there is none.
+        `session_id` selects the start, and defaults to the latest.
+        """
         with self.lock:
             latest = reversed(self._sessions.get(identity, []))
             return next(
@@ -288,7 +302,11 @@ class MemoryWorld:
             return True
 
     def _forget_old(self, identity: AttemptIdentity) -> None:
-        """Drop counters of attempts without a machine, so that memory use stays bounded."""
+        """Limit memory use after the machine of `identity` is gone.
+
+        Delete its call counters.  If there are more than `history_max` counters of machine
+        creations, also delete the oldest ones whose machines are gone.
+        """
         for kind in CallKind:
             self._numbers.pop((kind, identity), None)
         if len(self._creations) > self._history_max:
@@ -376,9 +394,10 @@ class MemoryLives:
             life.context.report(CommandEnded(life.context.session_id, end))
 
     def stop(self, identity: AttemptIdentity, number: int) -> LifeEnd | None:
-        """Stop the attempt's command, and return how it ended, or None if it never started.
+        """Stop the node's simulated command.  Return how it ended, or None if it never started.
 
-        From now on, start requests with a sequence number up to `number` are refused.
+        Start requests are numbered.  Those up to `number` are rejected from now on, so that a
+        delayed one cannot undo the stop.
         """
         with self._world.lock:
             self._fences[identity] = max(number, self._fences.get(identity, 0))

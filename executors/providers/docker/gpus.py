@@ -45,8 +45,8 @@ ANSWERS_S = 5.0
 
 
 class EngineSite(ThisMachine):
-    """Lists and claims the GPUs of a container engine's machine.  Its claims identify a node by its
-    container's name.
+    """Lists the GPUs of a Docker or Podman host, and reserves them for nodes.  A reservation names
+    the node's container as its holder.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -92,8 +92,8 @@ class EngineSite(ThisMachine):
         return survey
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """Claim the GPUs for a container, and return whether that succeeded.  If two containers
-        have the same GPU, the older container wins.
+        """Try to reserve the GPUs `uuids` for the container that `claim` describes, and return
+        whether that succeeded.  When two containers compete for a GPU, the older one gets it.
         """
         existing, rivals = self.rivals(claim["home"], uuids)
         if any(existing is None or rival["Created"] < existing["Created"] for rival in rivals):
@@ -103,10 +103,10 @@ class EngineSite(ThisMachine):
         )
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Record that the node which holds these GPUs is idle, waiting for other nodes.
+        """Mark the node that holds these GPUs as idle and waiting for other nodes.
 
-        Despite this method's name, the node keeps the GPUs.  They are assigned through the
-        container's labels, which cannot be changed.
+        Other providers free the GPUs at this point, but here the node keeps them: a container's
+        labels say which GPUs it has, and labels cannot be changed.
         """
         self.take({**claim, "is_blocked": True}, uuids)
 
@@ -243,10 +243,11 @@ class DockerGpus(GpuQueue):
         request: Json,
         undo: Callable[[], object],
     ) -> Iterator[Json]:
-        """Yield the request with the node's GPUs added, for a block that creates and starts the
-        container.
+        """Add the node's GPUs to Docker's create `request`, and yield the result.  The caller must
+        create and start the container inside the `with` block.
 
-        If another run has taken the same GPUs meanwhile, `undo` is called to remove the container.
+        If another run turns out to have taken the same GPUs meanwhile, call `undo`, which must
+        remove the container, and raise Throttled.
         """
         if needs_gpu(spec):
             _refuse_both(request)
@@ -300,9 +301,10 @@ class DockerGpus(GpuQueue):
 
 
 def _refuse_both(request: Json) -> None:
-    """Raise ProviderError if a node that sets the option `gpu` also sets the option `gpus`.
+    """Raise ProviderError if Docker's create `request` already asks for GPUs through the option
+    `gpus`.
 
-    Only `gpus` is looked for in `request`.  The caller must have checked that `gpu` is set.
+    Call this only for nodes that set the similarly named option `gpu`.  The two cannot be combined.
     """
     if any("Capabilities" in device for device in request["HostConfig"].get("DeviceRequests", ())):
         cause = "gpu hands out devices, and gpus names them whoever uses them"

@@ -57,8 +57,8 @@ class Leases:
         notices: Callable[[], Notices],
         address: str,
     ) -> None:
-        """Set up the management of containers on `engine`.  If `address` is not empty, it is
-        reported as the address of every container.
+        """Prepare to create, find and remove the nodes' containers on `engine`.  A non-empty
+        `address` overrides the network address that is reported for each container.
         """
         self.kind, self.engine, self.ownership = kind, engine, ownership
         self._watches, self.notices, self._address = watches, notices, address
@@ -102,17 +102,18 @@ class Leases:
         return request if chosen == latest else request | {"Image": chosen}
 
     def adopt_image(self, identity: AttemptIdentity, container: Json) -> None:
-        """Pin the node's group to the image version of its existing container, in case the record
-        of that version was lost.
+        """Record this container's exact image as the one that all nodes of its group should use.
+        This restores that choice if the stored record of it was lost.
         """
         if self.pins is not None and containers.has_lives(container):
             self.pins.adopt(group_of(identity.node), containers.image_id(container["Image"]))
 
     def wait_for_image(self, image: str) -> Wait | None:
-        """Start pulling the image if it is missing.  Return the pull's status, or None once the
-        image is present.
+        """Return None if the image is present.  Otherwise make sure that it is being pulled, and
+        return the pull's progress without waiting for it.
 
-        Use this before a node's container has been requested.  Raises ProviderError.
+        This is for callers that need the image before they create the node's container.  Raises
+        ProviderError.
         """
         if self.engine.image(image) is not None:
             return None
@@ -147,8 +148,10 @@ class Leases:
             raise ProviderError(containers.why_refused(str(refused)), outcome) from refused
 
     def go_on(self, identity: AttemptIdentity) -> bool:
-        """Create a pending container if its image has been pulled.  Return False while the pull
-        continues.
+        """Finish creating a container that had to wait for its image to be pulled.
+
+        Return False if the pull is still running, and otherwise True.  Raises ProviderError if the
+        pull has failed.
         """
         if (pending := self.pending.get(identity)) is None:
             return True
@@ -318,10 +321,10 @@ class Leases:
         return list(listed.values())
 
     def _has_unreported_end(self, identity: AttemptIdentity, listed: Json) -> bool:
-        """Return whether the reconciler may not have learnt yet how a stopped container's command
-        ended.
+        """Return whether a stopped container may hold a command's result that the reconciler has
+        not received yet.  `listed` is its entry in Docker's container list.
 
-        Such a container is listed as live, so that the reconciler attaches to it and gets the
+        The caller reports such a container as live, so that the reconciler comes to read the
         result.
         """
         if listed["State"] in {"removing", "dead"}:

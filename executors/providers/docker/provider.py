@@ -251,11 +251,11 @@ class DockerProvider:
             return self._leases.create(identity, complete)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the node's container as a lease if it exists or is waiting for its image, or else
-        None.
+        """Look up the node's container, and return None if there is none.  A container whose
+        creation is waiting for an image pull counts as found.
 
-        The address is omitted, so that the reconciler calls `lookup_endpoint`, which finishes an
-        interrupted start.
+        The result deliberately has no address.  That makes the reconciler call `lookup_endpoint`
+        next, which starts the container if an earlier start was interrupted.
         """
         exists = identity in self._leases.pending or self._leases.inspect(identity)
         return LeaseCreated(self._leases.facts(identity)) if exists else None
@@ -327,8 +327,9 @@ class DockerProvider:
         return self._leases.of_run(run_id)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """Return the working folders of the run's containers that were kept for unfetched
-        outputs."""
+        """List the working folders that still hold unfetched outputs of this run.  They are inside
+        containers that were preserved for that reason.
+        """
         return self._leases.kept_of(run_id)
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
@@ -358,7 +359,9 @@ class DockerProvider:
     # -- sessions ---------------------------------------------------------------------------------
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the command, or attach to it if it runs."""
+        """Start the node's command in its container and monitor it.  If the command is already
+        running, only monitor it.
+        """
         identity = context.identity
         if (container := self._leases.inspect(identity)) is None:
             raise ProviderError("its container was removed", Disposition.ATTEMPT_ENDING)
@@ -381,9 +384,10 @@ class DockerProvider:
     def _for_life(
         self, identity: AttemptIdentity, container: Json, new: BootstrapSessionSpec
     ) -> Json:
-        """Prepare a reusable container for the session `new`, and return the container's details.
+        """Get an existing container ready for the command that `new` describes, and return the
+        container's current details.
 
-        A stopped container is restarted only if it has not run that session's command yet.
+        If the container has stopped, restart it, unless it has already run that command.
         """
         assert new.life is not None
         if earlier := self._watches.life(identity):
@@ -414,11 +418,11 @@ class DockerProvider:
         return self._leases.inspect(identity) or container
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the id of the session that runs the node's command, and send its status reports
-        again.
+        """If this provider is monitoring the node's command, resend the command's status reports
+        and return its session id.  Otherwise return None.
 
-        Returns None unless this provider instance started the session.  `start_bootstrap` attaches
-        to the commands of earlier instances.
+        A command that an earlier reconciler started is not found until `start_bootstrap` has
+        reconnected to it.
         """
         if (session := self._watches.session(identity)) is None:
             return None
@@ -428,8 +432,8 @@ class DockerProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Do nothing when a node has finished starting, because its container is watched until it
-        ends anyway.
+        """Acknowledge that a node has finished starting.  There is nothing to do, because this
+        provider keeps monitoring the container in the same way.
         """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
@@ -448,10 +452,11 @@ class DockerProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """Stop the node's command, and return how it ended, or None if no end is recorded.
+        """Stop the node's command.  Return how it ended, or None if the container has no record of
+        that.
 
-        From now on, start requests with a sequence number up to `life` are refused.  See
-        `RunsLives`.
+        Start requests are numbered, and `life` is the number of the one to stop.  It and all
+        earlier ones are rejected from now on, in case they arrive late.  See `RunsLives`.
         """
         self._exec_sessions.end(identity)
         self._watches.let_go(identity)  # A copy would hold up the engine's answers.
@@ -500,16 +505,17 @@ class DockerProvider:
         self._watches.stop(identity, self._ownership.name(identity))
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Cap at `limit` the default grace period that nodes get to stop.  `setting` names the
-        option that imposes the cap, for messages.
+        """Shorten the default grace period between the stop signal and SIGKILL to at most `limit`.
+
+        `setting` is the name of the option that `limit` comes from.  Warnings mention it.
         """
         self._watches.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and connections, and kill the running containers.
+        """Shut the provider down, and kill the containers that may not run without a reconciler.
 
-        A nonzero `unattended` lets containers outlive the reconciler.  Jobs are also spared if
-        `finishes_jobs` is set (`unattended = "finish"` in a shape file).
+        If `unattended` is nonzero, all containers keep running.  If `finishes_jobs` is set
+        (`unattended = "finish"` in the user's configuration), those of jobs do.
         """
         self._watches.close()
         self._gpus.site.close()

@@ -227,9 +227,10 @@ class Api:
 
 
 def _lack(value: Any, path: list[str]) -> str:  # noqa: ANN401 - any part of an answer
-    """Return the first required field that is missing from an AWS response, or an empty string.
+    """Return the name of the first required field that the AWS response `value` lacks, or "".
 
-    `path` lists the required fields level by level, in the notation of `_NEEDED`.
+    `path` has one item per level of nesting.  For example, `["A", "*", "B,C"]` requires a list A
+    whose items all have B and C.  With "+" in place of "*", the list must not be empty.
     """
     if not path:
         return ""

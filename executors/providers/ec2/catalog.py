@@ -143,7 +143,11 @@ class Prices:
         return self._listed[product]
 
     def _prices_of(self, fields: dict[str, str]) -> list[tuple[str, float]]:
-        """Return the instance type, if any, and the price of each product that matches `fields`."""
+        """Look up on-demand prices in the AWS price list for this region, filtered by `fields`.
+
+        Return pairs of instance type and price in USD.  The type is "" for products that are not
+        instances.
+        """
         wanted = [
             {"Type": "TERM_MATCH", "Field": field, "Value": value}
             for field, value in {**fields, "regionCode": self._api.region}.items()
@@ -242,9 +246,10 @@ def options_of(shape: DesiredNodeShape) -> Ec2Options:
 
 
 class Catalog:
-    """Finds the instance types, images, subnets and offers that fit a shape.
+    """Finds the EC2 instance types, images and subnets that meet a node's requirements, and what
+    they cost.
 
-    Methods change nothing in the account, and raise ProviderError.
+    Methods only read from the AWS account.  They raise ProviderError on failure.
     """
 
     def __init__(self, api: Api) -> None:
@@ -486,9 +491,10 @@ def _least(options: Ec2Options) -> tuple[float, float]:
 
 
 def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
-    """Return whether the instance type has more GPU memory than the shape asks for, such as "24GB".
+    """Return whether the instance type that `about` describes has more GPU memory than the user
+    specified, as with "24GB" in the `gpu` option.
 
-    Such types are tried last, because earlier releases did not use them at all.
+    Such types are tried last, because earlier releases never chose them.
     """
     wanted = parse_gpus(options_of(shape).gpu or shape.gpu_name or "")
     size = model_in(wanted[0][0] or "").memory_gb if len(wanted) == 1 else 0

@@ -62,7 +62,11 @@ while True:
 def request_for(
     order: Order, choice: Choice, *, groups: list[str], login_key: str, extras: float
 ) -> Json:
-    """Build the arguments of RunInstances, except for the client token."""
+    """Build the arguments for EC2's RunInstances call.  The caller must add the idempotency token.
+
+    `groups` has the ids of the security groups, and `login_key` is the public SSH key.  `extras` is
+    the part of the hourly price that pays for disks and the public address.
+    """
     shape, price = order.shape, order.offer.price
     tags = {"Name": order.name, **shape.provider_labels, **order.tags, USER: choice.user}
     tags |= {} if price is None else {PRICE: repr(price), EXTRAS: repr(extras)}

@@ -242,10 +242,11 @@ class Ec2Machines:
     # -- looking ----------------------------------------------------------------------------------
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """Return the instances with these tags.
+        """List the EC2 instances that have these tags.
 
-        EC2 keeps listing a terminated instance for an hour.  If this provider already knows such an
-        instance, the result includes it and why it ended, until `destroy` is called for it.
+        A terminated instance is included only if this provider knew it before and `destroy` has not
+        been called for it.  That lets the caller see why it ended.  EC2 itself drops such an
+        instance after an hour.
         """
         wanted = [{"Name": f"tag:{key}", "Values": [value]} for key, value in tags.items()]
         listed = []
@@ -260,11 +261,12 @@ class Ec2Machines:
     def _overlooked(
         self, tags: Mapping[str, str], instances: Mapping[str, Json]
     ) -> dict[str, Json]:
-        """Return the instances that had these tags earlier but are missing from `instances`, the
-        result of a search by tags.
+        """Find the instances that a search for `tags` has missed.  `instances` is the result of
+        that search.
 
-        They are looked up by id and given their earlier tags, because the search may lag and anyone
-        in the account can edit a tag.
+        A search can miss an instance because EC2 lags, or because someone edited a tag.  So each
+        missing instance that we have seen with these tags is looked up by id.  It is returned with
+        the tags that it had before.
         """
         shown = {
             name for name, instance in instances.items() if tags.items() <= _tags(instance).items()
@@ -352,11 +354,11 @@ class Ec2Machines:
         )
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
-        """Return the instance's full hourly price, and its reduced hourly price while it is not
-        running.
+        """Return two hourly prices for the instance: what it costs when running, and what it costs
+        in its current state if that is not "running".
 
-        The reduced price is None for a running instance.  Both are None if the price is unknown.
-        The full price of a running spot instance follows the market.
+        The second is None for a running instance.  Both are None if the price is unknown.  For a
+        running spot instance, the first reflects the current market price.
         """
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))

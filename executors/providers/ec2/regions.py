@@ -39,9 +39,11 @@ _NAMED_BY_COUNTRY = {"ca", "cn", "il", "mx", "us"}
 
 
 def outside(region: str, location: Sequence[str]) -> tuple[str, str] | None:
-    """Return a cause and advice if the region may lie outside `location`, or else None.
+    """Check that the AWS region lies in a country that the user's `location` setting allows.  An
+    empty setting allows all.
 
-    An empty `location` allows all regions.  Raises ValueError for an invalid location.
+    Return None if it does.  If it does not, or its country is unknown, return an error message and
+    advice.  Raises ValueError if the setting is invalid.
     """
     prefix = region.partition("-")[0]
     wanted = f"location ({' '.join(location)})"

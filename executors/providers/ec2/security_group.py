@@ -35,7 +35,9 @@ class SecurityGroups:
         self._complete: dict[str, str] = {}
 
     def of(self, vpc: str) -> str:
-        """Return the id of our security group in this VPC, creating the group or missing rules."""
+        """Return the id of the reconciler's security group in this VPC.  Create the group if it
+        does not exist, and add any rules that it lacks.
+        """
         with self._lock:
             if vpc not in self._complete:
                 try:

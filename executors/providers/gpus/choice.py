@@ -103,8 +103,8 @@ def _allowed_by(limit: str | None, devices: Sequence[Device]) -> list[Device]:
 
 
 def _why_unusable(device: Device, requirement: Requirement, survey: Survey) -> str:
-    """Return the GPU's fault, or a phrase saying that CUDA_VISIBLE_DEVICES excludes it, or else "".
-    Its model is not checked.
+    """Return why this GPU cannot be used: it is faulty, or CUDA_VISIBLE_DEVICES excludes it.
+    Return "" if neither applies.  Whether it is the right model is not checked here.
     """
     limits = (
         limit for limit in (survey["limit"], requirement.limit) if not _allowed_by(limit, [device])
@@ -128,18 +128,18 @@ def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
-    """Build the record of which node is using a GPU, given the node's id (`key`) and display name
-    (`title`).
+    """Build a `Holder`, which says that a GPU is used by the node with the id `key` and the display
+    name `title`.
 
-    Such records normally come from the GPU's claim file.  Use this function for other sources, such
-    as a container's labels.
+    Holders are normally read from a file on the GPU's machine.  This function is for other sources,
+    such as a container's labels.
     """
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
 
 def is_used(device: Device, requirement: Requirement) -> bool:
-    """Return whether the node must avoid the GPU because a program that belongs to no node is using
-    it.
+    """Return whether the GPU is busy with an outside program, one that no reconciler started.
+    Always False if `requirement` says to ignore such programs.
     """
     return bool(device["user"]) and not (device["holder"] or requirement.ignores_use)
 
@@ -157,10 +157,12 @@ def held_by(key: str, survey: Survey) -> list[str]:
 def choose(
     requirement: Requirement, survey: Survey, key: str, given: Collection[str]
 ) -> list[Device]:
-    """Choose GPUs for the node `key`, or return an empty list if too few are available.
+    """Choose GPUs on one machine for the node whose id is `key`.  Return [] if too few are
+    available.
 
-    The UUIDs in `given` are excluded.  GPUs that the node already holds come first.  Among the
-    others, the choice prefers GPUs that are all the same model, and then idle ones.
+    `survey` lists the machine's GPUs, and `given` has the UUIDs of those to skip.  GPUs that the
+    node already holds are chosen first.  After that, getting GPUs of one model matters more than
+    getting idle ones.
     """
     candidates = [device for device in fitting(requirement, survey) if device["uuid"] not in given]
     already_held = [device for device in candidates if holder_of(device) == key]
@@ -239,11 +241,12 @@ def shortage(
     barred: Mapping[str, str] | None = None,
     own: Collection[str] = (),
 ) -> str:
-    """Describe the GPUs that waiting nodes need, and who occupies or has reserved those GPUs.  The
-    text completes the sentence "The node waits for ...".
+    """Explain why nodes are waiting for GPUs: what they need, and who is in the way.  The text
+    completes the sentence "The node waits for ...".
 
-    `barred` maps a machine's name to the reason why it accepts no nodes.  `own` has the ids of the
-    nodes in the same gang that already hold GPUs.
+    `nodes` is the number of nodes that must start together, and `own` has the ids of those among
+    them that already hold GPUs.  `surveys` has each machine's GPUs.  `barred` names the machines
+    that accept no nodes, each with the reason.
     """
     barred = barred or {}
     helpful = (name for name, survey in surveys.items() if may_serve(requirement, survey))
@@ -278,8 +281,11 @@ def may_serve(requirement: Requirement, survey: Survey) -> bool:
 def _obstacles(
     requirement: Requirement, survey: Survey, where: str, members: Collection[str]
 ) -> Iterator[tuple[str, bool]]:
-    """Yield a description of each thing that blocks suitable GPUs, and whether a user must act on
-    it.
+    """Explain why the suitable GPUs of one machine are not free.  Yield pairs of a message and
+    whether the user has to intervene.
+
+    `where` is a prefix that names the machine.  `members` has the ids of the nodes that must start
+    together with the waiting one.
     """
     devices = fitting(requirement, survey)
     holders = [device["holder"] for device in devices if device["holder"]]
@@ -313,10 +319,11 @@ def _describe_holder(holder: Holder, *, is_own: bool, is_blocked: bool) -> tuple
 
 
 def variables(uuids: Sequence[str], survey: Survey | None = None) -> dict[str, str]:
-    """Return the environment variables that restrict a node to these GPUs.
+    """Return the environment variables that restrict a node to the GPUs `uuids`.
 
-    CUDA_VISIBLE_DEVICES gets indexes, because some frameworks accept nothing else.  It gets UUIDs
-    if an index might refer to another device.
+    CUDA_VISIBLE_DEVICES lists GPU indexes where possible, because some frameworks reject UUIDs.
+    The indexes come from `survey`, the machine's list of GPUs.  UUIDs are used if there is no list,
+    or if CUDA might number the GPUs differently.
     """
     devices = survey["devices"] if survey and survey["is_plain"] else ()
     numbers = {device["uuid"]: str(device["index"]) for device in devices}

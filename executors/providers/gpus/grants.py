@@ -29,9 +29,10 @@ class Grant(Struct):
 
 
 class Grants:
-    """Tracks the GPUs assigned to one provider's nodes, and claims them on their machines.
+    """Tracks which GPUs are assigned to which of a provider's nodes.  Also records each assignment
+    on the GPUs' machine, so that other runs respect it.
 
-    Hold `lock` for any change.  The constructor's arguments are those of `GpuQueue`.
+    Callers must hold `lock` to change anything.  See `GpuQueue` for the constructor's arguments.
     """
 
     def __init__(
@@ -111,8 +112,9 @@ class Grants:
         self.surveys.outdate(grant.site)
 
     def drop(self, key: str) -> None:
-        """Forget the GPUs assigned to the node `key`, and release the file locks on its claims.
-        Other nodes can take the GPUs once this node is gone.
+        """Stop holding GPUs on behalf of the node whose id is `key`.
+
+        If that node still exists, its GPUs stay taken.  Other nodes can have them once it is gone.
         """
         if grant := self.by_key.pop(key, None):
             self.leased.pop(key, None)
@@ -120,8 +122,8 @@ class Grants:
             self.surveys.outdate(grant.site)
 
     def added_to(self, survey: Survey) -> Survey:
-        """Return a machine's list of GPUs, updated with this provider's current assignments, which
-        may be newer than the list.
+        """Return a copy of `survey`, a snapshot of one machine's GPUs, in which the GPUs that this
+        provider has assigned are marked as taken.  The snapshot may predate those assignments.
         """
         devices = {device["uuid"]: device for device in survey["devices"]}
         for key, grant in [*self.by_key.items()]:
@@ -134,8 +136,8 @@ class Grants:
         return {**survey, "devices": [*devices.values()]}
 
     def _claim(self, grant: Grant) -> Claim:
-        """Build the record with which the grant's node claims its GPUs.  For containers, the Docker
-        provider adds more fields later.
+        """Build the record that tells other runs which node is using the GPUs in `grant`.  For
+        containers, the Docker provider adds more fields later.
         """
         identity, group = grant.identity, self.group(grant.identity)
         claim: Claim = {

@@ -44,8 +44,8 @@ class Model(NamedTuple):
 
     @property
     def is_memory_alone(self) -> bool:
-        """Return whether the name is only a size such as "24GB", which means at least that much
-        memory.
+        """Return whether the user gave only a memory size, such as "24GB", in place of a GPU model.
+        Any GPU with at least that much memory then matches.
         """
         return bool(self.memory_gb) and not (self.words or self.variants or self.form)
 

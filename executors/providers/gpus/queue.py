@@ -75,11 +75,12 @@ class GpuQueue:
         notices: Callable[[], Notices],
         why_barred: Callable[[str], str] = lambda _site: "",
     ) -> None:
-        """Create the queue.  `scope` is a name that must be unique among the user's providers.
+        """Create the GPU queue of one provider.
 
-        Three callbacks describe the provider.  `capacities` returns the machines that a node may
-        use.  `home` returns the node's folder or container name.  `why_barred` returns why the
-        named machine accepts no nodes, or "".
+        - `scope` goes into the ids under which nodes hold GPUs.  It must differ between providers.
+        - `capacities` returns the machines that a given node may use.
+        - `home` returns a node's folder, or the name of its container.
+        - `why_barred` takes a machine's name, and returns why it accepts no nodes ("" if it does).
         """
         self._grants = Grants(kind, scope, run_name, home)
         self._line, self.surveys = Line(self._grants, notices, why_barred), self._grants.surveys
@@ -179,8 +180,9 @@ class GpuQueue:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Record that an earlier reconciler has already given this node its GPUs, if the node
-        exists and asks for any.
+        """After a restart of the reconciler, record that an existing node already has its GPUs.
+
+        Do nothing if the node needs no GPUs, or was never created (`lease_id` is None).
         """
         if spec is not None and lease_id is not None and needs_gpu(spec):
             with self._grants.lock:
@@ -195,10 +197,11 @@ class GpuQueue:
             self.surveys.of([site], 0)  # For the status.
 
     def hold(self, identity: AttemptIdentity) -> tuple[Site, Sequence[str]]:
-        """Claim the node's GPUs again before a start, and return their machine and UUIDs.
+        """Make sure that the node still has its assigned GPUs, just before its command starts.
+        Return the machine that has the GPUs, and their UUIDs.
 
-        Raises GpusLost if another node has them.  That can happen if this node was not running when
-        its reconciler exited.
+        Raises GpusLost if another node has taken them.  That is possible because an idle node's
+        GPUs become free when its reconciler exits.
         """
         with self._grants.lock:
             grant = self._grants.of(identity)
@@ -226,11 +229,11 @@ class GpuQueue:
         return variables(uuids, survey)
 
     def resumed(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the GPU environment variables for a command that was started earlier, and claim
-        its GPUs again if possible.
+        """Try to reserve a node's GPUs again after reconnecting to its command.  Return the
+        environment variables that select those GPUs.
 
-        It is not an error if another node has taken the GPUs.  The command may have ended, and its
-        result must still be fetched.
+        This succeeds even if another node has taken them, because the command may already have
+        ended, and its result must still be fetched.
         """
         if (grant := self._grants.of(identity)) is None:
             return {}
@@ -275,8 +278,9 @@ class GpuQueue:
             self._grants.drop(key)
 
     def close(self) -> None:
-        """Cancel all reservations and unlock all claims.  Nodes that keep running keep
-        their GPUs."""
+        """Shut the queue down, and give up the GPUs that this process holds or waits for on behalf
+        of nodes.  A node that outlives this process keeps its GPUs.
+        """
         self._closed.set()
         with self._grants.lock:
             self._line.close()
@@ -304,9 +308,11 @@ class GpuQueue:
 
 
 def with_variables(context: BootstrapContext, gpu_env: Mapping[str, str]) -> BootstrapContext:
-    """Return the context with the GPU variables added.
+    """Return a copy of `context` whose environment includes `gpu_env`, the variables that select
+    the node's GPUs.
 
-    They override the group's `env`, where CUDA_VISIBLE_DEVICES only limits the choice of GPUs.
+    This overrides a CUDA_VISIBLE_DEVICES that the user has set.  The user's value only says which
+    GPUs the reconciler may choose from.
     """
     return replace(context, env=HiddenValues({**context.env, **gpu_env}))
 

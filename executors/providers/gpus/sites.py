@@ -43,8 +43,8 @@ class Site(Protocol):
         """
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Withdraw the claim on these GPUs, so that others can use them.  This must return within
-        seconds.
+        """Let other nodes use the GPUs `uuids`, which the node in `claim` holds but does not need
+        now.  Implementations must not block for more than a few seconds.
         """
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
@@ -53,8 +53,8 @@ class Site(Protocol):
         """
 
     def let_go(self, key: str) -> None:
-        """Release the file locks of the GPU claim or reservation `key`.  This must not block or
-        raise.
+        """Stop holding or waiting for GPUs under the id `key`, by unlocking the files that record
+        this on the machine.  Implementations must not block or raise.
         """
 
 
@@ -148,9 +148,11 @@ class Surveys:
         self._earlier: dict[str, _SurveyTask] = {}
 
     def of(self, sites: Iterable[Site], timeout: float) -> dict[str, Survey]:
-        """Return a recent list of each machine's GPUs, keyed by the machine's name.
+        """Return the state of the GPUs on each of these machines, by machine name.  Recent answers
+        are cached.
 
-        A query in progress is awaited until `timeout` seconds after it began.
+        Each query gets `timeout` seconds from its start.  If it takes longer, the machine's
+        previous answer is used, provided that it is not too old.
         """
         with self._lock:
             looks = {site.name: self._latest(site) for site in sites}

@@ -26,7 +26,9 @@ against that limit, and then deletes the pod with its outputs.
 
 
 def wrapped(pod: Json) -> Json:
-    """Wrap a pod manifest in a Job with the same labels, which queues and policies look for."""
+    """Build the manifest of a Kubernetes Job that runs this pod.  The Job gets the pod's labels
+    too, because job queues and cluster policies look for them there.
+    """
     metadata = pod["metadata"]
     spec = pod["spec"]
     template = {"metadata": {k: v for k, v in metadata.items() if k != "name"}, "spec": spec}
@@ -56,10 +58,11 @@ class Jobs:
         self._asked_at = -math.inf
 
     def first_pod(self, tags: Mapping[str, str], job: str, present: str) -> str:
-        """Return the uid of the first pod ever seen for this Kubernetes Job.
+        """Return the uid of this Kubernetes Job's original pod, so that a replacement pod can be
+        recognized.
 
-        If none is recorded yet, record and return `present`, the uid of the current pod.  The
-        record is a local file, because the server forgets the pods of a suspended Job.
+        `present` is the uid of the Job's current pod.  The first such uid is saved in a local file,
+        because Kubernetes forgets the pods of a suspended Job.
         """
         if file := self._file_of(tags, f"pod-{job}"):
             with suppress(OSError):

@@ -95,7 +95,9 @@ def _paths(text: str) -> list[str]:
 
 
 def _merged(files: list[str]) -> tuple[str, dict[str, Any], dict[str, Any]]:
-    """Return the current context, the contexts and the clusters.  Earlier files take precedence."""
+    """Merge these kubeconfig files, with earlier files taking precedence.  Return the name of the
+    current context, all contexts by name, and all clusters by name.
+    """
     current = ""
     tables: dict[str, dict[str, Any]] = {"context": {}, "cluster": {}}
     for file in files:
@@ -165,9 +167,10 @@ def _of_account(name: str) -> str:
 
 
 def _file_for_this_cluster() -> str:
-    """Write a kubeconfig for the service account of the pod we run in, and return its path.
+    """Write a kubeconfig for a reconciler that itself runs in a pod, and return the file's path.
 
-    kubectl finds that account by itself only if it is called without certain options.
+    The file logs in with the pod's service account. kubectl normally does that without a file, but
+    some command-line options turn that fallback off.
     """
     host = os.environ["KUBERNETES_SERVICE_HOST"]
     host = f"[{host}]" if ":" in host else host

@@ -112,8 +112,9 @@ class Kubectl:
     def _raw(self, path: str) -> list[str]:
         """Return the kubectl arguments for a raw request to this API path.
 
-        Before 1.34, `--raw` drops the path of a server such as https://host/k8s/clusters/c-1, and
-        later versions keep it.  Moving that path into `--raw` works with all versions.
+        A server's URL may have a path prefix, as in https://host/k8s/clusters/c-1.  Before version
+        1.34, `kubectl --raw` ignores that prefix.  So it is moved from `--server` to `--raw`, which
+        works with every version.
         """
         server = urlsplit(self.target.server)
         if not (server.netloc and server.path):
@@ -128,9 +129,11 @@ class Kubectl:
         return done.stdout
 
     def create(self, pods: Sequence[Json]) -> Sequence[str | ProviderError | None]:
-        """Create several pods in one call, and return each pod's uid or error.
+        """Create several pods with one kubectl call.  Manifest fields that the server does not know
+        are ignored.
 
-        An entry is None if no error can be matched to that pod.  Unknown fields are dropped.
+        Return one entry per pod: its uid if it was created, or else its error.  The entry is None
+        if the pod was not created but none of kubectl's errors names it.
         """
         output = '--output=jsonpath={.metadata.name} {.metadata.uid}{"\\n"}'
         words = "create", "--filename=-", "--validate=false", output
@@ -228,11 +231,12 @@ class Creator:
         """The pod templates that have passed the API server's check for unknown fields."""
 
     def create(self, pod: Json, template: str) -> str:
-        """Create a pod or a Job, and return its uid.  Raises ProviderError.
+        """Create a pod or a Job from the manifest `pod`, and return its uid.  Raises ProviderError.
 
-        Pods are sent singly, with strict validation, until the server has accepted one made from
-        `template`.  Later pods are sent in unvalidated batches, because validating a batch makes
-        kubectl load all of the server's schemas.
+        `template` identifies the user's pod template.  The first pod of each template is sent alone
+        with strict validation, to catch mistakes.  Once one has been accepted, the rest go in
+        batches without validation, because validating a batch makes kubectl download all of the
+        server's schemas.
         """
         if template not in self._accepted:
             with self._lock:

@@ -205,10 +205,10 @@ class KubernetesMachines:
         return wrapped(pod) if self._wraps else pod
 
     def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """Return the machines with these tags.
+        """List the pods and Kubernetes Jobs that have these tags, as `Machine` objects.
 
-        Kubernetes forgets a deleted pod at once.  Here it stays listed, with its last known cause,
-        until `destroy` is called.
+        A pod that has vanished from Kubernetes stays in this list until `destroy` is called, so
+        that the caller can still see why it ended.
         """
         began = monotonic()
         pods = self._pods(tags)
@@ -245,7 +245,8 @@ class KubernetesMachines:
         return [machine for machine in listed.values() if tags.items() <= machine.tags.items()]
 
     def _take(self, known: _Known, job: Json | None, pods: Sequence[Json]) -> Machine:
-        """Update a known machine from its current Kubernetes Job and pods, and return the machine.
+        """Work out a node's current status from its Kubernetes Job, if any, and its pods.  Store
+        the status in the cache entry `known`, and return it.
 
         `pods` must be sorted oldest first.
         """
@@ -513,10 +514,11 @@ def _disk_limit(pod: Json) -> str:
 
 
 def _warn_of_quota(metadata: Json) -> None:
-    """Warn if Kueue, the Kubernetes job queue, may keep quota reserved for this deleted pod's
-    group.
+    """After a pod is deleted, warn if Kueue, the Kubernetes job queue, may go on reserving quota
+    for the pod's group.
 
-    This affects pods created by earlier releases, and pods whose template marks them as retriable.
+    Kueue does that unless the pod is annotated as not retriable.  Earlier releases did not set that
+    annotation, and a pod template can override it.
     """
     if is_in_group(metadata) and metadata.get("annotations", {}).get(RETRIABLE) != "false":
         group = {**metadata.get("labels", {}), **metadata.get("annotations", {})}[POD_GROUP]

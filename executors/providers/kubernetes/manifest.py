@@ -124,9 +124,11 @@ class Products:
 
 
 def values_for(model: str, of_nodes: Iterable[tuple[str, float]] = ()) -> list[str]:
-    """Return the GPU product labels that match a model.
+    """Return the values of the Kubernetes GPU product label that stand for the GPU `model`.
 
-    `of_nodes` adds the labels that the cluster is known to have, each with its memory in MiB or 0.
+    Candidates come from a built-in table and from `of_nodes`, which lists the values found on the
+    cluster's hosts, each with the GPU's memory in MiB (0 if unknown).  If none matches, likely
+    spellings are guessed.
     """
     known = [*((name, gb * 1024.0) for name, gb in _KNOWN.items()), *of_nodes]
     values = {
@@ -250,9 +252,10 @@ def _add_resources(spec: Json, container: Json, wanted: Resources, disk_gb: str)
 
 
 def _add_volumes(spec: Json, container: Json) -> None:
-    """Mount our volume, a large /dev/shm, and /tmp if the root file system is read-only.
+    """Mount scratch volumes in the pod's container: one for the reconciler's files, and one at
+    /dev/shm.  If the root file system is read-only, mount a third at /tmp.
 
-    The usual /dev/shm of 64 MB is too small for the workers of PyTorch's data loader.
+    /dev/shm is replaced because the default 64 MB is too small for PyTorch's data loader.
     """
     folders: dict[str, Json] = {VOLUME: {}, "/dev/shm": {"medium": "Memory"}}
     if container.get("securityContext", {}).get("readOnlyRootFilesystem"):
@@ -267,11 +270,11 @@ def _add_volumes(spec: Json, container: Json) -> None:
 
 
 def keep_off(pod: Json, hosts: Iterable[str]) -> None:
-    """Add a required node affinity that keeps the pod off these hosts.
+    """Edit the pod's manifest so that Kubernetes never schedules it on these hosts.
 
-    With a mere preference, the scheduler would still pick a broken host, since such a host is
-    usually idle.  Each host gets its own expression, because a field expression takes only one
-    value.
+    The node affinity is required, not preferred: a broken host is usually idle, so the scheduler
+    would pick it despite a preference.  There is one `matchFields` entry per host, because
+    Kubernetes allows only one value in each.
     """
     for host in hosts:
         expression = {"key": "metadata.name", "operator": "NotIn", "values": [host]}
@@ -279,7 +282,12 @@ def keep_off(pod: Json, hosts: Iterable[str]) -> None:
 
 
 def _require(spec: Json, kind: str, expression: Json) -> None:
-    """Add a required node affinity expression to every term, since the terms are alternatives."""
+    """Restrict the pod `spec` to hosts that match `expression`.  `kind` is "matchExpressions" or
+    "matchFields".
+
+    Kubernetes accepts a host that matches any one term of the node affinity, so the expression is
+    added to every term.
+    """
     affinity = spec.setdefault("affinity", {}).setdefault("nodeAffinity", {})
     required = affinity.setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
     required["nodeSelectorTerms"] = [

@@ -107,20 +107,22 @@ def owner_of(pod: Json) -> tuple[str, str]:
 
 
 def is_only_held(pod: Json) -> bool:
-    """Return whether the pod has been deleted, and only a finalizer keeps it listed.
+    """Return whether the pod's deletion is complete except for a finalizer, which keeps it visible
+    in the API.
 
-    The deletion counts as complete when the pod's grace period is 0.  The server sets that value if
-    the kubelet has confirmed the pod's end, if the pod has no host, or if the deletion was forced.
+    The sign is a `deletionGracePeriodSeconds` of 0.  Kubernetes sets that when the kubelet confirms
+    that the pod has stopped, when the pod never had a host, or when the deletion is forced.
     """
     metadata = pod["metadata"]
     return bool(metadata.get("finalizers")) and metadata.get("deletionGracePeriodSeconds") == 0
 
 
 def vanished(last: Machine) -> Machine:
-    """Return the machine's last known state marked as ended, because its pod no longer exists.
+    """Return the status to report for a pod that no longer exists.  `last` is its last known
+    status.
 
-    A machine that has already ended as unable to start is returned unchanged, so that the
-    reconciler does not create another such pod.
+    If `last` already says that the pod has ended and could never start, keep that status.  It stops
+    the reconciler from creating another such pod.
     """
     if last.never_starts and not last.alive:
         return last
@@ -165,10 +167,11 @@ def _comes_back(pod: Json) -> bool:
 
 
 def _is_dropped(pod: Json) -> bool:
-    """Return whether Kueue will never admit the pod, because it joined a finished pod group.
+    """Return whether the pod is stuck for good in Kueue, the Kubernetes job queue, because it
+    joined a pod group that had already finished.
 
-    Such a pod still has Kueue's scheduling gate, but no longer has Kueue's finalizer.  It must be
-    deleted, or the group's Kueue workload never ends.
+    The sign is that Kueue has removed its finalizer from the pod but left its scheduling gate.  The
+    caller must delete such a pod, or Kueue's workload for the group never ends.
     """
     metadata = pod["metadata"]
     return (
@@ -197,9 +200,11 @@ def _last_line(end: Json) -> str:
 
 
 def _ended(machine: Machine, pod: Json, end: Json) -> Machine | None:
-    """Return the machine marked as ended, with the cause, or None if the pod has not ended.
+    """If the pod has ended, return a copy of its status `machine` that says so and why.  Otherwise
+    return None.
 
-    The phase is not enough: an injected sidecar can keep a pod Running after our container's end.
+    `end` is the termination state of the node's container, or empty.  It is needed because a
+    sidecar can keep the pod in phase Running after that container has exited.
     """
     is_over = pod.get("status", {}).get("phase") in {"Failed", "Succeeded"}
     if not (end or is_over or "deletionTimestamp" in pod["metadata"] or _failed_init(pod)):
@@ -288,7 +293,9 @@ def _running_init(pod: Json) -> str:
 
 
 def _waiting(machine: Machine, pod: Json) -> Machine:
-    """Return the machine with the reason why its pod is not running yet."""
+    """Work out why the pod is not running yet, and return a copy of its status `machine` with that
+    reason filled in.
+    """
     status = pod.get("status", {})
     has_host = pod["spec"].get("nodeName")
     kind = WaitKind.SCHEDULER if has_host else WaitKind.QUEUE
@@ -361,7 +368,9 @@ def _why_unscheduled(pod: Json) -> str:
 
 
 class Starts:
-    """Deletes scheduled pods that take too long to start, since they hold GPUs.  Thread-safe."""
+    """Deletes pods that have been assigned a host but take too long to start, because they tie up
+    its GPUs.  Thread-safe.
+    """
 
     def __init__(self, kubectl: Kubectl, timeout: float, delete: Callable[[str], object]) -> None:
         """Allow each pod `timeout` seconds to start.  `delete` is called with the name of a pod or
@@ -381,8 +390,11 @@ class Starts:
         self._is_forbidden = False
 
     def judged(self, pod: Json, machine: Machine) -> Machine:
-        """Delete the pod if it has taken too long to start.  Return `machine`, the reconciler's
-        view of the pod, updated with the outcome.
+        """Give up on a pod that does not start, and return its status, `machine`, updated with that
+        decision.
+
+        A pod that takes too long to start is deleted.  If init containers have failed in
+        `INIT_TRIES` pods of the same node, the status says that the node will never start.
         """
         uid = pod["metadata"]["uid"]
         node = (machine.tags.get(RUN, ""), machine.tags.get(NODE, ""))

@@ -13,12 +13,13 @@ LOOK_S = 0.5
 
 @contextmanager
 def copying(context: BootstrapContext, notices: Notices) -> Iterator[None]:
-    """Show in the node's status that its files are being copied during the `with` block, and
-    restart the timeout `operation_timeout` whenever the copy progresses.
+    """Report progress while the `with` block copies a node's files.
 
-    Progress is measured by this thread's CPU time.  That grows while files are listed, hashed or
-    copied, even within one large file, and stands still on a hung disk.  Raises RuntimeError if no
-    thread can be started.
+    The node's status shows the copy, and each sign of progress restarts the reconciler's
+    `operation_timeout`.  Progress means that the calling thread has used CPU time.  So one huge
+    file does not cause a timeout, but a hung disk does.
+
+    Raises RuntimeError if the monitoring thread cannot be started.
     """
     clock, done = time.pthread_getcpuclockid(threading.get_ident()), threading.Event()
 

@@ -53,11 +53,11 @@ class EndedLogs:
         return self.folder / f"{name}-{_ended_at()}"
 
     def keep(self, lease: Path, names: set[str]) -> None:
-        """Move the logs from the node directory `lease` to the archive, and delete old archived
-        logs.
+        """Save a finished node's logs by moving them from its directory, `lease`, to the log
+        archive.  Also delete old logs from the archive.
 
-        `names` is the set of file names in `lease`.  Each moved file is removed from that set.
-        Raises OSError.
+        The caller lists the directory's files in `names`, and this method removes the moved ones
+        from that set.  Raises OSError.
         """
         if time.monotonic() >= self._next_look_at_ages:
             self._next_look_at_ages = time.monotonic() + AGES_EVERY_S

@@ -39,8 +39,8 @@ class ExecSessions:
         self._settings[identity] = Setting.of(spec)
 
     def open(self, identity: AttemptIdentity, request: Request | Sync) -> socket.socket:
-        """Start an exec process that serves the request in the node, and return the client's
-        socket.
+        """Start a helper process that carries out a client's request inside a local node, such as
+        running an `exec` command.  Return a socket over which the client talks to that process.
         """
         self._sessions.refuse_if_closed()
         path = self._leases.path(identity)

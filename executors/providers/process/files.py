@@ -22,10 +22,10 @@ memory.  Real state files are much smaller.
 
 
 def read_regular_file(path: Path | str, *, last_bytes: int | None = None) -> bytes:
-    """Return the file's content, or only its `last_bytes`.
+    """Read a whole file, or only its last `last_bytes` bytes.
 
-    Raises OSError also if the file is too large or not a regular file, because a pipe would block
-    and a link may point anywhere.
+    Raises OSError for anything but a regular file, because a pipe would block and a symbolic link
+    could point anywhere.  Without `last_bytes`, a file over `FILE_BYTES_MAX` raises OSError too.
     """
     with opened(path, os.O_RDONLY | os.O_NOFOLLOW) as descriptor:
         info = os.fstat(descriptor)

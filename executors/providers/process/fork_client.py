@@ -22,10 +22,11 @@ _INHERITED = re.compile(rb"\n(?:Umask|[UG]id|Groups|Cap|NoNewPrivs|Seccomp|Cpus_
 
 
 def inheritance() -> Hashable:
-    """Return the settings that a child would inherit from this thread now, such as user and limits.
+    """Return a snapshot of what a child process would inherit from this thread, such as the user id
+    and resource limits.
 
-    Callers compare them to detect a change, such as dropping root.  New nodes must then not come
-    from a process that still has the old settings.
+    Nodes are forked from a long-lived helper process.  If the snapshot changes, for example after
+    dropping root, that helper has outdated settings and must not be used any more.
     """
     settings: list[object] = [os.getpid(), os.getpriority(os.PRIO_PROCESS, 0)]
     settings += map(resource.getrlimit, _LIMITS)
@@ -37,15 +38,18 @@ def inheritance() -> Hashable:
 
 
 class ForkServer:
-    """A handle to a running fork server process.  Only one thread may use it at a time."""
+    """Controls the fork server, a helper process that starts each local node's supervisor by
+    forking itself.  Not thread-safe.
+    """
 
     def __init__(
         self, command: Sequence[str], env: Mapping[str, str], namespaces: int, owner: int | None
     ) -> None:
-        """Start the fork server with `command`, which reads its program from standard input.
+        """Start the helper process from which node supervisors are forked.  Raises OSError.
 
-        `owner` is a pidfd of this process.  Each forked child inherits it, to notice when this
-        process exits.  Raises OSError.
+        `command` runs a Python that reads the helper's code from standard input.  `namespaces` has
+        the clone flags for each child's Linux namespaces.  `owner` is a pidfd of the reconciler,
+        which the children inherit so that they notice its exit.
         """
         self.owner = owner
         self.inheritance = inheritance()
@@ -74,14 +78,18 @@ class ForkServer:
         return self._process.poll() is not None
 
     def ask(self, directory: str, connection: int, log: int) -> None:
-        """Ask the server to fork a supervisor for the node in `directory`, and pass it the file
-        descriptors of its `connection` and `log`.  Raises OSError.
+        """Ask the helper process to fork a child that will supervise the node in `directory`.
+
+        The child receives two file descriptors: `connection`, its socket to the reconciler, and
+        `log`, its log file.  Raises OSError.
         """
         passed = socket.SOL_SOCKET, socket.SCM_RIGHTS, DESCRIPTORS.pack(connection, log)
         self.requests.sendmsg([os.fsencode(directory)], [passed], socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
-        """Stop the fork server.  The node supervisors that it has forked keep running."""
+        """Stop the helper process from which node supervisors are forked.  The supervisors
+        themselves keep running.
+        """
         self.requests.close()
         with suppress(PermissionError):  # It is root's, and ends by itself now.
             self._process.kill()
@@ -89,11 +97,13 @@ class ForkServer:
 
 
 def await_fork(connection: socket.socket) -> "Fork":
-    """Wait for a newly forked node supervisor to answer on the connection, and return its process.
+    """Wait for the first message from a newly forked supervisor process, and return a handle for
+    that process.
 
-    The socket needs SO_PASSCRED, so that the kernel reports the child's pid.  The child itself only
-    knows its pid in its own namespace, which is 1.  Raises OSError, without an `errno` if there is
-    no answer.
+    `connection` must have SO_PASSCRED set, so that the kernel tells us the sender's pid.  The child
+    cannot tell us itself, since in its own PID namespace it is always 1.
+
+    Raises OSError on failure.  If no message arrived, the error has no `errno`.
     """
     connection.settimeout(ANSWER_SECONDS)
     data, sender, _, _ = connection.recvmsg(ANSWER.size, socket.CMSG_LEN(_CREDENTIALS.size))
@@ -114,7 +124,9 @@ class Fork:
     """
 
     def __init__(self, pid: int, code: int | None = None) -> None:
-        """Wrap the child `pid`.  If `code` is given, the child counts as already reaped."""
+        """Create a handle for the child process `pid`.  If the child has already been reaped, pass
+        its exit code as `code`.
+        """
         self.pid, self._code = pid, code
         self._lock = threading.RLock()
         """The lock that prevents signalling the child after it is reaped, when its pid may be

@@ -153,11 +153,12 @@ def why_ended(folder: Path, start: Start) -> str:
 
 
 def reach(folder: Path, start: Start) -> KeeperProcess | None:
-    """Reconnect to the supervisor process (keeper) of a local node, and return a handle for it.
+    """Reconnect to the process that supervises the local node in `folder`, and return a handle for
+    it.  `start` is the stored record that identifies the process.
 
-    Return None if the keeper exited without starting a command.  If the keeper is unreachable for
-    another reason, the handle has a closed connection, so the caller sees an ordinary exit.  Raises
-    OSError.
+    Return None if the process has exited without ever starting a command.  If it is unreachable for
+    any other reason, return a handle with a closed connection, which looks like an ordinary exit.
+    Raises OSError.
     """
     process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
     process.wake()

@@ -170,8 +170,10 @@ class LeaseDirectories:
         return record if self.path(record.identity) == path and not path.is_symlink() else None
 
     def processes(self, path: Path) -> dict[str, tuple[int, int]]:
-        """Return the recorded pid and start time of the node's processes, by role, such as
-        "keeper".
+        """Read the saved list of a node's processes from its directory `path`.
+
+        The result maps each role, such as "keeper" for the supervisor, to a pid and a start time.
+        It is empty if the file cannot be read.
         """
         try:
             text = read_regular_file(path / PROCESSES_FILE)
@@ -181,8 +183,8 @@ class LeaseDirectories:
         return {part: recorded[part] for part in PARTS if part in recorded}
 
     def listing(self, run_id: RunId) -> list[tuple[Path, LeaseRecord]]:
-        """Return the path and identity record of each node directory of the run, including those
-        that other processes created.
+        """List the run's node directories, including those that other processes created.  Each
+        comes with the record stored in it, which says whose directory it is.
         """
         run = self.state_dir / f"run-{run_id}"
         regain(run)
@@ -194,11 +196,13 @@ class LeaseDirectories:
         return [(path, record) for path, record in records if record is not None]
 
     def remove(self, path: Path) -> list[str]:
-        """Archive the logs in the node's directory, and delete the directory.  Return the names of
-        a few deleted files that the command had created, for a warning.
+        """Delete a node's directory, after moving its logs to the archive if possible.
 
-        Logs that cannot be archived are deleted.  Raises OSError if the removal fails before
-        `identity.json` is deleted.  Files that remain after that only cause a warning.
+        Return a sample of the deleted files that the node's command had created, so that the caller
+        can warn the user.
+
+        The node counts as removed once its `identity.json` is deleted.  A failure before that point
+        raises OSError.  A later one is only logged.
         """
         for directory in (path.parent, path):
             regain(directory)
@@ -257,12 +261,11 @@ class LeaseDirectories:
         return lock
 
     def _sweep(self, run_id: RunId) -> None:
-        """Clean up the run's invalid node directories, such as a killed reconciler leaves.  The run
-        must be locked.
+        """Clear away the run's broken node directories, so that new nodes can use their names.  A
+        killed reconciler can leave these behind.  The caller must hold the run's lock.
 
-        Half-created directories are removed, and damaged ones are moved to the folder `ended`,
-        because new nodes may need their names.  Their processes are killed, since nothing else
-        would find them.
+        A half-created directory is deleted, and a damaged one is moved to the folder `ended`.
+        Processes that belong to it are killed, since nothing else would find them.
         """
         run = self.state_dir / f"run-{run_id}"
         regain(run)

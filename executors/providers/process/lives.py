@@ -20,10 +20,11 @@ from cluster_reconciler.messages import AttemptIdentity, EndCause, LifeEnd
 
 
 class Lives:
-    """Starts, attaches to and stops the commands of local nodes whose directories are kept between
-    restarts.  Each start of such a command is called a life.
+    """Starts, monitors and stops the commands of local nodes that keep their directory across
+    restarts.  One execution of such a command is called a life.
 
-    Calls for one attempt must not overlap.  Methods raise the same errors as those of `Sessions`.
+    Calls for the same `AttemptIdentity` must not overlap.  Methods raise OSError, ProviderError or
+    RuntimeError, as those of `Sessions` do.
     """
 
     def __init__(self, sessions: Sessions) -> None:
@@ -49,9 +50,11 @@ class Lives:
         order: kept.Order,
         prepare: Callable[[], None],
     ) -> None:
-        """Start the node's command, attach to it if it is already running, or report how it ended.
+        """Start the command of the local node whose directory is `path`.
 
-        `prepare` is called before a new start, to copy the node's files.
+        If the requested command is already running, monitor it instead.  If it has already ended,
+        report its result through `context`.  Only a real start calls `prepare`, which copies the
+        node's files.
         """
         identity, number = context.identity, spec["life"]["number"]
         self._followed.add(identity)
@@ -94,9 +97,11 @@ class Lives:
                 self._answer(context, self._end(identity, path) or lost)
 
     def stop(self, identity: AttemptIdentity, path: Path, number: int) -> LifeEnd | None:
-        """Stop the node's command, and return how it ended, or None if no command has started.
+        """Stop the command of the node in the directory `path`.  Return how it ended, or None if no
+        command has started.
 
-        From now on, start requests with a sequence number up to `number` are refused.
+        Start requests are numbered.  Those up to `number` are rejected from now on, so that a
+        delayed one cannot undo the stop.
         """
         try:
             life.fence(str(path), number)
@@ -110,22 +115,25 @@ class Lives:
         return reported if is_final else self._end(identity, path)
 
     def is_stopped(self, identity: AttemptIdentity) -> bool:
-        """Return whether this provider has seen all of the node's processes end, and started none
-        since.
+        """Return whether the node is known to have no processes, because this provider saw them all
+        exit and has not restarted the node.
         """
         return identity in self._stopped
 
     def answered(self, identity: AttemptIdentity) -> Reporter | None:
-        """Return the `Reporter` that answered the node's latest start request without launching a
-        process, or None if there is none.
+        """Return the `Reporter` for the node's latest start request if that request launched no
+        process, and otherwise None.
 
-        A request is answered that way if the command has already ended or cannot start.
+        No process is launched when the command has already ended or cannot start.  The `Reporter`
+        is the object that told the reconciler so.
         """
         return self._answered.get(identity)
 
     def pass_on_unread(self, identity: AttemptIdentity, path: Path) -> None:
-        """Send a stopped node's saved output to the callback `self.unread`, unless this process has
-        already been reading that node's output.
+        """Pass the lines that a stopped node printed while no reconciler was reading to the
+        callback `self.unread`.  `path` is the node's directory.
+
+        Do nothing if this process was monitoring the node, since it has received the lines already.
         """
         if self.unread is not None and identity not in self._followed and life.read_life(str(path)):
             for report in life.unread_output(str(path)):
@@ -161,10 +169,11 @@ class Lives:
         return self._stopped.get(identity)
 
     def _best(self, identity: AttemptIdentity, recorded: LifeEnd) -> LifeEnd:
-        """Return how the node's command ended, which is normally the result `recorded` on disk.
+        """Choose between two accounts of how the node's command ended: `recorded`, which was read
+        from disk, and the one that its supervisor process sent us.
 
-        On a full disk, the recorded result may only say "lost".  The result that the node's
-        supervisor has reported is then preferred.
+        `recorded` wins unless it only says "lost", which can happen when the disk was too full to
+        save the real result.
         """
         session = self._sessions.get(identity)
         reported = session.life_end if session else self._stopped.get(identity)
@@ -173,10 +182,10 @@ class Lives:
 
 
 def _running(path: Path) -> kept.Start | None:
-    """Return the start record of the node in `path` if its supervisor, started by an earlier
-    reconciler, is still running.
+    """Check whether an earlier reconciler left a supervisor process running for the node in `path`.
+    Return the contents of its `start.json` if so, and otherwise None.
 
-    If the supervisor is just starting, this waits until it has recorded its command.
+    If that process is still starting up, wait until it has recorded which command it runs.
     """
     start = kept.read_start(path)
     if start is None or not start.runs():

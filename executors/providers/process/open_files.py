@@ -54,11 +54,11 @@ class OpenFiles:
                 return
 
     def reserve(self, provider: Hashable, node: Hashable, files: int = FILES_A_NODE) -> None:
-        """Reserve file descriptors for a node, or raise ProviderError if the limit on open files
-        has no room for them.
+        """Reserve `files` file descriptors for a node that is about to start.
 
-        This keeps a node from starting halfway and tying up descriptors that others need.  May also
-        raise OSError.
+        Without a reservation, a node could run out of descriptors halfway through its start, while
+        holding some that other nodes need.  Raises ProviderError if `ulimit -n` is too low for
+        another node, and OSError if the open files cannot be counted.
         """
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         with self._lock:

@@ -76,11 +76,11 @@ def hardware(state_dir: Path) -> Hardware:
 
 
 def is_this_machine(name: str, recorded: Hardware) -> bool:
-    """Return whether a machine name and hardware details that were saved before a reboot belong to
-    this machine.
+    """Return whether this is the computer that saved `name` and `recorded` before a reboot.
 
-    A changed MAC address counts as a mismatch only if the state directory is on a network disk.
-    Otherwise it is ignored, because a laptop's address changes with its network.
+    A different MAC address is normally ignored, because a laptop's address changes with its
+    network.  But if the state directory is on a network disk, a clone with the same name could have
+    written the record, so the address must match.
     """
     own_name, address = machine_name(), hardware_address()
     if name and address and recorded.address == address:
@@ -99,11 +99,12 @@ def identify(pid: int) -> ProcessIdentity | None:
 def parts_of(
     first: int, pids: dict[str, int], *, has_namespace: bool
 ) -> dict[str, tuple[int, int]]:
-    """Return the pid and start time of each of a node's main processes, keyed by role, such as
-    "command".
+    """Identify a node's main processes.  The result maps each role, such as "command", to a pid and
+    a start time.
 
-    `first` is the process that the provider started.  `pids` are those that the node reported,
-    which may be from its own pid namespace.
+    `pids` has the pids by role, as the node reported them.  With `has_namespace` they are local to
+    the node's PID namespace, and are translated to ours.  That is done by searching the process
+    tree from `first`, the process that the provider launched.
     """
     if has_namespace:
         # `first` is either the keeper or its parent, `unshare`.
@@ -129,11 +130,12 @@ def processes_of_lease(directory: str) -> list[int]:
 
 
 def kill_leases(directories: Collection[str], seconds: float) -> frozenset[str]:
-    """Kill all processes whose environment marks them as belonging to the nodes in `directories`,
-    and their descendants.
+    """Kill all processes of the nodes in `directories`.  Return the directories whose nodes still
+    have processes after `seconds`.
 
-    Returns the directories that still have processes after `seconds`.  Two searches in a row must
-    find nothing, because a process has no environment for a moment during exec.
+    A node's processes are recognized by an environment variable, and their descendants are killed
+    too.  The environment looks empty for a moment during exec, so success takes two empty scans in
+    a row.
     """
     deadline = time.monotonic() + seconds
     quiet = 0

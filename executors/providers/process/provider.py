@@ -126,16 +126,19 @@ class ProcessProvider:
         unattended: timedelta | float = 0,
         finishes_jobs: bool = False,
     ) -> None:
-        """Create a provider for local nodes.  Durations are timedeltas or seconds.
+        """Create a provider that runs nodes as local processes.  Durations are timedeltas or
+        seconds.  Raises ProviderError.
 
-        A node without a `ready` check counts as up once its command has run for `join_after`.  A
-        group can override that with `shape.options["join_after"]`.  `verify_timeout` limits the
-        `verify` commands of groups that set no `verify_time`.  `containment` defaults to the best
-        method that the machine allows.  Nodes find `run_name` in their environment.
-
-        `address` is the host name or IP address at which other nodes reach this machine, by default
-        127.0.0.1.  `unattended` is how long nodes keep running after this provider has ended, so
-        that the next one can take them over.  Raises ProviderError.
+        - `join_after`: how long a command must run before its node counts as up, if it has no
+          `ready` check.  A group can override this with `shape.options["join_after"]`.
+        - `verify_timeout`: the time limit for `verify` commands, unless a group sets `verify_time`.
+        - `containment`: how a node's child processes are made to end with the node.  The default is
+          the best method that the machine allows.
+        - `run_name`: passed to the nodes in their environment.
+        - `address`: the host name or IP address at which other nodes reach this machine.  The
+          default is 127.0.0.1.
+        - `unattended`: how long nodes keep running after this provider has ended, so that a
+          restarted reconciler can take them over.
         """
         self._launcher = Launcher(containment)
         self._unattended = duration("unattended", unattended)
@@ -212,10 +215,11 @@ class ProcessProvider:
         self._notices = notices
 
     def send_unread_to(self, sink: Callable[[AttemptIdentity, str, int, str], None]) -> None:
-        """Set the callback that receives a node's saved output if the node is removed before this
-        process has read any of it.
+        """Register `sink` to receive the unread log lines of nodes that this process removes
+        without ever having monitored them.
 
-        That happens when the `down` command ends a run that has no reconciler.
+        This happens when the user runs `down` while no reconciler is running.  `sink` gets the
+        node, the stream, the line number and the line.
         """
         self._lives.unread = sink
 
@@ -245,7 +249,9 @@ class ProcessProvider:
         return self._gpus.prepare(identity, spec)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Create the directory in which this attempt of the node runs, and return it as a lease."""
+        """Create the directory in which a local node will run.  For this provider, that directory
+        takes the place of a rented machine.
+        """
         self._sessions.refuse_if_closed()
         with self._gpus.creating(identity, spec):
             options = ProcessOptions.of(spec.shape.options)
@@ -266,8 +272,8 @@ class ProcessProvider:
             return self._created(path)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the node's directory as a lease, or None unless it exists and belongs to this
-        machine.
+        """Look up the directory that was created for this node, and describe it as a
+        `LeaseCreated`.  Return None if there is none, or if another computer created it.
         """
         path = self._leases.path(identity)
         record = self._leases.read(path)
@@ -327,8 +333,10 @@ class ProcessProvider:
     def _local_record(
         self, identity: AttemptIdentity, disposition: Disposition
     ) -> LeaseRecord | None:
-        """Return the identity record in the node's directory, or None if there is none.  Raises
-        ProviderError if the node belongs to another machine.
+        """Read the record that says whom a node's directory belongs to, or return None if there is
+        none.
+
+        If another computer created the directory, raise ProviderError with the given `disposition`.
         """
         path = self._leases.path(identity)
         record = self._leases.read(path)
@@ -338,11 +346,12 @@ class ProcessProvider:
         return record
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """List the directories of the run's nodes, each as live or dead.
+        """List the run's node directories, and mark each as live or dead.
 
-        A node is dead if the provider that created it has exited or closed, and its supervisor no
-        longer runs.  A directory that is kept between restarts stays live once a command has
-        started in it, because the result and files are still needed.
+        A directory is dead once both the provider that created it and the node's supervisor process
+        are gone.  The exception is a directory that is kept across restarts, such as a job's.  If a
+        command has ever started in it, it stays live, because its result and files are still
+        needed.
         """
         return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
 
@@ -386,10 +395,10 @@ class ProcessProvider:
             ) from error
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return details of the node for display: its directory, log folder, code, GPUs and
+        """Return details of the node for display: its directory, log folder, code version, GPUs and
         processes.
 
-        Each process is shown with boot and start time, because its pid may be used again.
+        Pids get reused, so each one comes with the machine's boot id and the process's start time.
         """
         path = self._leases.path(identity)
         details = {"logs_when_ended": str(self.ended_dir), **self._gpus.describe(identity)}
@@ -557,10 +566,10 @@ class ProcessProvider:
         lease: LeaseFacts,  # noqa: ARG002 - the identity is enough
         life: int,
     ) -> LifeEnd | None:
-        """Stop the node's command, and return how it ended, or None if no command has started.
+        """Stop the node's command.  Return how it ended, or None if no command has started.
 
-        From now on, start requests with a sequence number up to `life` are refused.  See
-        `RunsLives`.
+        Start requests are numbered, and `life` is the number of the one to stop.  It and all
+        earlier ones are rejected from now on, in case they arrive late.  See `RunsLives`.
         """
         self._refuse_elsewhere(identity)
         end_commands(str(self._leases.path(identity)), is_removed=False)
@@ -597,17 +606,19 @@ class ProcessProvider:
         return self._exec_sessions.open(identity, request)
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Cap at `limit` the default grace period that nodes get to stop, but not below 1.5 s.
-        `setting` names the option that imposes the cap, for messages.
+        """Shorten the default grace period between SIGTERM and SIGKILL to at most `limit`.  Nodes
+        always get at least 1.5 s.
+
+        `setting` is the name of the option that `limit` comes from.  Warnings mention it.
         """
         self._sessions.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Release threads and files, and kill the running nodes.
+        """Shut the provider down, and kill the nodes that may not run without a reconciler.
 
-        No node is killed if the provider was created with a nonzero `unattended`.  With
-        `finishes_jobs` (`unattended = "finish"` in a shape file), jobs keep running unless they are
-        already being stopped.
+        If `unattended` is nonzero, all nodes keep running.  If `finishes_jobs` is set (`unattended
+        = "finish"` in the user's configuration), jobs keep running unless they are already being
+        stopped.
         """
         _OPEN_INSTANCES.discard(self._instance)
         self._fetches.close()
@@ -643,7 +654,9 @@ def _check_state_dir(folder: Path) -> Finding:
 
 
 def _check_containment(launcher: Launcher) -> Finding:
-    """Report how the processes of nodes would be contained on this machine."""
+    """Check, for the `doctor` command, how this machine can make sure that a node's child processes
+    end with the node.
+    """
     try:
         return Finding("containment", "ok", f"nodes run {launcher.describe()}")
     except OSError as error:

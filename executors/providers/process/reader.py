@@ -122,11 +122,11 @@ class Reader:
         self._let_go()
 
     def _count_beats(self) -> None:
-        """Add one to each node's count of missed heartbeats, and report the nodes whose count is
-        over the limit.
+        """Count one more missed heartbeat for each node, and report a node as lost once it has
+        missed too many.  Any message from a node resets its count.
 
-        Any message from a node resets its count.  A pause of this process adds only one, however
-        long the pause is.
+        Counting calls instead of elapsed time means that nodes are not declared lost just because
+        this process was suspended.
         """
         self._count_at = monotonic() + BEAT_SECONDS
         self.spares.end()
@@ -184,8 +184,10 @@ class Reader:
         return False
 
     def _hear(self, session: Session) -> None:
-        """Read the messages of the session's supervisor process.  If that process offers to run
-        another task, end the session, and keep the process for reuse if possible.
+        """Handle the pending messages from a node's supervisor process.
+
+        If the supervisor says that it has finished with the node, keep it for a later task if
+        possible, and otherwise let it exit.
         """
         if not (self._read(session) and session.has_left_node):
             return

@@ -61,10 +61,11 @@ class Session(KeeperReports):
         is_kept: bool,
     ) -> None:
         """Prepare to read messages from `keeper`, the process that supervises a local node's
-        command.
+        command.  `order` says what that process is to run.
 
-        `is_kept` means that the node keeps its directory between restarts, or can outlive the
-        reconciler.  Its heartbeats then come through `keeper` instead of the membership server.
+        Pass `is_kept` for a node that keeps its directory between restarts or can outlive the
+        reconciler.  Such a node sends its heartbeats through `keeper`.  Other nodes send theirs to
+        the reconciler's membership server.
         """
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
@@ -100,8 +101,8 @@ class Session(KeeperReports):
         self._noting = threading.Lock()
 
     def ask_to_end(self) -> None:
-        """Ask the node's supervisor to stop it with SIGTERM, then SIGKILL.  The resulting end is
-        not reported as a failure.
+        """Ask the supervisor process to stop the node's command, first with SIGTERM and then with
+        SIGKILL.  The command's exit will not be reported as a failure.
         """
         self.asked_to_end = True
         self.keeper.write(encoded({"t": "stop"}))
@@ -182,16 +183,18 @@ class Session(KeeperReports):
         """Return whether the node's supervisor process can be reused for another task.  It must be
         idle, and no `exec` session may have entered the node.
 
-        No lock is needed.  `has_left_node` is set before this method reads `_is_visited`, and
-        `visit` sets `_is_visited` before it reads `has_left_node`.
+        This is safe without a lock, even while `visit` opens an `exec` session.  Each side sets its
+        own flag (`has_left_node` or `_is_visited`) before it reads the other's, so at least one
+        notices the conflict.
         """
         return self.has_left_node and self.clean and not self._is_visited
 
     def read_last_state(self) -> None:
-        """Read the node's last output and state from its folder, after its supervisor has exited.
+        """After a node's supervisor process has exited, read the final log lines and status that it
+        left in the node's folder.
 
-        The supervisor may have been unable to send them, if this process was suspended and the
-        connection was full.
+        They normally arrive over a socket.  But the socket's buffer may have been full, if the
+        reconciler was suspended.
         """
         if self.life is not None and self.end is None:
             self.take_unread(self.directory)
@@ -228,8 +231,10 @@ class Session(KeeperReports):
             self.vanish(f"its keeper {how_it_ended(code) if code else 'has ended'}{words}")
 
     def _take_recorded_end(self) -> None:
-        """Report how the command ended from the record on disk, in case its supervisor was killed
-        before it could send that.
+        """If the command's result has not been reported yet, read it from the node's directory and
+        report it.
+
+        The supervisor process may have been killed between saving the result and sending it.
         """
         if self.life is not None and self.end is None:
             with suppress(OSError, KeyError, TypeError, ValueError):
@@ -250,21 +255,21 @@ class Session(KeeperReports):
 
 
 def kept_hello(its_terms: bytes) -> bytes:
-    """Return the handshake for a node's supervisor (keeper): a greeting, `its_terms`, and a request
-    for heartbeats.
+    """Return the first messages to send to a node's supervisor process after connecting.
 
-    `its_terms` has the encoded messages that say how long the node may run without a reconciler.
+    They greet the process, tell it how long the node may run without a reconciler, and ask it to
+    send heartbeats.  The caller supplies the second part, already encoded, as `its_terms`.
     """
     beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
     return encoded(HELLO) + its_terms + beat
 
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
-    """Return the messages that tell a node's supervisor how long the node may run without a
-    reconciler: `unattended` seconds, or indefinitely if `finishes` is true.
+    """Encode the messages that tell a node's supervisor process how long the node may run without a
+    reconciler.  The limit is `unattended` seconds, or none if `finishes` is true.
 
-    Two messages are needed for "indefinitely".  Supervisors of older releases ignore the `hold`
-    message if the command has no time limit, so `orphan_after` is raised too.
+    `orphan_after` sets the general limit, and `hold` extends it for a job.  With `finishes`, both
+    are unlimited, because older supervisors ignore `hold` for a job that has no time limit.
     """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}

@@ -150,10 +150,11 @@ class Sessions:
     def attach(
         self, path: Path, context: BootstrapContext, start: kept.Start, misfit: str | None = None
     ) -> Session | None:
-        """Connect to a node's supervisor that an earlier reconciler started.  Return None if it
-        never started a command.
+        """Resume monitoring a node that an earlier reconciler started, by connecting to its
+        supervisor process.  Return None if that process exited without starting a command.
 
-        If `misfit` is given, the node is reported as failed for that reason.
+        If the node cannot be used as it is, pass the reason as `misfit`.  The node is then reported
+        as failed.
         """
         if (keeper := kept.reach(path, start)) is None:
             return None
@@ -168,8 +169,8 @@ class Sessions:
         return session
 
     def end(self, session: Session) -> bool:
-        """Stop the node with SIGTERM, and SIGKILL after its stop time.  Return whether no process
-        is left.
+        """Stop the node's processes: send SIGTERM, and SIGKILL if they outlast the node's grace
+        period.  Return whether they are all known to be gone.
         """
         if not session.ended.is_set():
             self._ask_and_wait(session)
@@ -204,8 +205,8 @@ class Sessions:
                 self._stopping.pop(session, None)
 
     def end_leftover(self, identity: AttemptIdentity, path: Path) -> bool:
-        """Stop a node that an earlier reconciler left, and that this provider is not connected to.
-        Return whether no process is left.
+        """Stop the node in the directory `path`, which an earlier reconciler started and this
+        provider is not monitoring.  Return whether all of its processes are gone.
         """
         start = kept.read_start(path)
         if start and start.runs() and (session := self.attach(path, _unheard(identity), start)):
@@ -295,10 +296,11 @@ def _all_ended(sessions: Sequence[Session], seconds: float) -> bool:
 def local_spec(
     spec: Spec, context: BootstrapContext, path: Path, address: str, *, inherits_all: bool
 ) -> Spec:
-    """Complete a local node's spec with its folder, its inherited environment variables, and the
-    server to which it sends heartbeats.
+    """Return a copy of `spec` with what a node needs to run locally: its directory `path`,
+    environment variables inherited from this process, and the server to send heartbeats to.
 
-    `path` is the node's directory, and `address` is where other nodes reach this machine.
+    `address` is where other nodes reach this machine.  Only a few variables are inherited by
+    default, and nearly all with `inherits_all`.
     """
     identity, ticket = context.identity, context.ticket
     inherited = {name: os.environ[name] for name in INHERITED if name in os.environ}

@@ -43,19 +43,20 @@ class Spares:
         return len(self._waiting) < min(SPARES_MAX, files // FILES_FOR_ONE)
 
     def add(self, keeper: KeeperProcess, kind: Hashable, directory: str) -> None:
-        """Add an idle supervisor process to the pool.  Its last task ran in `directory`, and only
-        tasks with an equal `kind` may reuse it.
+        """Keep the idle supervisor process `keeper` for reuse by a later task.
+
+        `kind` is a key for the process's settings, which that task must match.  `directory` is
+        where its last task ran.
         """
         with self._lock:
             self._waiting.append(_Spare(keeper, kind, directory, monotonic()))
 
     def take(self, kind: Hashable) -> KeeperProcess | None:
-        """Remove and return an idle supervisor process for a task of this `kind`, or None if there
-        is none.
+        """Take an idle supervisor process for reuse.  `kind` is a key for the settings that it must
+        have.  Return None if none is available.
 
-        A process is skipped while its previous task's `start.json` exists.  That file has the
-        process's pid, so a new reconciler might stop the process while cleaning up the previous
-        task.
+        A process is not available until its previous task's `start.json` is deleted.  That file has
+        its pid, so a restarted reconciler could kill it while cleaning up the old task.
         """
         for spare in tuple(self._waiting):
             is_free = spare.kind == kind and not os.path.lexists(f"{spare.directory}/{START_FILE}")

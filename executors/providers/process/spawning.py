@@ -92,10 +92,11 @@ _connections: WeakSet[socket.socket] = WeakSet()
 
 
 def _close_in_a_fork() -> None:
-    """Close all connections to node supervisors in a forked child of this process.
+    """Close the inherited connections to node supervisors.  This runs in the child whenever this
+    process forks.
 
-    A supervisor without a pidfd notices this process's exit only when its connection closes, which
-    the child's copy would prevent.
+    Where pidfds are unavailable, a supervisor learns of the reconciler's exit only from its
+    connection closing.  An open copy in the child would hide that exit.
     """
     for connection in tuple(_connections):
         connection.close()
@@ -173,8 +174,8 @@ class KeeperProcess:
                 self.end()
 
     def end(self) -> None:
-        """Close the sending side of the connection, so that the node's supervisor sees its
-        reconciler as gone.  It is safe to call this twice.
+        """Send end-of-file to the node's supervisor process, which then acts as if the reconciler
+        had exited.  It is safe to call this twice.
         """
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_WR)
@@ -260,7 +261,9 @@ class Launcher:
         """
 
     def describe(self) -> str:
-        """Describe how the processes of nodes are contained on this machine.  Raises OSError."""
+        """Describe for the user how this machine makes sure that a node's child processes end with
+        the node, for example by a PID namespace.  Raises OSError.
+        """
         return _described(_prefix_for(self._containment))
 
     def start(self, directory: str) -> KeeperProcess:
@@ -275,14 +278,19 @@ class Launcher:
         return self._fork(directory, prefix) or self._start_anew(directory, prefix)
 
     def close(self) -> None:
-        """Stop the fork server.  Running nodes are not affected."""
+        """Stop the helper process from which new nodes are forked.  Running nodes are not
+        affected.
+        """
         with self._lock:
             self._may_fork = False
             self._end_server()
 
     def _fork(self, directory: str, prefix: tuple[str, ...]) -> KeeperProcess | None:
-        """Start a node's supervisor through the fork server, or return None if that is not
-        possible.
+        """Start a node's supervisor the fast way, by asking a long-lived helper process to fork.
+        Return None if that is not possible.
+
+        `prefix` is the command prefix that gives a node its own namespaces, or is empty if it gets
+        none.
         """
         with ExitStack() as on_failure:
             with self._lock, ExitStack() as handed_down:
@@ -367,8 +375,11 @@ class Launcher:
 def _descriptors(
     directory: str, handed_down: ExitStack, on_failure: ExitStack
 ) -> tuple[socket.socket, int, int]:
-    """Create the socket pair and open the log file for a new node supervisor.  Return this
-    process's socket, and the descriptors of the supervisor's socket and log.
+    """Open a socket pair and a log file for a new supervisor process.  Return our socket, the
+    descriptor of the child's socket, and the descriptor of the log.
+
+    Closing `handed_down` closes the child's two descriptors.  Closing `on_failure` closes our
+    socket.
     """
     ours, theirs = socket.socketpair()
     _connections.add(on_failure.enter_context(ours))
@@ -384,10 +395,12 @@ def _own_pidfd(handed_down: ExitStack) -> int | None:
 
 
 def _prefix_for(containment: Containment | None) -> tuple[str, ...]:
-    """Return the `unshare` command prefix that isolates a node as `containment` asks, or () if the
-    node gets no namespace.
+    """Return the `unshare` command prefix that runs a node in its own PID namespace, or () for no
+    namespace.
 
-    A namespace without its own /proc misleads `ps` and psutil, so it is used only on request.
+    Some machines allow a namespace but no private /proc, which confuses `ps` and psutil.  There, a
+    namespace is used only if `containment` explicitly asks for one.  Raises OSError if it does and
+    the machine allows none.
     """
     if containment is Containment.SUBREAPER:
         return ()

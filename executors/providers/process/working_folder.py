@@ -134,10 +134,11 @@ class WorkingFolder:
         return outputs.missing
 
     def _untouched(self, paths: Sequence[str], outputs: files.Outputs) -> list[str]:
-        """Return the output patterns that match only files from before the command started.
+        """Return the patterns in `paths` for which the command wrote nothing: they match files, but
+        all of those are older than the command's start.
 
-        Such files are fetched with a warning.  They are not skipped, as they are on remote nodes,
-        because existing configurations may rely on getting them.
+        The caller warns about these files but still fetches them, because existing configurations
+        may rely on that.  Remote providers skip such files.
         """
         with suppress(OSError):
             begun = os.stat(f"{self._lease}/{files.BEGUN}").st_mtime_ns
@@ -184,8 +185,10 @@ class WorkingFolder:
             code.until_steady(lambda: deliver(tree(), self._lease, self.path, "all", INPUTS))
 
     def _to_link(self, outputs: files.Outputs) -> set[Entry]:
-        """Choose and record the outputs to hard-link: large files that nothing else can change
-        later.
+        """Return the output files that can be fetched by hard link instead of by copying, and add
+        their paths to `LINKED_FILE`.
+
+        A file qualifies if it is large and nothing outside the node can change it later.
         """
         if self.workdir or outputs.work != self.path:
             return set()
@@ -203,10 +206,11 @@ class WorkingFolder:
         return large
 
     def _unshare(self) -> None:
-        """Replace the output files that were fetched as hard links with copies, so that a rerun of
-        the command cannot change the fetched results.
+        """Break the hard links between the node's output files and their fetched counterparts, by
+        giving the node its own copies.
 
-        A command can run again after a fetch if the run's state file was lost.
+        Otherwise a second run of the command would overwrite the fetched results.  Such a run can
+        happen if the reconciler's state file was lost.
         """
         if os.path.exists(f"{self._lease}/{LINKED_FILE}"):
             noted, new = Path(self._lease, LINKED_FILE), os.path.join(self._lease, "unshared.new")

@@ -37,7 +37,7 @@ exists.
 
 
 def monotonic() -> float:
-    """Return the time of the current clock, in seconds."""
+    """Return the time in seconds like `time.monotonic`, but from a clock that tests can replace."""
     return current.monotonic()
 
 
@@ -60,5 +60,7 @@ def wait_for_future(future: futures.Future[T], seconds: float) -> bool:
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop that follows the current clock."""
+    """Create an event loop whose sleeps and timeouts use this module's clock, which tests can
+    replace.
+    """
     return current.new_event_loop()

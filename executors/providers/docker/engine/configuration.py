@@ -64,9 +64,10 @@ def proxy_variables(url: str) -> dict[str, str]:
 
 
 def login_headers(image: str) -> tuple[dict[str, str], str]:
-    """Return the authentication headers for the image's registry, and an error message or "".
+    """Build the HTTP headers that log in to the image's registry.  Return `(headers, "")`.
 
-    An unreadable login does not raise, because a public image needs none.
+    If the user's credentials cannot be read, return `({}, reason)` instead of raising, because a
+    public image can be pulled without them.
     """
     auth = import_module("docker.auth")
     try:

@@ -57,8 +57,10 @@ class Location(Struct, frozen=True):
         return url.netloc if url.scheme == "ssh" else url.hostname
 
     def host(self) -> str:
-        """Return the address of the engine's machine.  An SSH alias is resolved, since nodes do not
-        know it.
+        """Return the host name or IP address of the machine that runs the container engine.
+
+        An alias from the user's SSH configuration is resolved to the real name, because other nodes
+        could not connect to the alias.
         """
         url = urlsplit(self.url)
         if url.scheme == "unix" or not url.hostname:

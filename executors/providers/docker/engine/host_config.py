@@ -45,8 +45,11 @@ def with_gpus(request: Json, gpus: int | Sequence[str]) -> Json:
 
 
 def for_engine(request: Json, engine: Engine) -> Json:
-    """Convert the request's GPUs to CDI names if the engine is Podman, which silently ignores
-    Docker's form.  Raises ProviderError.
+    """Adapt a request to create a container to the engine that will receive it.
+
+    Podman silently ignores GPUs requested in Docker's format, so for Podman they are converted to
+    Container Device Interface (CDI) names.  Raises ProviderError, for example if Podman is too old
+    for that.
     """
     config = request["HostConfig"]
     if not config.get("DeviceRequests") or not (version := engine.version()).is_podman:
@@ -70,9 +73,10 @@ def _cdi_names(asked: Json) -> list[str]:
 
 
 def describe_mounts(common: Sequence[str], of_group: Iterable[ProviderMount]) -> Json:
-    """Build the mount fields of a `HostConfig`.  Raises ProviderError.
+    """Build the `Mounts` and `Binds` fields of Docker's `HostConfig`.  Raises ProviderError.
 
-    Mounts with options go into `Binds`, because only those can have options.
+    `common` has the provider's mounts.  `of_group` has the group's, which win for the same
+    container path.  A mount with options goes into `Binds`, because `Mounts` does not accept them.
     """
     mounts = (*(ProviderMount(*settings.mount(text)) for text in common), *of_group)
     plain, binds = [], []
@@ -100,10 +104,12 @@ def mounted_paths(config: Json) -> list[str]:
 
 
 def check_sources(request: Json, engine: Engine) -> None:
-    """Raise Refused if a host path that the container request mounts does not exist.
+    """Check that every host path that the create `request` mounts exists.  Raises Refused if one is
+    missing.
 
-    The engine would silently create an empty folder: Docker for `Binds`, and Podman for all mounts.
-    So a test container is created with a stricter form of request, and removed without having run.
+    Given a missing path, Podman silently creates an empty folder, and so does Docker for `Binds`.
+    Both have a stricter API that fails instead.  The check uses that API to create a throwaway
+    container, which is never started.
     """
     config = request["HostConfig"]
     if not (paths := mounted_paths(config)):

@@ -76,12 +76,13 @@ def prepare(spec: Spec) -> str:
 
 
 def run(spec: Spec, line: str) -> str:
-    """Return shell code that runs the command `line` in the node's shell.  Put it after the code
+    """Return shell code that runs the command `line` in the node's shell.  It must follow the code
     from `prepare`.
 
-    The shells dash and ash drop variables with names such as `a.b`.  To restore them, `python x.py`
-    becomes `env a.b=... python x.py`.  Only the line's first program gets them.  Later programs do
-    not, just as with `docker run sh -c`.
+    The shells dash and ash drop environment variables with names such as `a.b`.  As a workaround,
+    `python x.py` is rewritten to `env a.b=... python x.py`.  If the line runs several programs,
+    only the first gets such variables.  The others lose them, as they would under `docker run sh
+    -c`.
     """
     odd = _odd(spec["env"])
     shell = spec.get("shell") or ["/bin/sh"]

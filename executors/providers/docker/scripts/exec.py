@@ -121,8 +121,9 @@ def job_file(key: str) -> str:
 
 
 def guard(key: str) -> str:
-    """Return shell code that makes a shell in the container clean up the processes and files of the
-    exec session `key` when that shell exits.
+    """Return shell code that installs a cleanup handler in the shell that runs it.  When that shell
+    exits, the handler ends the processes and deletes the files of the `exec` session with the id
+    `key`.
     """
     leaves = quote(f"{MARK}answer {LEAVES}")
     names = f"cr_mark={EXEC_VARIABLE}={key} cr_leaves={leaves} cr_stopping={FOLDER}/stopping"
@@ -130,12 +131,12 @@ def guard(key: str) -> str:
 
 
 def give(key: str, code: str) -> str:
-    """Return shell code that saves `code` as the script that the `exec` session `key` will run in
-    the container.
+    """Return shell code that saves `code` in the container, as the script for the `exec` session
+    with the id `key`.
 
-    A script that starts during the session's cleanup must not survive.  So the script writes its
-    pid first, and then exits if its own file is empty.  The cleanup works in the opposite order: it
-    empties the file, and then reads the pid.
+    The script gets a preamble in case it starts just as the session is being cleaned up.  The
+    preamble writes a pid file, and then exits if the script's file is empty.  The cleanup empties
+    that file, and then reads the pid.  So either the script exits or the cleanup finds it.
     """
     file = job_file(key)
     begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {EXEC_VARIABLE}={key}"

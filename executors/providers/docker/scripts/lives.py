@@ -173,10 +173,11 @@ def listing(mounts: Iterable[str]) -> str:
 def start(
     spec: Spec, mounts: Iterable[str], *, is_setup: bool, has_outputs: bool, has_own_shm: bool
 ) -> str:
-    """Return shell code that asks the container's entrypoint to start the node's command, unless a
-    command is already running.
+    """Return shell code that asks the container's entrypoint to start the node's command.  The code
+    does nothing if a command is already running.
 
-    Raises ProviderError.
+    `is_setup` means that this is the node's setup, not its main command.  With `has_own_shm`, the
+    container has a private /dev/shm, which the code cleans up first.  Raises ProviderError.
     """
     life, times = spec["life"], (spec["stop_time"], spec.get("time_limit", 0))
     given = [life["number"], life["digest"], *(math.ceil(seconds * 100) for seconds in times)]
@@ -213,17 +214,20 @@ def end(cause: str, reason: str = "") -> str:
 
 
 def end_earlier(number: int) -> str:
-    """Return shell code that cancels the container's running command if its start number is below
-    `number`.
+    """Return shell code that cancels an outdated command in the container.
+
+    Each start of a command gets a higher number.  The running command is cancelled if its number is
+    below `number`.
     """
     return f"read cr_x cr_y <{FOLDER}/given; [ $cr_x -ge {number} ] || {{ {end('cancelled')}; }}"
 
 
 def stop(number: int) -> str:
-    """Return shell code that stops the container's running command, or prints "idle" if none of its
-    processes is left.
+    """Return shell code that stops the container's command.  If nothing is running, the code prints
+    "idle".
 
-    Afterwards, the container refuses start requests with a sequence number up to `number`.
+    Start requests are numbered.  The code also makes the container reject those up to `number`, so
+    that a delayed request cannot undo the stop.
     """
     return f"""read cr_x <{KEPT}/fence
 [ ${{cr_x:-0}} -ge {number} ] || echo {number} 1<>{KEPT}/fence

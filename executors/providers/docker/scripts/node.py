@@ -117,18 +117,21 @@ END_CHECK = "cr_kill_tree $!; wait"
 
 
 def question(code: str) -> str:
-    """Return `code`, extended to print the shell variable `cr_answer` at the end.
+    """Turn the shell script `code` into a request that always gets a reply.  The reply is whatever
+    the script assigns to the variable `cr_answer`.
 
-    The result is wrapped in braces, so that the shell runs nothing if the text arrives truncated.
+    The request is wrapped in braces, so that the shell runs none of it if it arrives truncated.
     """
     return f'{{ cr_answer=\n{code}\necho "{MARK}answer $cr_answer"; }}\n'
 
 
 def beat(text: str, limit: int, stop_time: float) -> str:
-    """Return shell code that writes the heartbeat file, from which a container knows that its
-    reconciler is still connected.
+    """Return shell code that updates a container's heartbeat file, to show that the reconciler is
+    still connected.
 
-    The file is overwritten in place, so it is never empty.
+    `text` must differ from that of the last heartbeat.  After `limit` seconds without a change, the
+    container stops its command, with a grace period of `stop_time` seconds.  The file is
+    overwritten in place, so a reader never finds it empty.
     """
     return f"echo {text} {limit} {round(stop_time * 100)} 1<>{FOLDER}/beat"
 
@@ -199,11 +202,11 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
 
 
 def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
-    """Return script lines that save the `before_stop` command, for the container's entrypoint to
-    run when the node stops.
+    """Return shell lines that save the `before_stop` hook as a script in the container.  The
+    container's entrypoint runs that script when the node stops.
 
-    The lines print a warning if the container was made by an earlier release that ignores
-    `before_stop`.
+    The script begins with the lines in `opening`.  Containers made by an earlier release ignore the
+    hook, so there the returned lines also cause a warning.
     """
     line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
     run = f"exec $cr_apart {environment.run(spec, line)} 3>&-"

@@ -153,8 +153,12 @@ class _ExecSession:
             raise ProviderError(_cause(stderr, code))
 
     def _write(self, reaper: Reaper, path: bytes) -> None:
-        """Copy the client's tar stream to `path`: unpack it beside the destination, then
-        rename it."""
+        """Copy a file or folder, which the client sends as a tar stream, to `path` in the
+        container.
+
+        The stream is unpacked into a temporary folder and then moved into place.  `reaper` runs the
+        shell commands for this in the container.
+        """
         top, pieces = _first_of(self._client.input())
         name, target = name_of(top.name), self._full(path, reaper)
         if is_inside := bool(reaper.ask(exec_scripts.is_folder(target))):
@@ -180,11 +184,11 @@ class _ExecSession:
         reaper.ask(exec_scripts.UNSTAGE)
 
     def _read_by_engine(self, path: str, shown: str) -> None:
-        """Send the files at `path` to the client through the engine's archive API, for a container
-        that has stopped or lacks tar.
+        """Send the container's files at `path` to the client, using Docker's archive API.  This
+        works even if the container has stopped or lacks tar.
 
-        That blocks all other requests about the container, so a stalled client is disconnected
-        after a timeout.
+        Docker blocks all other requests about the container meanwhile, so a client that stops
+        reading is disconnected after a timeout.  `shown` is the path to use in error messages.
         """
         self._client.connection.settimeout(ANSWER_S)
         info = self._disk.stat(path)

@@ -154,8 +154,10 @@ class Reaper:
             raise ProviderError("its command is just being stopped", advice="try again") from None
 
     def ask(self, code: str) -> str:
-        """Run `code` in the session's cleanup shell, and return its answer.  Any thread may call
-        this.
+        """Run shell code in the container, and return its answer.  Thread-safe.
+
+        The code runs in the helper shell that later cleans up after the `exec` command.  Raises
+        Ended if that shell has exited.
         """
         with self._asking:
             with suppress(ConnectionError):
@@ -178,9 +180,10 @@ class Reaper:
         return self._attend(job, lambda: self._pass_on_frames(job), None)
 
     def run_quietly(self, code: str, pieces: Iterator[bytes] | None = None) -> tuple[int, str]:
-        """Run the script, and return its exit code and the start of its standard error.
+        """Run the shell script `code` in the container, capturing its standard error instead of
+        showing it to the client.  Return the exit code and the first part of that text.
 
-        Its input is `pieces` if given, and otherwise the client's.
+        Standard input comes from `pieces`, or from the client if that is None.
         """
         job, stderr = self._start(code, has_terminal=False), bytearray()
 

@@ -81,8 +81,8 @@ class Guard:
             return None
 
     def close(self, seconds: float) -> None:
-        """Kill the registered containers.  Any that remain after `seconds` are left to the helper
-        process.
+        """Kill the registered containers, spending at most `seconds` on it.  The separate watchdog
+        process then kills any that are left.
         """
         for container in _kill(self._engine, self._held.copy(), seconds):
             self.release(container)
@@ -115,7 +115,9 @@ def _kill(engine: Engine, containers: Iterable[str], seconds: float) -> list[str
 
 
 def main(location: str, containers: Iterable[str]) -> None:
-    """Kill the containers.  The helper process calls this after the reconciler has exited."""
+    """Kill the containers that an exited reconciler has left running.  This runs in a separate
+    watchdog process.  `location` is the container engine's `Location` as JSON.
+    """
     engine = Engine(msgspec.json.decode(location, type=Location), lambda _fault: None)
     _kill(engine, containers, WORK_S)
     engine.close()

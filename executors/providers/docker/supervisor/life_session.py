@@ -28,11 +28,11 @@ _NOT_BEGUN = {
 
 
 class LifeSession:
-    """Starts or attaches to one execution of a command in a reusable container, and reports its
-    end.
+    """Manages one execution of a command in a container that is reused for several.  It starts the
+    command if necessary, monitors it, and reports how it ended.
 
-    It runs in the thread that watches the container.  A thread that stops the node may also call
-    `let_go`, `finish` and `end_in`.
+    Use it only from the container's monitoring thread.  The exceptions are `let_go`, `finish` and
+    `end_in`, which a thread that stops the node may call.
     """
 
     def __init__(self, session: Session) -> None:
@@ -51,9 +51,11 @@ class LifeSession:
         self.session.asked_to_end = self.session.uploader.is_cancelled = True
 
     def live(self, shell: Shell) -> None:
-        """Start the command unless it is already running, and supervise it.
+        """Start the container's command unless it is already running, and monitor it through
+        `shell`.
 
-        The command's end also ends `shell`, which raises OSError.
+        When the command ends, the shell exits with it, so callers should expect an OSError at that
+        point.
         """
         if not self._begin(shell):
             return
@@ -104,11 +106,12 @@ class LifeSession:
             self._has_output = True
 
     def conclude(self, container: Json | None, *, is_idle: bool = False) -> None:
-        """If the command has ended, report its result to the reconciler.
+        """If the node's command has ended, report its result to the reconciler.
 
-        `container` is the engine's description of the container, or None if it was removed.
-        `is_idle` means that the caller saw no command running.  The result is read from the
-        container after those observations, so an exit just before them is not missed.
+        The caller passes in what it has just observed.  `container` is the result of inspecting the
+        container, or None if it was removed.  `is_idle` means that no command was running.  This
+        method then reads the container's exit record afresh, so a command that has only just exited
+        is reported correctly.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
@@ -147,10 +150,10 @@ class LifeSession:
             self._output.finish()
 
     def end_in(self, latest: ContainerLife, container: Json, late: float = 0.0) -> LifeEnd:
-        """Return how the command ended, according to the container's record `latest`.
+        """Build the report of how a command ended from `latest`, the record that was read from its
+        container `late` seconds ago.
 
-        If the command exited or timed out, the reason also draws on its last output.  `late` is the
-        seconds since the record was read.
+        If the command exited by itself or timed out, add details from its last lines of output.
         """
         end, session = latest.as_end(late), self.session
         if end.cause is EndCause.TIME_LIMIT:

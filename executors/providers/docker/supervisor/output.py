@@ -195,9 +195,11 @@ class Output:
         self._read(follow=False, tail=TAIL if self._latest() else TAIL_AT_TAKEOVER)
 
     def _read(self, *, follow: bool, tail: int = 0) -> bool:
-        """Read the log until the connection ends or the rate limit is reached.
+        """Read the container's log and forward new lines, until the connection ends or the rate
+        limit is reached.  `follow` and `tail` work as in `docker logs`.
 
-        Returns False, without reading, if the engine has dropped lines that were still unread.
+        Return False, having forwarded nothing, if Docker has discarded lines since the last read.
+        With `tail`, such a gap is accepted.
         """
         count = 0
         with (
@@ -325,8 +327,8 @@ class Output:
         return is_allowed
 
     def _pass_on(self) -> int:
-        """Forward the new log lines to the reconciler, and return their size as the rate limit
-        counts it.
+        """Forward the container's new log lines to the reconciler.  Return the amount to charge for
+        them against the log's rate limit.
         """
         cost = 0
         while piece := self._recent.next_piece(self._position):
@@ -373,10 +375,10 @@ def _seconds(stamp: str) -> float:
 
 
 def _start_of(state: Json) -> float:
-    """Return the time from which to read a container's log: its latest start if it was restarted,
-    and otherwise 0.
+    """Return the timestamp from which to read a container's log, given Docker's `State` for it.
 
-    The first start time is not used, because the first lines may have earlier timestamps.
+    For a restarted container this is the time of the restart, which skips old output.  Otherwise it
+    is 0, because the first lines can be stamped slightly before the container's start time.
     """
     started = _seconds(state["StartedAt"])
     return started if 0 < _seconds(state["FinishedAt"]) < started and state["Running"] else 0.0

@@ -136,10 +136,10 @@ class _Part(Struct, frozen=True):
 
 
 class Fetch:
-    """Fetches outputs from one container.
+    """Copies a node's output files out of its container.
 
-    A symbolic link into the outputs stays a link, and becomes relative.  Any other link is replaced
-    by its target.
+    A symbolic link that points to another output is kept, as a relative link.  For any other link,
+    the file or folder that it points to is copied.
     """
 
     def __init__(self, disk: Disk, transfer: Transfer) -> None:
@@ -183,7 +183,9 @@ class Fetch:
         return posixpath.join(self._disk.folder, name).rstrip("/")
 
     def _real(self, path: str) -> str | None:
-        """Return the path, or its target if it is a link, or None if that does not exist."""
+        """Resolve `path` in the container if it is a symbolic link, and otherwise return it
+        unchanged.  Return None for a missing file or a broken link.
+        """
         try:
             info = self._disk.stat(path)
             if info and info["mode"] & LINK_MODE:
@@ -241,8 +243,10 @@ class Fetch:
         return name
 
     def _link_within(self, name: str, target: str) -> str:
-        """Return a relative form of the link's absolute target if that is among the outputs, or
-        else "".
+        """Convert the absolute `target` of the symbolic link `name` to a relative path, so that the
+        link still works after the fetch.
+
+        Return "" unless the target is one of the outputs being fetched.
         """
         top = posixpath.join(self._disk.folder, "")
         if ".." in parts_of(target) or not f"{target}/".startswith(top):
@@ -264,10 +268,11 @@ def declares_nothing(disk: Disk) -> bool:
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Return whether `path` is the job's summary file, as opposed to one of its declared `outputs`.
+    """Return whether a fetch of the single file `path` is for the job's summary file, and not for
+    its `outputs`.
 
-    Any path that was not in `outputs` when the job started is assumed to be the summary.  Call this
-    only if `path` is the only path being fetched.
+    The container records the job's `outputs` at the start.  Any other path is assumed to be the
+    summary.
     """
     if declares_nothing(disk):
         return True
@@ -276,8 +281,8 @@ def _is_summary(disk: Disk, path: str) -> bool:
 
 
 def left_behind(disk: Disk) -> list[str]:
-    """Return the files that the command created and that no fetch covered.  The list may be
-    incomplete.
+    """List the files that the container's command created but that were not fetched as outputs.
+    The list may be incomplete.
     """
     with suppress(ProviderError):
         before = disk.note("before") if runs(disk.container) else None

@@ -35,8 +35,8 @@ _EXITS = {
 
 
 class ContainerLife(Struct, frozen=True):
-    """The record of the latest start of a command in a container, as its entrypoint script writes
-    it.
+    """Describes the most recent command in a container, and how it ended.  The container's
+    entrypoint script writes this record.
     """
 
     number: int
@@ -59,16 +59,16 @@ class ContainerLife(Struct, frozen=True):
 
     @property
     def is_exit(self) -> bool:
-        """Return whether the command, or a check that runs before it, exited without
-        being stopped.
+        """Return whether the container's command exited by itself, as opposed to being stopped.  A
+        failed check before the command also counts as an exit.
         """
         return self.end not in _ENDS
 
     def as_end(self, late: float = 0.0) -> LifeEnd:
-        """Return how the command ended, as a `LifeEnd`.  `late` is the seconds since this record
-        was read.
+        """Convert this record to a `LifeEnd`, which says how and how long ago the command ended.
+        `late` is the number of seconds since the record was read from the container.
 
-        Call this only if `end` is set or none of the command's processes is left.
+        The command must be over: either `self.end` is set, or all of its processes are gone.
         """
         code = None
         if self.end == "running":
@@ -86,8 +86,10 @@ class ContainerLife(Struct, frozen=True):
 
 
 def parse(line: str, age: float = 0.0) -> ContainerLife | None:
-    """Parse the line in which a container records its latest command's start and end.  Return None
-    if no command has started.
+    """Parse a container's one-line status file, which describes its latest command.  Return None if
+    no command has started.
+
+    `age` is the number of seconds since the file was written.
     """
     try:
         number, digest, grace, end, code, ran, *reason = line.strip().split(" ", 6)

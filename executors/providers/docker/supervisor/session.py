@@ -73,10 +73,11 @@ class Session(Reporter):
         """The image's entrypoint if the node's command replaces it, and otherwise empty."""
 
     def run(self, shell: Shell) -> str:
-        """Upload the files, start the command and supervise it.  Return only if something fails,
-        with the reason for stopping the node.
+        """Upload the node's files, start its command, and monitor the command through `shell`.
 
-        Raises OSError when the connection to `shell` ends, as it does when the command exits.
+        The normal way out is an OSError, raised because the shell's connection closes when the
+        command exits.  A return means that something has failed and the node must be stopped.  The
+        result is the reason.
         """
         if self.uploader.is_wanted and shell.ask(node_scripts.STAGE) == "idle":
             if fault := self.uploader.bring(shell, self.copying):
@@ -88,13 +89,16 @@ class Session(Reporter):
         return self.supervise(shell)
 
     def supervise(self, shell: Shell) -> str:
-        """Run the checks of a started command until one fails, and return the reason."""
+        """Keep checking that the running command is ready and healthy.  Return only when a check
+        fails, with a message that says why.
+        """
         fault = self._until_faulty(shell)
         return self.for_memory(fault) if shell.ask(node_scripts.LACKED_MEMORY) else fault
 
     def for_memory(self, reason: str) -> str:
-        """Return the reason with a note added that one of the node's processes ran out of
-        memory."""
+        """Add to the failure message `reason` that one of the node's processes ran out of memory,
+        and return the new message.
+        """
         cause, details = split_reason(reason)
         advice = _memory_advice(self.disk.container)
         return f"{cause}; one of its processes ran out of memory{advice}{details}"
@@ -196,8 +200,10 @@ class Session(Reporter):
         return self.why_exited(container, stage, code, self.output.ran or 0.0)
 
     def why_exited(self, container: Json, stage: str, code: int, ran: float) -> End:
-        """Explain why the command exited by itself with `code`, in this stage and after `ran`
-        seconds.
+        """Explain to the user why the container's command exited with `code` after `ran` seconds.
+
+        `stage` says how far the start had got.  For example, "shell" means that the image lacks the
+        requested shell, and "port" means that the node's port was taken.
         """
         if stage == "shell":
             name = self.spec["shell"][0]
@@ -252,7 +258,10 @@ class Session(Reporter):
         return self._quoted(reasons.last_words_in(lines, self._command(stage)))
 
     def with_details(self, cause: str, stage: str = "running") -> str:
-        """Return `cause`, followed by the command of this stage and its last output."""
+        """Extend the failure message `cause` with the command line that failed and its last lines
+        of output.  `stage` selects the command: the node's main one, or one of its `verify`
+        commands.
+        """
         command, lines = self._shown(self._command(stage)), map(self._shown, self._last_lines())
         return reasons.with_details(cause, command, lines)
 
@@ -315,10 +324,11 @@ def _memory_advice(container: Json) -> str:
 
 
 def _image_advice(replaced: Iterable[str], code: int, ran: float, lines: Iterable[str]) -> str:
-    """Return a hint for a command that failed at once, apparently because it must run as process 1
-    or needs the image's entrypoint.  Otherwise return "".
+    """Return advice for a command that failed right after its start, if it seems to need PID 1 or
+    the image's entrypoint.  Otherwise return "".
 
-    `replaced` is the entrypoint that the group's command has replaced, if any.
+    The command ran for `ran` seconds, printed `lines` and exited with `code`.  `replaced` is the
+    image's entrypoint if the command overrides it, and otherwise empty.
     """
     output, entrypoint = "\n".join(lines), join(replaced)
     if ran >= reasons.SOON_S:

@@ -52,8 +52,8 @@ class Shell:
             self.ask()
 
     def wait(self, seconds: float, word: str = "") -> bool:
-        """Wait up to `seconds` while sending heartbeats, and return whether the shell has reported
-        `word`.
+        """Wait up to `seconds` for the container's shell to send the message `word`, and return
+        whether it did.  Keep sending heartbeats to the shell meanwhile.
         """
         end = monotonic() + seconds
         while not self._read_until(word, min(end - monotonic(), self._every)):
@@ -63,8 +63,8 @@ class Shell:
         return True
 
     def check(self, code: str, seconds: float) -> tuple[int, str] | None:
-        """Run the code of a ready check.  Return its exit code and last line, or None if it timed
-        out.
+        """Run the shell script `code`, which tests whether the node is ready.  Return its exit code
+        and its last line of output, or None if it takes longer than `seconds`.
         """
         self._messages.clear()
         self._last_line = ""

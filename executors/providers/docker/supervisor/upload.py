@@ -79,10 +79,10 @@ class Uploader:
         self.fingerprint = self._has.get("code", {}).get("name", "")
 
     def bring(self, shell: Shell, progress: Callable[[], None]) -> str | None:
-        """Upload the missing code and inputs.  Return None, or the reason if that is impossible.
+        """Upload the code and input files that the container does not have yet.
 
-        Raises NoAnswer or OSError if a later try may work.  `progress` is called periodically
-        during a long copy.
+        Return None on success, and an error message on a permanent failure.  A temporary failure
+        raises NoAnswer or OSError.  `progress` is called periodically during a long upload.
         """
         self._progress, self._reported_at = progress, time.monotonic()
         uid, gid, *is_foreign = shell.ask(node_scripts.USER).split()
@@ -103,8 +103,9 @@ class Uploader:
         return None
 
     def _hand_over_folder(self) -> None:
-        """Give the working folder to the container's user, because the engine creates it
-        for root."""
+        """Make the container's user the owner of the working folder, which Docker creates as
+        root.
+        """
         disk = self._disk
         is_ours = self.is_wanted or disk.folder == OWN_FOLDER
         if is_ours and not any(_is_in(disk.folder, mount) for mount in disk.mounts()):
@@ -137,8 +138,10 @@ class Uploader:
         self.fingerprint = self._has["code"]["name"]
 
     def _bring_inputs(self) -> None:
-        """Upload the inputs, but only once: a second copy would replace the command's newer
-        checkpoints.
+        """Upload the node's input files, unless the container has received them before.
+
+        The inputs can include checkpoints to resume from.  Uploading them again would overwrite
+        newer ones that the command has written since.
         """
         if self._life.has_inputs and not self._has.get("inputs", {}).get("name"):
             self._refuse_mounted()
@@ -160,11 +163,11 @@ class Uploader:
                     raise ProviderError(cause, advice="keep one of them, or move the mount")
 
     def _put(self, kind: str, name: str, tree: Tree) -> None:
-        """Upload the changed files of `tree` to the container, and delete those that only the
-        previous upload had.
+        """Bring the container's copy of `tree` up to date: upload changed files, and delete
+        previously uploaded files that are no longer in it.
 
-        The container's list of uploaded files stays correct at each step, so an interrupted upload
-        can be repeated.
+        `kind` is "code" or "inputs", and `name` is the tree's version.  The version is recorded in
+        the container last, so an interrupted upload can simply be repeated.
         """
         mounts, previous = self._disk.mounts_in_folder(), self._has.get(kind, {})
         entries = [item for item in tree.entries if not any(_is_in(item.path, m) for m in mounts)]
@@ -263,10 +266,11 @@ class Uploader:
 
 
 def uploaded(disk: Disk) -> Json:
-    """Read the container's record of what has been uploaded to it.
+    """Read the container's record of earlier uploads.  Return {} if it is missing or damaged.
 
-    For each of "code" and "inputs", it has the version of the last complete upload (`name`), the
-    uploaded `paths`, and a hash of each file's metadata (`files`).
+    The keys are "code" and "inputs".  Each value is a dict in which `name` is the version of the
+    last complete upload, `paths` lists what was uploaded, and `files` has a hash of each file's
+    metadata.
     """
     if note := disk.note(NOTE):
         with suppress(ValueError, TypeError):

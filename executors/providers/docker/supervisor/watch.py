@@ -42,8 +42,11 @@ class Contact:
         alone_max: float,
         waits: Callable[[Wait | None], None],
     ) -> None:
-        """Prepare to connect to the container that `details` describes.  The container stops itself
-        after `alone_max` seconds without a heartbeat.
+        """Prepare to connect to a container.  `details` is the result of inspecting it.
+
+        The node is declared lost if the container does not answer for `lost_after` seconds.  The
+        container stops itself if it gets no heartbeat for `alone_max` seconds.  The callback
+        `waits` shows in the node's status what it is waiting for.
         """
         self.container: str = details["Id"]
         self.details = details
@@ -75,11 +78,10 @@ class Contact:
     def attend(
         self, serve: Callable[[Shell], End | None], look: Callable[[str], End | None]
     ) -> End | None:
-        """Open a shell in the container and call `serve` with it.  Return why the node has ended,
-        or None if the node may still be running.
+        """Connect to a shell in the container, and call `serve(shell)` to monitor the node.  If the
+        connection fails, call `look(error_message)` to find out what happened.
 
-        If the connection breaks, the result comes from `look`, which is called with the error
-        message.
+        Return the callback's result: why the node has ended, or None if it may still be running.
         """
         try:
             return self._talk(serve)
@@ -111,8 +113,11 @@ class Contact:
         return node_scripts.beat(secrets.token_hex(4), math.ceil(self.alone_max), stop_time)
 
     def silence(self, details: Json, fault: str) -> End | None:
-        """Record that the container does not answer.  Once that has lasted for the timeout
-        `lost_after`, return an `End` that declares the node lost.
+        """Record that the container has failed to answer, for the reason `fault`.  `details` is the
+        result of inspecting the container.
+
+        Return None until it has been silent for `lost_after` seconds.  Then return an `End` that
+        declares the node lost.
         """
         if self.silent_since is None:
             self.silent_since = monotonic()
@@ -133,7 +138,9 @@ class NodeWatch:
         self.thread.start()
 
     def begin(self, session: Session) -> None:
-        """Start the node, or attach to it."""
+        """Have the background thread start the command that `session` describes, or just monitor it
+        if it is already running.
+        """
         self.contact.session = session
         self.contact.wake.set()
 
@@ -186,7 +193,9 @@ class NodeWatch:
 
 
 class LifeWatch:
-    """Supervises, in its own thread, a container that is kept between commands."""
+    """Monitors a container that is reused for successive commands, and starts each command in it.
+    The work is done in a background thread.
+    """
 
     def __init__(self, contact: Contact) -> None:
         self.contact = contact

@@ -129,8 +129,8 @@ class Watches:
         }
 
     def describe(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the node's image id for display.  For a container that ends with its command, also
-        return the fingerprint of the uploaded code.
+        """Return details of the node's container for display: its image id and, unless the
+        container is reused for several commands, a hash of the uploaded code.
         """
         if (watch := self._watches.get(identity)) is None:
             return {}
@@ -147,9 +147,11 @@ class Watches:
             watch.let_go()
 
     def halt(self, identity: AttemptIdentity, disk: Disk, fence: int) -> None:
-        """Stop the container's current command, and wait for its processes to exit.
+        """Stop the command in the container that `disk` gives access to, and wait for its processes
+        to exit.
 
-        From now on, start requests with a sequence number up to `fence` are refused.
+        Start requests are numbered.  Those up to the number `fence` are rejected from now on, so
+        that a delayed one cannot undo the stop.
         """
 
         def is_idle() -> bool:
@@ -204,10 +206,11 @@ class Watches:
         is_idle: Callable[[], bool],
         stop_time: Callable[[], float],
     ) -> bool:
-        """Poll `is_idle` until it is true, and kill the container if the grace period that
-        `stop_time` returns passes first.
+        """Wait for the container's command to stop, by polling `is_idle`.  Kill the container if
+        that takes longer than the grace period of `stop_time()` seconds.
 
-        Returns False if the container has stopped.  Raises ProviderError.
+        Return True if the container is still running without a command, and False if the container
+        itself has stopped.  Raises ProviderError.
         """
         began, stop_time, is_killed = 0.0, cache(stop_time), False
         if container["State"].get("Paused"):

@@ -28,9 +28,11 @@ LOOK_S = 0.2
 
 @contextmanager
 def open_bulk(link: Link, request: Message, cancelled: threading.Event) -> Iterator["Bulk"]:
-    """Open a new connection to the link's machine, and start an agent that serves only `request`.
+    """Open and yield an extra connection to a machine, for one large transfer.
 
-    The fields `root` and `silence` are added to the request.  Raises the same errors as `Bulk`.
+    A new copy of our remote helper program serves `request` on it.  The machine's state folder
+    (`root`) and the connection's timeout (`silence`) are added to the request.  Raises the same
+    errors as `Bulk`.
     """
     opened = AsyncExitStack()
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
@@ -69,10 +71,10 @@ class Bulk:
         self._reading = loop.create_task(self._read())
 
     def begin(self, request: Message) -> None:
-        """Start the remote agent by sending its source code and `request`, and wait until it prints
-        the BEGIN marker.
+        """Start the agent, our helper program on the remote machine, by sending its source code
+        followed by `request`.  Return once the agent signals that it is ready.
 
-        Do not write file data before this returns, because the agent would mistake the data for
+        The caller must not send file data before then, because the agent would parse it as
         requests.
         """
         with suppress(OSError):  # The reader notices the end.

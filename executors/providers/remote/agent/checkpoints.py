@@ -37,7 +37,9 @@ class _Header(Struct, frozen=True):
 
 
 def has_news(links: Links, node: Node, order: CopyOrder) -> bool:
-    """Return whether the machine has checkpoints that differ from the last copy."""
+    """Ask the node's machine whether its checkpoint files have changed since they were last
+    downloaded.  Return False if it has none or is unreachable.
+    """
     asking = node.link.ask("checkpoints", name=node.name, paths=order.paths, life=order.life)
     try:
         return links.run(asking)["mark"] not in {"", order.last.rpartition("-")[2]}

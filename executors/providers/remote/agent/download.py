@@ -67,7 +67,9 @@ _WITHOUT_OUTPUTS = (
 
 
 class About(Struct, frozen=True):
-    """The summary that the agent sends ahead of the output files.  See `files.Outputs`."""
+    """The header of a download, in which the remote machine reports problems such as missing or
+    unreadable output files.  See `files.Outputs`.
+    """
 
     missing: frozenset[int] = frozenset()
     """The indexes of the requested paths that match nothing."""
@@ -80,8 +82,8 @@ class About(Struct, frozen=True):
 
 
 class _Sender(Struct):
-    """Gets file hashes from the remote agent during a download.  Implements
-    `base_folder.Sender`.
+    """Asks the remote machine for the hashes of its files during a download, so that unchanged
+    files need not be transferred.  Implements `base_folder.Sender`.
     """
 
     bulk: Bulk
@@ -114,8 +116,12 @@ class Download:
         smallest_first: bool = False,
         copied: Base | None = None,
     ) -> None:
-        """Prepare a download.  Files in `copied`, the latest checkpoint copy, are not sent
-        again."""
+        """Prepare to download `paths` from the node whose directory on the remote machine is
+        `directory`.
+
+        `copied` is the latest local copy of the node's checkpoint.  Files that it already has are
+        not transferred again.
+        """
         self._copied = copied and replace(copied, links=False)
         self._link, self._directory, self._paths = link, directory, paths
         self._smallest_first = smallest_first
@@ -168,10 +174,11 @@ class Download:
         return [path for index, path in enumerate(self._paths) if index in about.missing]
 
     def _over_the_link(self, transfer: Transfer, request: Message) -> About | None:
-        """Download small outputs over the machine's open connection, and return their summary, or
-        None if a separate connection is needed.
+        """Try to download the outputs over the connection that is already open.  This avoids a new
+        login, which would be the slowest part of a short task.
 
-        This saves a login, which would be the slowest part of a short task.
+        Return the download's header on success.  Return None if the caller must open a separate
+        connection, for example because the outputs are large.
         """
         stream = _small_outputs(self._link, request)
         transfer.raise_if_cancelled()
@@ -189,11 +196,11 @@ class Download:
 
 
 def _small_outputs(link: Link, request: Message) -> bytes:
-    """Download a node's small output files over the existing connection to its machine.
+    """Download a node's small output files over the connection that is already open.  Return them
+    as one encoded stream, or b"" on any failure.
 
-    Return the files as one encoded stream, or b"" on any failure.  A connection carries one such
-    download at a time, so even a download that has timed out blocks the next until its answer
-    arrives.
+    Only one such download runs on a connection at a time.  After a timeout, the connection stays
+    reserved until the late answer arrives.
     """
     if not (link.up.is_set() and link.small_fetch.acquire(timeout=SMALL_S)):
         return b""
@@ -225,7 +232,12 @@ def receive_tree(
     about: About,
     smallest_first: bool = False,
 ) -> None:
-    """Read the agent's file list, request the files that are missing here, and receive them."""
+    """Download a tree of files: read the remote machine's file list, request the files that are
+    missing locally, and store them through `transfer`.
+
+    Requests go to the connection `bulk`, and answers come from `reader`.  `about` is the download's
+    header, which the caller has already read.
+    """
     entries = _list_in(reader, transfer)
     sender = _Sender(bulk, reader, link.silence / 5)
     listed = transfer.listed(entries, about.unreadable, about.large_links, sender=sender)
@@ -240,11 +252,11 @@ def receive_tree(
 
 
 class Rescue(Struct):
-    """Downloads files that a job wrote but did not list in `outputs`, before they are lost with its
-    machine.
+    """Saves files that a job wrote but did not list in `outputs`, by downloading them before its
+    machine is removed.
 
-    This happens if the job has no `outputs`, or if an entry matches no file and may be mistyped.
-    It runs after the regular download, and never makes that download fail.
+    This safety net is used if the job has no `outputs`, or if one of them matches no file, which
+    suggests a typo.  It runs after the regular fetch, and its errors never fail that fetch.
     """
 
     fetched: Fetched
@@ -260,9 +272,11 @@ class Rescue(Struct):
     saved: Sequence[str] = ()
 
     def poll(self, fetches: Fetches, node: Node) -> Fetched | Fetching:
-        """Continue downloading the job's undeclared files, and return the progress.
+        """Continue downloading the files that a job wrote but did not list in `outputs`.  Return
+        `Fetching` while that is in progress.
 
-        When finished, return the result of the earlier download of the declared `outputs`.
+        At the end, return `self.fetched` unchanged: the extra files do not count as fetched
+        outputs.
         """
         identity, size = node.identity, self.fetched.size
         if monotonic() > self.until:
@@ -297,8 +311,11 @@ class Rescue(Struct):
 
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
-    """Prepare to download a job's remaining files if one of its `outputs` patterns matched nothing
-    and may be a typo.  Return None if there is nothing to download.
+    """Protect a job's results against a typo in its `outputs`.
+
+    `fetched` is the result of the regular fetch into `folder`.  If it has a pattern that matched
+    nothing and may be mistyped, prepare a download of the job's other files.  Return None if no
+    download is needed.
     """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)
@@ -306,10 +323,11 @@ def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Res
 
 
 def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
-    """Prepare to download the files written by a job without `outputs` into the local state
-    directory.
+    """Prepare a download that saves the files of a job that declares no `outputs`.  The files will
+    go to the local state directory.
 
-    Return None if there are no files or no disk space for them.  Raises OSError or ProviderError.
+    Return None if the job wrote no files, or there is no room to keep them.  Raises OSError or
+    ProviderError.
     """
     kept = default_state_dir() / UNFETCHED
     target = str(kept / f"{node.name.replace('/', '.')}-{os.urandom(4).hex()}")

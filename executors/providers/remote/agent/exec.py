@@ -70,10 +70,11 @@ async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
 def _relay_beside(
     node: Node, order: Message, client: Client, instead: Callable[[], object]
 ) -> None:
-    """Relay a large file sync between the client and the node's machine, over a new connection.
+    """Relay a large file sync between the client and the node's machine, over a dedicated
+    connection.  `order` is the request to send to the machine.
 
-    If the connection cannot be opened, call the fallback `instead`.  If it breaks, disconnect the
-    client so that it retries.
+    `instead` is a fallback, called if that connection cannot be opened.  If the connection breaks
+    later, the client is disconnected so that it retries.
     """
     bulk = None
     try:
@@ -133,8 +134,10 @@ class _Relay:
         return task
 
     async def _copy_output(self) -> None:
-        """Copy the node's output to the client.  While reads return full chunks, more of them are
-        sent in parallel to raise the throughput.
+        """Copy the node's output to the client until it ends.
+
+        Several read requests are kept in flight to hide the network's latency.  Each answer that
+        comes back full adds one more, up to `PIECES_AT_ONCE`.
         """
         reads = deque([self._ask("read"), self._ask("read"), self._ask("read")])
         while data := base64.b64decode((await reads.popleft())["data"]):

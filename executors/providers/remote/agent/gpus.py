@@ -20,9 +20,10 @@ ANSWER_S = 3.0
 
 
 class HostSite(Struct, frozen=True):
-    """Lists, claims and releases the GPUs of an SSH host through its agent.  Implements `Site`.
+    """Lists, reserves and releases the GPUs of an SSH host.  Implements `Site`.
 
-    On such a host, `Claim.home` is the name of the claiming node's directory.
+    In each `Claim` passed to this class, `home` must be the name of the node's directory on the
+    host.
     """
 
     links: Links
@@ -50,8 +51,10 @@ class HostSite(Struct, frozen=True):
         self._ask("queue_for_gpus", turn=reservation, uuids=uuids)
 
     def let_go(self, key: str) -> None:
-        """Release the GPU claim with this key.  Errors are ignored, because an unreachable agent
-        ends soon, which releases the claim too.
+        """Release the GPUs that are held on the host under the id `key`.
+
+        Errors are ignored.  If the host is unreachable, our helper process there soon exits, which
+        has the same effect.
         """
         with suppress(ProviderError):
             self._ask("let_go_gpus", key=key)
@@ -83,9 +86,10 @@ class NodeGpus(Struct, frozen=True):
 
 
 async def inventory(link: Link, nodes: Mapping[str, str]) -> tuple[HostGpu, ...]:
-    """Return the host's GPUs with their users, or nothing if the host does not answer soon.
+    """List the host's GPUs and who is using each.  The result is empty if the host does not answer
+    in time.
 
-    `nodes` maps the run's node directories to node names.
+    `nodes` maps directory names to node names, so that this run's nodes can be shown by name.
     """
 
     def user_of(device: Device) -> str:

@@ -112,9 +112,10 @@ class Link:
     def __init__(
         self, address: Address, settings: Settings, changed: Callable[["Link"], None]
     ) -> None:
-        """Start connecting.  `changed` is called whenever `fault` or `is_ending` is updated.
+        """Start connecting to the machine at `address` in the background.
 
-        Raises ProviderError if SSH is not installed.
+        `changed` is called when the connection fails or recovers, and when the machine announces
+        its shutdown.  Raises ProviderError if SSH is not installed.
         """
         self.address, self.settings, self._changed = address, settings, changed
         self.given_peer_host = ""
@@ -178,7 +179,8 @@ class Link:
     def peer_host(self) -> str:
         """Return the address at which other nodes reach the machine.
 
-        The link's name will not do, because it may be an alias that only the user's `ssh` knows.
+        This can differ from the name that the reconciler connects to, which may be an alias from
+        the user's SSH configuration.
         """
         if isinstance(self.address, CommandAddress):
             return self.address.peer_host
@@ -191,14 +193,15 @@ class Link:
         return self.address.ports if isinstance(self.address, SshAddress) else ()
 
     def variables(self) -> dict[str, str]:
-        """Return the environment variables with the address and ports at which others reach
-        a node."""
+        """Return the environment variables that tell a node its own address and ports, as other
+        nodes see them.
+        """
         mapped = {f"CLUSTER_RECONCILER_PORT_{inner}": str(outer) for inner, outer in self.ports}
         return {"CLUSTER_RECONCILER_ADDRESS": self.peer_host, **mapped}
 
     def open_another(self) -> AbstractAsyncContextManager[Channel]:
-        """Open an additional connection to the machine, and start Python there.  Works on any event
-        loop.  Raises Fault.
+        """Open an extra connection to the machine, with a Python interpreter at the far end.  This
+        may be called from any thread's event loop.  Raises Fault.
         """
         return self.dialer.run(self._python, is_bulk=True)
 
@@ -207,7 +210,10 @@ class Link:
         return f"{self.name}: {self.fault or 'connection: no answer yet'}"
 
     def broken(self, cause: str, last_output: str = "") -> Fault:
-        """Build the Fault for a broken connection, quoting the connecting program's last output."""
+        """Build the error for a connection that broke because of `cause`.  The message quotes
+        `last_output`, the last thing printed by the program that made the connection, such as ssh
+        or kubectl.
+        """
         address = self.address
         if not (isinstance(address, CommandAddress) and self.is_relayed):
             cause = f"{cause} ({last_output})" if last_output else cause

@@ -101,8 +101,8 @@ class Links:
         return Login(host, settings.python, settings.ssh_config, settings.state_dir)
 
     def tries(self, login: Login) -> bool:
-        """Return whether the provider is connected, or trying to connect, with this login's host,
-        SSH config and state directory.
+        """Return whether the provider already has a connection equivalent to `login`, even one that
+        is currently down.  The host, SSH config and state directory must all be the same.
         """
         our_login = self.login_of(login.host)
         links = self._links.copy().values()
@@ -132,15 +132,17 @@ class Links:
         return [link for link in self._links.values() if link.up.is_set()]
 
     async def try_now(self, link: Link | None = None) -> None:
-        """Make this link, or all links if None, try to reconnect at once."""
+        """Retry the broken connection `link` now, without waiting for its backoff.  With no
+        argument, retry all broken connections.
+        """
         for target in [link] if link else self._links.values():
             target.try_now()
 
     def abandon(self, link: Link, name: str, tags: Mapping[str, str]) -> None:
-        """Schedule a node's directory for removal once its machine is reachable.
+        """Arrange for the node directory `name` to be deleted when its machine is reachable again.
 
-        For an SSH host the pending removal is also saved to a local file, because the node may
-        outlive this process.
+        For an SSH host, this is also noted in a local file, so that a later reconciler can do it if
+        this one has exited by then.
         """
         if isinstance(link.abandoned, Abandoned):
             link.abandoned.store(name, tags, link.machine.get("root", ""))

@@ -89,10 +89,12 @@ STARTS_MAX = 3
 
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
-    """Return the directory in which a node runs its commands.
+    """Return the remote directory of the node `user`, which runs on the machine that was created as
+    `machine`.
 
-    `user` identifies that node, and `machine` identifies the node that owns the machine.  The owner
-    uses `machine_directory` itself.  A task that only borrows the machine gets a subdirectory.
+    If the two identities are equal, the node has the machine to itself and uses
+    `machine_directory`.  Otherwise it is one of several tasks that take turns there, and gets a
+    subdirectory.
     """
     return (
         machine_directory if user == machine else f"{machine_directory}/{TASK_PREFIX}{user.attempt}"
@@ -161,11 +163,12 @@ class Session(KeeperReports):
         self.is_clean = state["stage"] == "ended" and bool(state.get("clean"))
 
     def wait_for_log(self, report: Message) -> Wait | None:
-        """Return a status that shows how much of a finished command's log has been downloaded, or
-        None if no update is due.
+        """Track the download of a log whose command has already ended.  `report` is the latest
+        message from the machine.
 
-        Each update also restarts `join_timeout`, which could otherwise expire while a new
-        reconciler downloads a long log.
+        Now and then, return a status for the user with the size downloaded so far.  Otherwise
+        return None.  Each such status also restarts the node's `join_timeout`, so that a long log
+        does not make the node time out.
         """
         if report["t"] == "backlog":
             self._backlog = self._backlog or 0
@@ -194,13 +197,14 @@ class Session(KeeperReports):
         return verdict == "start" and self.end is None
 
     def is_new(self, answer: Message, boot: str, *, takes_over: bool) -> bool:
-        """Return whether the node's command still has to be started on its machine.
+        """Return whether a service's command must be started, given the machine's `answer` to an
+        `attach` request.
 
-        `answer` is the machine's reply to an `attach` request.  If it shows that the command has
-        already ended, the node is reported as failed.  `boot` is the machine's boot id, which
-        reveals a reboot.
+        If the command has already run and ended, report the node as failed.  `boot` is the
+        machine's current boot id, used to detect a reboot.  `takes_over` means that an earlier
+        reconciler may have started the command.
 
-        This is for plain services.  Nodes with a `Lifecycle` use `is_due`.
+        For nodes with a `Lifecycle`, such as jobs, use `is_due` instead.
         """
         start = answer["start"]
         if answer["runs"]:
@@ -219,13 +223,14 @@ class Session(KeeperReports):
 
 
 def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
-    """Return the result for a command that was stopped before it began to run.
+    """Build the result of stopping a command that had not begun to run.  `life` is the sequence
+    number of that start.
 
-    The result is normally "stopped".  If the start had already failed, the result is that failure,
+    The result is "stopped", unless the start had already failed.  In that case it is the failure,
     which counts against `retries`.
 
-    `fault` is the error, if any, from saving the stop request on the machine.  After such an error
-    the command could still start, so the result asks for the machine to be destroyed.
+    If the machine could not record the stop, pass the error as `fault`.  The command might then
+    still start, so the result tells the reconciler to destroy the machine.
     """
     end = session.life_end if session else None
     if end is None or end.life != life:
@@ -310,11 +315,10 @@ class Node:
         """Whether we may have to collect logs or an exit code that a past reconciler missed."""
 
     def turn_to(self, user: AttemptIdentity) -> None:
-        """Switch this object to the next node that uses the machine, and forget the previous node's
-        directory and command.
+        """Point this object at `user`, the next task to run on its reusable machine, and clear the
+        state of the previous task.
 
-        `user` identifies the next node: either a task that borrows the machine, or the node that
-        owns the machine.
+        Between tasks, pass the machine's own identity as `user`.
         """
         if user == self.user:
             return
@@ -329,9 +333,8 @@ class Node:
         self._is_unused, self._takes_over = False, self._is_inherited
 
     def refuse_if_silent(self) -> None:
-        """Raise ProviderError to move a task that has not started away from an unreachable machine.
-
-        Do nothing until the outage has lasted longer than the timeout `lost_after`.
+        """Raise ProviderError if the task has not started yet and its machine has been unreachable
+        for more than `lost_after` seconds.  The error makes the reconciler try another machine.
         """
         link = self.link
         is_late = monotonic() > link.down_since + link.settings.lost_after
@@ -343,10 +346,11 @@ class Node:
         await self.link.ask("enter", name=self.name)
 
     async def leave(self) -> list[str]:
-        """Stop the current task and remove its directory.  Return the names of some unfetched files
-        that were deleted, for a warning.
+        """Free this machine for its next task: stop the current task and delete that task's
+        directory.
 
-        Raises MachineSpoiled if the machine cannot take another task.
+        Return the names of some files that were deleted without having been fetched, so that the
+        caller can warn the user.  Raises MachineSpoiled if the machine cannot be reused.
         """
         if monotonic() >= self.stops_at:
             raise MachineSpoiled("its wall time is near")
@@ -398,7 +402,10 @@ class Node:
                 self._pass_on(lifecycle)
 
     def _outputs_wait(self, lifecycle: Lifecycle) -> float:
-        """Return the seconds that the machine waits for a fetch of the outputs."""
+        """Return for how many seconds a machine should stay up after its job ends, so that the
+        reconciler can fetch the outputs.  There is no limit for a job that may finish without a
+        reconciler.
+        """
         finishes = self.timeout.finishes(lifecycle)
         return FOREVER if finishes else lifecycle.fetch_timeout.total_seconds()
 
@@ -427,7 +434,9 @@ class Node:
                 )
 
     async def start(self, session: Session) -> None:
-        """Start the session in the background.  Its progress is reported through its context."""
+        """Start and monitor the command that `session` describes, in a background task.  The task
+        reports progress to the reconciler through `session`.
+        """
         if session.life is not None:
             await self._stop_following()  # The machine's record decides whether the life starts.
         elif self.session is not None and self._may_run and self.session.end is None:
@@ -469,8 +478,9 @@ class Node:
         return end
 
     async def _clean_exit(self) -> LifeEnd | None:
-        """Return the command's result if it has exited by itself and left no process behind.
-        Return None if a stop request is still needed.
+        """Return how the node's command ended, provided that it exited by itself and left no
+        process behind.  Otherwise return None: the caller must then ask the machine to stop the
+        node.
         """
         session = self.session
         if session is None or (end := session.life_end) is None:
@@ -598,7 +608,9 @@ class Node:
             await self.link.ask_within(RECONNECT_S, "fetched", name=self.name, paths=paths)
 
     async def forget(self) -> None:
-        """Stop listening to the node and release its link, as when its machine is gone."""
+        """Stop monitoring the node, and release its share of the connection to its machine.  The
+        node is not told to stop, so this also works when the machine is gone.
+        """
         self.is_leaving.set()
         self.is_forgotten = True
         self.link.listeners.pop(self.name, None)
@@ -619,11 +631,11 @@ class Node:
         self.timeout.give_up()
 
     async def show_silence(self) -> float:
-        """Show in the node's status that its machine is unreachable, and return the seconds until
-        the next check.
+        """Show in the node's status that its machine is unreachable.  Return the number of seconds
+        after which to call this again.
 
-        Raises ProviderError once the wait has timed out.  Also warns if a job may still be running,
-        except on SSH hosts, which get that warning elsewhere.
+        Raises ProviderError when it is time to give up on the machine.  If a job may still be
+        running there, warn the user too.  For SSH hosts, other code gives that warning.
         """
         is_silent = self._may_run and self.link.fault is not None  # Else it is the first login.
         if is_silent and self.timeout.outlasts_period and not self._is_shared:
@@ -754,7 +766,9 @@ class Node:
             self._pass_on(lifecycle)  # The earlier reconciler may not have sent an amendment.
 
     def _must_begin(self, session: Session, answer: Message) -> bool:
-        """Return whether the command must be started.  If it has already ended, report that."""
+        """Return whether the node's command must be started, given the machine's `answer` to an
+        `attach` request.  If the command has already ended, report its result to the reconciler.
+        """
         if session.life is None:
             return session.is_new(answer, self.link.machine["boot"], takes_over=self._takes_over)
         if self._has_lived and not answer["has_lived"] and not answer["runs"]:
@@ -787,10 +801,11 @@ class Node:
             self._is_unused = False
 
     async def store_start(self, session: Session, program: str) -> None:
-        """Save the node's files and start request on the shared disk, so that its queued job can
-        start without a reconciler.
+        """Put the node's files and start instructions on the shared disk, so that its queued batch
+        job can start without a reconciler.
 
-        The saved request leaves out the user's `env` variables.  See `node/agent/stored_start.py`.
+        The user's `env` variables are not saved there.  `node/agent/stored_start.py` reads the
+        instructions.
         """
         answer = await self.link.ask("prepare_start", name=self.name, tags=self._tags)
         if answer["has_begun"]:
@@ -836,7 +851,12 @@ class Node:
     async def _bring_files(
         self, session: Session, answer: Message, *, is_queued: bool = False
     ) -> None:
-        """Upload the code and the inputs, unless the node's folder already has them."""
+        """Upload the node's code and input files, unless the machine's `answer` shows that it
+        already has them.
+
+        Nothing is uploaded for a node that runs in an existing `workdir`.  `is_queued` means that
+        the node is a batch job that has not started yet.
+        """
         if workdir := session.spec.get("workdir"):  # Nothing is written there.
             in_place = session.spec["in_place"]
             await self.link.ask("use_workdir", name=self.name, workdir=workdir, in_place=in_place)
@@ -878,10 +898,10 @@ class Node:
             await uploader.bring(partial(inputs, life))
 
     def _hello(self, session: Session) -> Hello:
-        """Build the handshake message for the command's supervisor (its keeper).
+        """Build the first message to send to the process that supervises the node's command.
 
-        The `epoch` field, which ranks competing reconcilers, is always 1, because a lock allows
-        only one reconciler per run.
+        That process uses the `epoch` field to choose between competing reconcilers.  Here it is
+        always 1, because a lock already limits each run to one reconciler.
         """
         return {
             "t": "hello",

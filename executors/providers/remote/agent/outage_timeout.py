@@ -62,8 +62,11 @@ class OutageTimeout:
         """
 
     def inherit(self, spec: LogicalNodeSpec | None, orphan_after: float) -> None:
-        """Extend the wait for an unreachable node to cover the timeouts that an earlier reconciler
-        may have given the node.
+        """Record that an earlier reconciler started this node, and may have allowed it to run for
+        `orphan_after` seconds without contact.
+
+        If the node is unreachable, we must wait at least that long before assuming that it has
+        stopped.
         """
         self.stop_time = (spec.boot.stop_time if spec else DEFAULT_STOP_TIME).total_seconds()
         self._is_inherited, self._orphan_after = True, max(self._orphan_after, orphan_after)
@@ -71,24 +74,28 @@ class OutageTimeout:
             self.may_finish(spec.boot if spec else None)
 
     def may_finish(self, boot: BootSpec | None) -> None:
-        """Extend the wait for an unreachable node to its job's longest duration, because the job
-        may run to completion without a reconciler.
+        """Record that the job which `boot` describes may run to completion without a reconciler.
+
+        If its machine becomes unreachable, we must then wait for the job's longest possible run
+        time before assuming that it has stopped.
         """
         self._finish_time = max(self._finish_time, time_to_finish(boot))
 
     def has_timer(self, hold: float, job_time: float) -> None:
-        """Record that the machine has a self-destruct timer.
+        """Record that the machine has a timer that destroys it when the reconciler stays away.
 
-        `hold` is the seconds by which a running job may postpone that timer, and `job_time` is the
-        job's longest duration in seconds.
+        A running job may delay the destruction by up to `hold` seconds.  The job itself runs for at
+        most `job_time` seconds.
         """
         self._hold, self._has_timer = hold, True
         if self._link.settings.unattended or self._is_inherited:
             self._job_time = max(self._job_time, job_time)
 
     def hold_of(self, asked: BootstrapSessionSpec) -> float:
-        """Return the seconds by which this session's job may postpone its machine's automatic
-        shutdown.  The value is sent as `Spec.hold`.
+        """Return for how many seconds the job that `asked` starts may keep its machine from
+        shutting down automatically.  The result is 0 for a service.
+
+        The machine receives this value as `Spec.hold`.
         """
         life, job = asked.life, asked.boot.lifecycle
         if life is None or job is None or not job.is_job:
@@ -100,14 +107,18 @@ class OutageTimeout:
         return self._hold if holds and not life.is_setup else 0.0
 
     def finishes(self, lifecycle: Lifecycle) -> bool:
-        """Return whether the node is a job that may finish without a reconciler, on a machine that
-        has no self-destruct timer.
+        """Return whether the node may run to completion after it loses contact with the reconciler.
+
+        That requires a job, the setting `finishes_jobs`, and a machine without a self-destruct
+        timer.
         """
         return self._link.settings.finishes_jobs and lifecycle.is_job and not self._has_timer
 
     def allow_for(self, asked: BootstrapSessionSpec, spec: Spec) -> None:
-        """Extend the wait for an unreachable node to cover the time that this new command may take
-        to finish and to stop.
+        """Record how long a command that is about to start may take to finish and to shut down.
+
+        If its machine becomes unreachable, those durations decide how long to wait before assuming
+        that the command has stopped.
         """
         self.stop_time = max(self.stop_time, spec["stop_time"])
         if (hold := self.hold_of(asked)) == FOREVER:
@@ -116,8 +127,8 @@ class OutageTimeout:
             self._job_time = max(self._job_time, time_to_finish(asked.boot))
 
     def keeper_has_answered(self) -> None:
-        """Forget the timeouts that an earlier reconciler gave the node, because the node has now
-        received the current ones.
+        """Record that the node's supervisor process has received this reconciler's timeouts for
+        lost contact.  They replace any that an earlier reconciler gave it.
         """
         self._orphan_after = self._link.settings.orphan_after
         if not self._link.settings.finishes_jobs:
@@ -125,11 +136,8 @@ class OutageTimeout:
 
     @property
     def outlasts_period(self) -> bool:
-        """Return whether the node is a job that may keep running beyond the usual timeout for lost
-        contact.
-
-        Usually a node stops itself after `orphan_after` seconds without contact with the
-        reconciler.
+        """Return whether the node is a job that may still be running after `orphan_after` seconds
+        without contact with the reconciler.  Other nodes have stopped themselves by then.
         """
         return self._finish_time > self._orphan_after and not self._has_timer
 
@@ -148,10 +156,10 @@ class OutageTimeout:
         return self._lost_at() + max(0.0, self._job_time - self._orphan_after)
 
     def _lost_at(self) -> float:
-        """Return the monotonic time at which to stop waiting for the unreachable node.
+        """Return the monotonic time at which to declare the unreachable node lost.
 
-        On a machine with a self-destruct timer, a job may still be running then.  `stopped_at`
-        gives the time by which such a job has stopped too.
+        Normally the node has stopped itself by then.  The exception is a job on a machine with a
+        self-destruct timer, which may run until `stopped_at`.
         """
         link = self._link
         if self._given_up_outage == link.down_since:
@@ -184,12 +192,14 @@ class OutageTimeout:
                     task.cancel()
 
     def show_silence(self, excuse: Wait | None, *, may_run: bool) -> float:
-        """Show the node as unreachable in its status, and return the seconds until the next check.
-        Raises ProviderError once the wait has timed out.
+        """Show in the node's status that its machine is unreachable.  Return the seconds until this
+        should be called again, or raise ProviderError if it is time to give up.
 
-        `excuse` is a known reason for the outage, such as a suspended machine.  If given, it is
-        shown instead and restarts the timeout.  `may_run` means that the command may be running, so
-        the wait also covers the time that it takes to stop itself.
+        Pass `excuse` if the outage has a known reason, such as a suspended machine.  The status
+        then shows that reason, and the timeout starts over.
+
+        Pass `may_run` if the command may be running.  The timeout is then extended until the
+        command would have stopped itself for lack of contact.
         """
         link = self._link
         if excuse:

@@ -79,9 +79,10 @@ Lookup = EndpointLookup | LeaseAbsent
 
 
 class Runner:
-    """Runs the commands of one provider's nodes, and fetches their outputs.
+    """Runs commands on a provider's remote machines, and fetches their outputs.
 
-    Any thread may call it, but calls for one attempt must not overlap.
+    Methods may be called from any thread, but calls for the same `AttemptIdentity` must not
+    overlap.
     """
 
     def __init__(
@@ -156,11 +157,11 @@ class Runner:
         earlier_orphan_after: float | None,
         configure: Callable[[Node], None],
     ) -> Node:
-        """Create and register the `Node` for an attempt whose machine is at this address.
+        """Start connecting to the machine at `address`, and return a new `Node` that controls it.
+        The node is passed to `configure` on the event loop thread, and then added to `self.nodes`.
 
-        `earlier_orphan_after` is the seconds for which an earlier reconciler allowed the node to
-        run without contact, or None if this process created the machine.  `configure` gets the new
-        node, on the event loop thread.
+        If an earlier reconciler created the machine, `earlier_orphan_after` says for how many
+        seconds it allowed the node to run without contact.  Otherwise pass None.
         """
         links = self.links
         is_inherited = earlier_orphan_after is not None
@@ -205,11 +206,11 @@ class Runner:
         return EndpointLookup(HostEndpoint(link.peer_host, link.name, (), link.ports, hardware))
 
     def rescues(self, node: Node) -> bool:
-        """Start or continue downloading the files of a job that declares no `outputs`.  Return True
-        while the download is in progress.
+        """Save the files of a job that declares no `outputs`, before its node is removed.
 
-        Call this until it returns False, and then call `remove`.  Nothing is downloaded if removing
-        the node will not delete the files.  Raises OSError or ProviderError.
+        The first call starts the download.  Keep calling while the result is True, and then call
+        `remove`.  Nothing is downloaded if the files would survive the removal anyway.  Raises
+        OSError or ProviderError.
         """
         if node.identity in self._rescued:  # Done before the machine turned out to be spoiled.
             return False
@@ -235,7 +236,9 @@ class Runner:
         self.lost_files.warn(node.user, [path for path in lost if path not in rescued])
 
     def lend(self, turn: Turn) -> None:
-        """Assign an existing machine of a pool to a task, as `turn` describes."""
+        """Assign the task `turn.task` to the existing, reusable machine that `turn.place` names.
+        Do nothing if the task already has a machine.
+        """
         task = turn.task
 
         async def begin() -> None:
@@ -250,10 +253,10 @@ class Runner:
             self.links.run(begin())
 
     def enter(self, machine: AttemptIdentity) -> bool:
-        """Create the directory for the task that is assigned to this pool machine.  Return False if
-        the machine does not answer.
+        """On a reusable machine, create the directory for the task that is now assigned to it.
 
-        Raises ProviderError if the directory cannot be created.
+        Return True on success, and False if the machine is unreachable.  Raises ProviderError if
+        the machine answers but cannot create the directory.
         """
         try:
             self.links.run(self.nodes[machine].enter())
@@ -264,7 +267,8 @@ class Runner:
         return True
 
     def take_back(self, machine: AttemptIdentity, node: Node | None) -> None:
-        """Free a pool machine for its next task by removing the current task's directory.
+        """Make a reusable machine ready for its next task, by stopping the current task and
+        deleting that task's directory.
 
         Raises MachineSpoiled if the machine cannot be reused.
         """
@@ -277,7 +281,9 @@ class Runner:
         self.lost_files.warn(task, [path for path in lost if path not in rescued])
 
     def disconnect(self, identity: AttemptIdentity) -> None:
-        """Drop the attempt's node, because its machine is about to end or has a new address."""
+        """Disconnect from a node and discard its `Node` object, without stopping its command.  Call
+        this when its machine is about to end or has changed address.
+        """
         self._rescues.pop(identity, None)
         self.links.notices.warn(f"addresses of {identity.node}", None)
         if (node := self.nodes.pop(identity, None)) is not None:

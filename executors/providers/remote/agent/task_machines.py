@@ -24,9 +24,9 @@ from cluster_reconciler.messages.pools import Place, Turn
 
 
 class TaskMachines:
-    """Maps the tasks of a pool to the machines that they borrow.
+    """Tracks which task is on which machine, in groups whose tasks take turns on reusable machines.
 
-    Any thread may call it, but calls for one task must not overlap.
+    Methods may be called from any thread, but calls for the same task must not overlap.
     """
 
     def __init__(self, kind: ProviderKind, ownership: Ownership) -> None:
@@ -39,7 +39,7 @@ class TaskMachines:
         return identity in self._assignments
 
     def add(self, task: AttemptIdentity, assignment: Place) -> None:
-        """Record that the task now runs on a pool's machine."""
+        """Record that the task now occupies the reusable machine that `assignment` names."""
         self._assignments[task] = assignment
         self.tasks[self.machine(task)] = task
 
@@ -53,10 +53,10 @@ class TaskMachines:
         del self._assignments[task]
 
     def note(self, turn: Turn) -> None:
-        """Save to a file which task is assigned to a pool machine.  Call this before creating the
-        task's directory.
+        """Write a local file that says which task has been assigned to a reusable machine.  The
+        caller must do this before it creates the task's directory.
 
-        The file only backs up the run's state file, so a full disk is ignored.
+        A full disk is not an error here, because the run's state file has the same information.
         """
         machine = replace(turn.task, node=turn.place.node, attempt=turn.place.attempt)
         replace_file(str(self._file(machine)), msgspec.json.encode(turn))
@@ -87,8 +87,10 @@ class TaskMachines:
         return self._ownership.file_of_run(machine.run_id, f"turn-{self._ownership.name(machine)}")
 
     def machine(self, identity: AttemptIdentity) -> AttemptIdentity:
-        """Return the identity of the pool machine that this task borrows, or `identity` itself if
-        it borrows none.
+        """Return the identity under which a node's machine was created.
+
+        Tasks can take turns on a reusable machine, which has an identity of its own.  For a node
+        that has no such machine, return `identity` unchanged.
         """
         assignment = self._assignments.get(identity)
         return (
@@ -98,8 +100,8 @@ class TaskMachines:
         )
 
     def of(self, identity: AttemptIdentity, lease_id: str) -> tuple[AttemptIdentity, str]:
-        """Return the identity and lease id of the pool machine that this task borrows, or the
-        arguments unchanged if it borrows none.
+        """Translate a task's identity and id into those of the reusable machine on which it runs.
+        For a node with a machine of its own, return the arguments unchanged.
         """
         assignment = self._assignments.get(identity)
         return self.machine(identity), lease_id if assignment is None else assignment.lease_id
@@ -114,11 +116,11 @@ class TaskMachines:
         return self._assignments[task].lease_of(self._kind, task.attempt)
 
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
-        """Yield each machine's lease, followed by the lease of the task that is using the machine,
-        if any.
+        """Extend a listing of machines with the tasks that occupy them: yield each machine's entry,
+        and then an entry for its task, if any.
 
-        A task assignment that was saved to disk is added to the machine's lease as its `turn`
-        field.
+        If a file on disk records which task was assigned to a machine, put that record in the
+        machine's `turn` field.
         """
         assignments = self._assignments.copy()
         tasks = self.tasks.copy()

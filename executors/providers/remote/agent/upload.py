@@ -64,8 +64,10 @@ class Cargo(Struct, frozen=True):
 
 
 class _Unreadable(Exception):
-    """Aborts an upload because a local file cannot be read.  A plain OSError would not do that:
-    `stream.content` would catch it and skip the file.
+    """Raised to abort an upload when a local file cannot be read.
+
+    It is deliberately not an OSError, because `stream.content`, which reads the files, catches
+    those and skips the file.
     """
 
 
@@ -90,11 +92,10 @@ class Uploader:
         self._node = {"name": name, "cache": self._run if link.settings.shares_hosts else ""}
 
     async def bring(self, make: Callable[[bool, threading.Event], Cargo]) -> str:
-        """Upload the file tree that `make` returns, and return the tree's version.  Raises
-        ProviderError.
+        """Upload a tree of files to the node, and return its version.  Raises ProviderError.
 
-        `make(is_retry, cancelled)` runs on a worker thread.  It is called again if a file changes
-        before it is sent.
+        The callback `make(is_retry, cancelled)` lists the files, on a worker thread.  If a file
+        changes before it has been sent, `make` is called again and the upload is retried.
         """
         tries = 0
         while True:
@@ -112,11 +113,12 @@ class Uploader:
                 return cargo.version
 
     async def _in_turn(self, cargo: Cargo) -> None:
-        """Wait for earlier uploads, then upload the files, showing progress all the while.
+        """Upload the files in `cargo` once it is their turn, and show progress in the node's
+        status.
 
-        Uploads to one machine run one at a time, so that later ones can reuse files.  The same
-        holds for the first upload of code to a shared disk.  A waiting upload shows the progress of
-        the running one.
+        Uploads to the same machine run one at a time, so that later ones can reuse files.
+        Likewise, machines that share a disk wait until one of them has received the code.  While
+        waiting, the node shows the progress of the upload ahead of it.
         """
         shared = self._shared if cargo.kind == CODE else None
         node = {**self._node, "shared_code": self._run if shared else ""}
@@ -152,7 +154,9 @@ class _Line:
         self.first: _Upload | None = None
 
     async def run(self, upload: "_Upload") -> None:
-        """Run the upload.  The caller must hold the `turn` lock."""
+        """Run the upload, and expose it as `self.first` meanwhile.  Uploads run one at a time, so
+        the caller must hold the lock `self.turn`.
+        """
         self.first = upload
         try:
             await upload.run()
@@ -175,8 +179,10 @@ class SharedCode:
         """The code versions already on the shared disk, by run."""
 
     async def sends_first(self, run: str, version: str, upload: "_Upload") -> bool:
-        """Run `upload` if it is this process's first upload of this code version to the shared
-        disk.  Return False if the upload was skipped.
+        """Run `upload` and return True, if this process has not yet put this `version` of the run's
+        code on the shared disk.  Otherwise do nothing and return False.
+
+        Concurrent callers wait until that first upload has finished.
         """
         if version in self._sent.get(run, ()):
             return False
@@ -190,10 +196,11 @@ class SharedCode:
             return True
 
     async def drop(self, run: str, *, has_ended: bool) -> None:
-        """Remove the run's cached code from the shared disk, if it is no longer needed.
+        """Delete the run's cached code from the shared disk, unless a node of the run still uses
+        that disk.
 
-        The code stays while the run has a node on that disk.  Code that this process has uploaded
-        also stays until `has_ended` is true.  Raises ProviderError.
+        If this process uploaded the code, keep it for later nodes until the whole run is over,
+        which the caller signals with `has_ended`.  Raises ProviderError.
         """
         if has_ended or run not in self._sent:
             async with self.line.turn:

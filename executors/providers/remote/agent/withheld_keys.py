@@ -29,13 +29,13 @@ files are assumed to be data sets.
 
 
 class WithheldKeys:
-    """Masks cloud API keys in files before they are uploaded.  Identical files are scanned only
-    once.  Thread-safe.
+    """Keeps cloud API keys off remote machines, by replacing them with asterisks in the uploaded
+    copies of files.  Identical files are scanned only once.  Thread-safe.
     """
 
     def __init__(self, account_keys: Callable[[], Sequence[str]] | None) -> None:
-        """Set up the masking of uploads.  `account_keys` returns the secrets that must not reach
-        any machine, and may block.
+        """Prepare to redact API keys from files before they are uploaded.  The callback
+        `account_keys` returns the keys to redact.  It is allowed to block.
         """
         self._account_keys = account_keys
         self._lock = threading.Lock()
@@ -47,7 +47,11 @@ class WithheldKeys:
         self._folder: tempfile.TemporaryDirectory[str] | None = None
 
     def without(self, tree: Tree, folder: str) -> Tree:
-        """Return the tree with each account key overwritten by asterisks.  Raises ProviderError."""
+        """Return a version of the file tree that is safe to upload: cloud API keys in its files are
+        replaced by asterisks.  The original files are not changed.
+
+        `folder` names the tree in the warning about such files.  Raises ProviderError.
+        """
         texts = self._account_keys() if self._account_keys else ()
         if not (keys := {text.encode() for text in texts if len(text) >= KEY_BYTES_MIN}):
             return tree
@@ -79,7 +83,11 @@ class WithheldKeys:
         return Tree(tree.entries, ChainMap(masked, tree.sources))
 
     def without_in_inputs(self, tree: Tree, names: Iterable[str]) -> Tree:
-        """Return the tree with account keys masked in the small files of the named inputs."""
+        """Return a copy of the file tree in which cloud API keys are replaced by asterisks.
+
+        Only files at or below the paths in `names` are scanned, and only those of at most
+        `INPUT_BYTES_MAX` bytes.
+        """
         if self._account_keys is None:
             return tree
         tops = tuple(f"{name}/" for name in names)
@@ -104,9 +112,10 @@ class WithheldKeys:
 
 
 def _blanked(keys: set[bytes], source: Source) -> Iterator[tuple[bytes, bool]]:
-    """Yield the file in chunks with the keys masked, each with whether a key was found.
+    """Read the file `source`, replacing each of the secrets in `keys` by asterisks.  Yield pairs of
+    a chunk and whether anything was replaced in that step.
 
-    The end of each chunk is carried over to the next, because a key may begin there.
+    A secret that straddles two chunks is replaced too.
     """
     carry = b""
     longest = max(map(len, keys))

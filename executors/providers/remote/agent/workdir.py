@@ -12,10 +12,11 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, L
 
 
 def workdir_spec(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
-    """Describe an existing `workdir` for the machine that will run a job in it.
+    """Collect what a remote machine needs to know to run a job directly in the user's folder
+    `workdir`.
 
-    The machine uses the result to check that it sees the right folder, and to tell the job's own
-    files from others there.
+    Inode numbers let the machine check that it sees the same folders as the reconciler.  The other
+    fields let it tell the job's files from unrelated ones.
     """
     life = session.life or LifeSpec(0)
     lifecycle = session.boot.lifecycle or Lifecycle()

@@ -63,9 +63,11 @@ class PendingExit:
     def guard(
         self, context: BootstrapContext, should_hold: Callable[[HeldEnd], bool]
     ) -> BootstrapContext:
-        """Return a copy of `context` that can delay its reports of the command's exit or failure.
+        """Wrap `context`, through which a node reports to the reconciler, so that the report of its
+        command's exit or failure can be delayed.
 
-        `should_hold` is called with such a report, and returns True to delay it.
+        `should_hold` receives that report.  If it returns True, the report is not sent until
+        `release` is called.
         """
 
         def hold(held: HeldEnd) -> None:
@@ -88,8 +90,10 @@ class PendingExit:
                 pass_on()
 
         def lost(reason: str) -> None:
-            """Report that the node is lost.  If the report of its failure is being held back, queue
-            this one behind it.  Do nothing if the machine is already reported as lost.
+            """Tell the reconciler that the node is lost, unless it already knows.
+
+            If the report of the command's end is being delayed, delay this one too, so that they
+            arrive in order.
             """
             with self._lock:
                 if self.held is not None:
@@ -117,11 +121,12 @@ class PendingExit:
         answers: bool,
         report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
-        """Report that the machine is lost, and discard any delayed report of its command's exit.
-        If no command was ever started, report nothing and return False.
+        """Tell the reconciler that the machine is lost, and return True.  If no command was ever
+        started there, tell it nothing and return False.
 
-        `answers` says whether the machine is still reachable.  If `report_end` is given and the
-        command still counts as running, that callback makes the report.
+        Any delayed report of the command's exit is discarded.  Pass `answers` if the machine is
+        still reachable.  If the command was last known to be running, the optional `report_end` is
+        called in place of the standard report.
         """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True
@@ -134,10 +139,11 @@ class PendingExit:
             return self._context is not None
 
     def was_signalled(self) -> bool:
-        """Return whether there is evidence that the scheduler has signalled the node's processes:
-        the machine was seen shutting down, or its command was killed.
+        """Return whether the batch scheduler appears to have sent the node's processes a
+        termination signal.
 
-        An unreachable host gives no such evidence.
+        That is assumed if we saw the machine shut down, or saw its command get killed.  Merely
+        losing the connection is not enough.
         """
         held = self.held
         return self._ending_since is not None or (held is not None and held.is_abnormal)

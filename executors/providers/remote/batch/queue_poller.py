@@ -376,7 +376,12 @@ class QueuePoller:
         self._records.note(record, entry)
 
     def _judge(self, record: QueueRecord, listed: Listed, entry: Machine | None) -> None:
-        """Decide from a listing whether the machine is lost, and report it if so."""
+        """After a poll of the scheduler, report the machine in `record` as lost if it has ended or
+        disappeared.
+
+        `listed` is the poll's result, and `entry` is this machine's line in it, or None if it was
+        not listed.
+        """
         if record.machine is None:
             record.is_unconfirmed &= entry is not None or listed.began < record.settled_at
         elif record.is_ending:
@@ -417,8 +422,11 @@ class QueuePoller:
             self._links.run(node.machine_has_stopped())
 
     def should_hold_end(self, record: QueueRecord, held: HeldEnd) -> bool:
-        """Return whether to delay reporting a command's end until the scheduler has shown whether
-        it killed the command.  Also trigger a poll of the scheduler.
+        """Decide whether to delay `held`, the report that a command has ended, and trigger a poll
+        of the scheduler.
+
+        The poll may reveal that the scheduler killed the command.  An abnormal end is worth that
+        wait.  A normal exit is delayed only if the poll will come soon.
         """
         if record.is_ending or self._records.get(record.identity) is not record:
             return False
@@ -427,10 +435,11 @@ class QueuePoller:
         return held.is_abnormal or self.listing.is_near(record.identity.run_id)
 
     def _tick(self, watched: Sequence[QueueRecord]) -> None:
-        """Send the delayed reports of ended machines and commands that are now due, and update the
-        warning about unreachable machines.
+        """Do the periodic checks on the `watched` machines: send any delayed reports that are due,
+        and update the warning about unreachable machines.
 
-        Such reports are delayed to give the scheduler time to name the cause.
+        The end of a machine or command is reported with a delay, so that the scheduler has time to
+        say what caused it.
         """
         now = monotonic()
         silent = {}
@@ -460,8 +469,11 @@ class QueuePoller:
         return bool(has_outputs and record.answers)
 
     def _decide(self, record: QueueRecord, held: HeldEnd) -> None:
-        """Send the held-back report of a command's end, once a poll shows that the scheduler did
-        not kill the command or the wait for that poll times out.
+        """Send the delayed report that a command has ended (`held`), if it has waited long enough.
+
+        The delay gives the batch scheduler time to reveal that it killed the command.  A normal
+        exit waits only for the next poll, or for `CAUSE_S` if that is sooner.  An abnormal end
+        waits longer, and the node's status says so.
         """
         run_id = record.identity.run_id
         waited = monotonic() - held.since

@@ -103,17 +103,19 @@ class Scheduler:
         return deferred
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Order the attempt's machine from the scheduler."""
+        """Request a machine for this node from the batch scheduler."""
         with self._poller.changing(identity):
             return self.leases.create(identity, spec, partial(self.find_lease, identity))
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Start tracking an attempt that an earlier reconciler began.
+        """After a restart, resume tracking a node for which the previous reconciler requested a
+        machine.
 
-        Even without a `lease_id` the attempt may have a machine, because the scheduler may have
-        accepted the request just before that reconciler ended.
+        `lease_id` is the machine's id, or None if no id was saved.  The machine may exist even
+        then, because the scheduler may have accepted the request just before that reconciler
+        exited.
         """
         self.leases.expect(identity, spec, lease_id)
         record = self.records[identity]
@@ -150,8 +152,8 @@ class Scheduler:
         raise Throttled(f"it needs {what}")
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the run's leases, including those of machines that are too new to be in the
-        scheduler's latest list.
+        """List the run's batch machines.  This includes those submitted so recently that the last
+        poll of the scheduler does not show them.
         """
         asked_at = monotonic()
         leases = self.leases.of_run(run_id)
@@ -169,10 +171,10 @@ class Scheduler:
     # -- the wait in the queue --------------------------------------------------------------------
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """Return the machine's endpoint, or an answer that says why it has none yet.
+        """Look up the network address of a batch machine.  If it has none yet, the answer says why.
 
-        Raises ProviderError if the machine has ended.  If its job had succeeded, the error says so,
-        and is not shown as a failure.
+        Raises ProviderError if the machine has ended.  When its job had already succeeded, the
+        error's message is `ENDED_AFTER_SUCCESS`, which is not shown to the user as a failure.
         """
         if (record := self.records.get(identity)) is None:
             record = self.records.new(identity, machine=machine)
@@ -188,11 +190,12 @@ class Scheduler:
             raise ProviderError(ENDED_AFTER_SUCCESS, Disposition.ATTEMPT_ENDING) from error
 
     def _begins_unreached(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether to start the node through files on the shared disk, without connecting to
-        its machine.
+        """Return whether to handle this node's start through files on the shared disk, because we
+        have not connected to its machine.
 
-        This applies to a machine that is still queued or very new.  It also applies to a machine
-        that ended before the first connection, and may have left its result on that disk.
+        There are two such cases.  The machine is still queued or very new, and can pick up its
+        command from the disk.  Or the machine has already ended, and may have left its result
+        there.
         """
         if self._stored is None or record.has_had_login or self._stored.has_session(record):
             return False
@@ -222,10 +225,11 @@ class Scheduler:
         return replace(answer, wait=timedelta(seconds=self._poller.seconds_to_next_lookup(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
-        """Return the state of a machine to which there is no connection: queued, starting or gone.
+        """Report whether a batch machine that we are not connected to is queued, starting or gone.
+        Raises ProviderError if it has stopped.
 
-        Background polling covers only the machines in `self.records`.  For any other machine, ask
-        the scheduler now, and raise ProviderError if the machine has stopped.
+        Machines in `self.records` are polled in the background, so the last poll supplies the
+        answer.  For others, the scheduler is asked now.
         """
         if record.identity in self.records:
             return self._in_queue(record)
@@ -237,8 +241,10 @@ class Scheduler:
         return EndpointLookup(is_queued=entry.is_queued)
 
     def _in_queue(self, record: QueueRecord) -> EndpointLookup:
-        """Show in the node's status why its machine is not reachable yet.  Return a result without
-        an endpoint, which says whether the machine is still queued.
+        """Answer an address look-up for a batch machine that is not reachable yet, and show the
+        reason in the node's status.
+
+        The answer has no address, but says whether the machine is still in the scheduler's queue.
         """
         identity, entry, boots = record.identity, record.listed, self.leases.boots
         if record.cause:
@@ -266,11 +272,11 @@ class Scheduler:
     # -- commands ---------------------------------------------------------------------------------
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node's command.  If the machine is still queued, save the command on the shared
-        disk, so that the machine can start it later.
+        """Start the node's command.  If the machine is still queued, leave the command on the
+        shared disk, where the machine will pick it up.
 
-        When the command ends, `context` may be notified late, because only the scheduler can say
-        whether the command was killed.
+        The command's end is reported through `context`.  That report may be delayed until the
+        scheduler has shown whether it killed the command.
         """
         # Store the record if this is the first call, so that the guard set below is not lost.
         record = self.records.setdefault(context.identity, self.records.of(context.identity))
@@ -283,9 +289,10 @@ class Scheduler:
             self._stored.report_end(record, context, record.cause)
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
-        """Stop the command, and return how it ended, or None if that is unknown.
+        """Stop a node's command, and return how it ended, or None if that is unknown.
 
-        The result comes from the machine itself, from the shared disk, or from the scheduler.
+        The commands started on a node are numbered, and `life` says which is meant.  If the machine
+        cannot report the result, the shared disk or the batch scheduler may supply it.
         """
         record = self.records.of(identity)
         with self.leases.noting_outage(identity):
@@ -299,7 +306,12 @@ class Scheduler:
             return end
 
     def _exit_code(self, identity: AttemptIdentity, end: LifeEnd | None) -> int | None:
-        """Return the exit code that the scheduler should record for the machine, if any."""
+        """Choose the exit code that the batch scheduler should show for this machine's job, or None
+        if there is none to show.
+
+        Normally it is the command's own code, from `end`.  A machine that is reused for several
+        tasks always gets 0.
+        """
         if (
             identity in self._runner.task_machines.tasks
         ):  # A pool's machine has done its work anyway.
@@ -309,8 +321,10 @@ class Scheduler:
         return None if end is None or (is_setup and end.is_success) else end.exit_code
 
     def _stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """Stop the command and return how it ended.  If the machine's shutdown killed the command,
-        the result gives the reason for that shutdown.
+        """Stop a node's command and return how it ended, or None if that is unknown.
+
+        If the command died because the scheduler shut its machine down, report it as lost, with the
+        scheduler's reason.
         """
         leases, links = self.leases, self._runner.links
         try:
@@ -338,12 +352,12 @@ class Scheduler:
         return end
 
     def _cut_off_by_server(self, record: QueueRecord) -> Node | None:
-        """Return the machine's node if it is a job that became unreachable because the scheduler's
-        server went down.  Otherwise return None.
+        """Check whether this machine's job is unreachable because the scheduler's server went down.
+        Return the job's `Node` if so, and otherwise None.
 
-        Such a job is worth waiting for: it may have succeeded, and its machine cannot be replaced
-        during the outage anyway.  The node counts as cut off until it reconnects, even if the
-        server is back.
+        The caller should wait for such a job: it may have succeeded, and no replacement can be
+        submitted during the outage anyway.  After the server returns, the answer stays the same
+        until the node has reconnected.
         """
         if self.leases.disk or record.answers or record.has_died or not record.lifecycle.is_job:
             return None

@@ -115,10 +115,10 @@ class StoredStarts:
         """
 
     def starter(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> Starter | None:
-        """Return the script and data with which a batch job starts its command without a
-        reconciler, or None if this node cannot do that.
+        """Build the script and data that let a queued batch job start its command even if no
+        reconciler is running by then.  Return None if this node needs a reconciler to start.
 
-        Raises Throttled if the login host cannot be reached.
+        Raises Throttled if the cluster's login host cannot be reached.
         """
         boot, settings = spec.boot_with_values, self._links.settings
         if not settings.finishes_jobs or is_pool(spec) or not _may_start(boot):
@@ -142,7 +142,9 @@ class StoredStarts:
         return Starter(script, folder, private, _tag_of(boot, env))
 
     def has_session(self, record: QueueRecord) -> bool:
-        """Return whether this process has started a session for the attempt."""
+        """Return whether this reconciler process has been asked to start a command on this batch
+        machine.
+        """
         return record.identity in self._latest
 
     def prepare(self, record: QueueRecord, machine: str) -> bool:
@@ -158,8 +160,10 @@ class StoredStarts:
         return record.has_stored_start
 
     def had_stored_start(self, record: QueueRecord, machine: str) -> bool:
-        """Return whether a start request was saved on the shared disk for this ended machine.  If
-        so, its job may have run without a reconciler and left a result there.
+        """Return whether a batch job that has now ended had start instructions waiting on the
+        shared disk.
+
+        If so, it may have run while no reconciler was watching, and left its result on that disk.
         """
         if not record.lifecycle.is_job:
             return False
@@ -173,11 +177,12 @@ class StoredStarts:
     def start(
         self, record: QueueRecord, asked: BootstrapSessionSpec, context: BootstrapContext
     ) -> bool:
-        """Begin saving the node's command on the shared disk, so that its queued job can start
-        without a reconciler.  Return whether saving has begun.
+        """Try to hand a queued batch job its command through the shared disk, so that the job can
+        start without a reconciler.
 
-        On False, the caller must send the command directly to the machine.  That happens if the
-        machine has already been reached, or does not read saved commands.
+        Return True if the command is now being written there in the background.  Return False if
+        the caller must send it over a connection instead: either we have already reached the
+        machine, or this job does not look on the disk.
         """
         self._latest[record.identity] = asked
         if record.has_had_login or record.answers or not _is_alone(record):
@@ -226,8 +231,10 @@ class StoredStarts:
         in_background("stored start", partial(self._show_or_attach, record, awaiting))
 
     def follow(self, record: QueueRecord) -> None:
-        """Update a queued job after a poll of the scheduler: save its start request again if
-        needed, and connect to the job once it runs.
+        """Move a waiting batch job forward after each poll of the scheduler.
+
+        Rewrite the job's start instructions on the shared disk if they are missing or out of date.
+        Once the job runs, connect to it.
         """
         self._let_start(record)
         awaiting = self._awaiting.get(record.identity)
@@ -244,8 +251,11 @@ class StoredStarts:
         self._show_or_attach(record, awaiting)
 
     def _let_start(self, record: QueueRecord) -> None:
-        """Tell a waiting node to start its command once all nodes of its gang have finished their
-        setup.  Without a shared disk, the nodes cannot find that out themselves.
+        """Tell a waiting node to start its command if its whole gang (the nodes that must start
+        together) has finished setup.
+
+        The reconciler has to do this where the nodes share no disk, because they cannot see each
+        other's progress.
         """
         node = record.node
         group = group_of(record.identity.node)
@@ -304,8 +314,11 @@ class StoredStarts:
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
-        """Prepare a new `Node` for connecting to a job that may have started without a reconciler.
-        Runs on the event loop thread.
+        """Register what `node` must do when it connects to a batch job that may have started by
+        itself.  Call this on the event loop thread.
+
+        On the first connection, it reports the machine's address and discards the start
+        instructions left on the shared disk.
         """
 
         def has_attached() -> None:
@@ -323,8 +336,10 @@ class StoredStarts:
         node.on_attach.append(has_attached)
 
     def _bypass(self, record: QueueRecord, machine: str) -> None:
-        """Discard the start request saved on the shared disk, now that the reconciler is connected
-        to the machine.  Warn if the machine never saw the request.
+        """Discard the start instructions that were left for a batch job on the shared disk.  The
+        reconciler is now connected to the job's machine and starts the command itself.
+
+        If the job never picked up the instructions, warn that the disk does not seem to be shared.
         """
         with suppress(ProviderError):
             if self._links.run(self._disk.ask("bypass", record, machine))["was_stored"]:
@@ -338,11 +353,13 @@ class StoredStarts:
     # -- the end ----------------------------------------------------------------------------------
 
     def stop(self, record: QueueRecord, machine: str, life: int) -> LifeEnd | None:
-        """Cancel the start request that is saved on the shared disk.  Return a result which says
-        that the command never ran, or None if the command may have started.
+        """Cancel the command that was left on the shared disk for a queued batch job.
 
-        If the cancellation could not be saved, the result has `is_last` set, so that the reconciler
-        destroys the machine.  Raises ProviderError.
+        If the job had not picked it up, return a result that says that the command never ran.  If
+        the command may have started, return None: the caller must stop it on the machine.
+
+        If the cancellation could not be written, the result has `is_last` set, which makes the
+        reconciler destroy the machine.  Raises ProviderError.
         """
         with record.lock:
             awaiting = self._awaiting.pop(record.identity, None)
@@ -438,11 +455,11 @@ def _report_endpoint(context: BootstrapContext, endpoint: HostEndpoint) -> None:
 
 
 def _tag_of(boot: BootSpec, env: Mapping[str, str]) -> str:
-    """Return a hash of the settings that cannot change once a batch job is submitted: its
-    environment variables, and whether it starts together with other nodes.
+    """Hash the settings that are fixed once a batch job is submitted: its environment variables,
+    and whether it starts together with other nodes.
 
-    The hash is an HMAC, because other users can read it in the job's tags and could otherwise guess
-    short secrets.
+    The result goes into the job's tags, which other users can read.  So it is an HMAC: a plain hash
+    would let them brute-force short secrets in the environment.
     """
     gang = "gang" if boot.lifecycle and boot.lifecycle.together else ""
     text = (gang + json.dumps({**env}, sort_keys=True)).encode()
