@@ -5,6 +5,7 @@ The tests of the launchers need `torch` and `lightning` in the Python that runs 
 
 import json
 import random
+import shlex
 import shutil
 import sys
 import time
@@ -19,7 +20,7 @@ needs_lightning = pytest.mark.skipif(not find_spec("lightning"), reason="it need
 
 GROUP = '[groups.rank]\nprovider = "cluster"\nrestart = "never"\n'
 TRAINS = f'{GROUP}copy = "."\ncpus = 2\nmemory = "3g"\noutputs = ["metrics.json"]\n'
-TORCHRUN = f"{sys.executable} -m torch.distributed.run --nproc-per-node 1"
+TORCHRUN = f"{shlex.quote(sys.executable)} -m torch.distributed.run --nproc-per-node 1"
 FIRST_HOST = '$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed 1q)'
 TWO_HOSTS = 'sbatch = "--nodes=2 --ntasks-per-node=1"'
 GANG = "count = 2\ntogether = true"
@@ -32,7 +33,7 @@ LAUNCHES = {
     ),
     "srun alone": (
         f"{TWO_HOSTS}\nenv = {{ PET_NNODES = 2, LOCAL_WORLD_SIZE = 1 }}",
-        f"srun {sys.executable} train.py",
+        f"srun {shlex.quote(sys.executable)} train.py",
     ),
 }
 
