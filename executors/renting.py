@@ -63,10 +63,10 @@ class Offer(Struct, frozen=True):
     """
 
     def with_limit(self, share: float) -> Self:
-        """Return the offer with its price raised to the amount to bid.
+        """Return a copy of this rental offer whose price is the amount that we will bid for it.
 
-        The bid is the lower of the offer's `price_limit` and `share`, the hourly amount that the
-        budget allows for one machine.  The price is never lowered.
+        We bid the offer's `price_limit`, capped at `share`, which is what the budget allows per
+        hour for one machine.  We never bid less than the current price.
         """
         if self.price is None or self.price_limit is None:
             return self
@@ -87,8 +87,10 @@ class Finding(Struct, frozen=True):
 def failed_check(
     topic: str, error: ProviderError, advice: str, *, is_passing: bool = False
 ) -> Finding:
-    """Convert a provider's error into the result of a failed `doctor` check, with `advice` if the
-    error has none.  With `is_passing` (a temporary problem) it is only a warning.
+    """Turn a provider's error into an entry in the report of the `doctor` command.
+
+    `advice` is shown if the error brings no advice of its own.  Set `is_passing` if the problem is
+    temporary, which makes the entry a warning instead of an error.
     """
     parts = error.cause_and_advice()
     return Finding(topic, "warning" if is_passing else "error", parts.cause, parts.advice or advice)
@@ -106,7 +108,9 @@ def without_limit(group: str) -> str:
 
 @runtime_checkable
 class Diagnoses(Protocol):
-    """Optional: a provider, or a `Machines`, that `doctor` can check."""
+    """An optional interface through which a provider or a `Machines` plug-in adds its own checks to
+    the `doctor` command.
+    """
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
         """Check that the provider can run these groups, for example its credentials and quotas.  Do
@@ -116,12 +120,15 @@ class Diagnoses(Protocol):
 
 @runtime_checkable
 class RefusesGroups(Protocol):
-    """Optional: a provider that knows before it rents that some groups cannot work on it."""
+    """An optional provider interface for rejecting a group that the provider cannot run, before any
+    machine is rented for it.
+    """
 
     def refuses(self, group: RunNodeGroupSpec) -> str | None:
-        """Return why the group cannot run on this provider and what to do, or None if it can.
+        """Return None if this provider can run the group.  Otherwise return a message that says why
+        not, and what the user can do.
 
-        This is called for groups with a lifecycle, and must not block.
+        This is called only for groups that set `boot.lifecycle`.  It must not block.
         """
 
 
@@ -161,18 +168,23 @@ class Namesake(Struct, frozen=True):
 
 @runtime_checkable
 class FindsNamesakes(Protocol):
-    """Optional: a provider that finds machines with this run's name but another owner.
+    """An optional provider interface for finding machines that carry this run's name but a
+    different owner tag.
 
-    They may be the user's own, after the state directory was lost, or a colleague's.  So they are
-    destroyed only when the user names them.
+    Such a machine may be the user's own, if they have lost the state directory that held their
+    owner id.  It may also be a colleague's.  So it is destroyed only if the user asks for that
+    machine explicitly.
     """
 
     @property
     def kind(self) -> str:
-        """Return the name by which shapes choose this provider."""
+        """Return this provider's name, as a group gives it in its `provider` setting."""
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
-        """List other owners' machines in runs of the same name.  Raise if you cannot tell."""
+        """List the machines that carry the same run name as `shape`, but another owner's tag.
+
+        If the lookup fails, raise an exception rather than return an empty list.
+        """
 
     def destroy_namesake(self, machine: str) -> bool:
         """Destroy another owner's machine, and return whether it is gone."""
@@ -192,10 +204,10 @@ class Spending(Protocol):
         """
 
     def seconds_left(self) -> float | None:
-        """Return the seconds until the budget's `total` is spent, or None for never.
+        """Estimate in how many seconds the run will have spent its total budget.  None means never.
 
-        This assumes that every waiting node gets its machine.  It scans all nodes, so call it once
-        for all machines.
+        Nodes that are still waiting for a machine are counted as if they had one.  Each call goes
+        through all nodes, so do not call it in a loop over machines.
         """
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
@@ -215,18 +227,25 @@ class Spending(Protocol):
         """
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Report a machine's hourly rate, and correct the estimate of its cost so far.  For
-        example, the estimate is too high if the machine was switched off for a while.
+        """Update a machine's hourly price, and also correct the cost that has been counted for it
+        so far.
+
+        For example, too much was counted if the machine turns out to have been powered off for a
+        while.
         """
 
     def doubts(self, identity: AttemptIdentity) -> bool:
-        """Return whether part of this machine's estimated cost is unconfirmed until the machine
-        reports how long it has really run.
+        """Return whether part of the cost recorded for this machine is still a guess.
+
+        The guess is corrected when the machine reports how long it has really been running.
         """
 
 
 class NoSpending:
-    """A `Spending` without any budget, for a provider that no cluster uses yet."""
+    """A placeholder for the budget tracker, which sets no limits and ignores all costs.
+
+    A provider uses it until a cluster supplies the real tracker.
+    """
 
     def is_limited(self) -> bool:
         """Return False, because there is no budget."""
@@ -247,8 +266,9 @@ class NoSpending:
         return False
 
     def share(self, spec: LogicalNodeSpec) -> float:  # noqa: ARG002
-        """Return 0 as the hourly allowance for one machine, so that the provider never bids more
-        than an offer's current price.
+        """Return 0 as one machine's share of the hourly budget, because there is no budget.
+
+        The provider then bids no more than an offer's current price.
         """
         return 0.0
 
@@ -261,10 +281,11 @@ class NoSpending:
 
 
 def completed(spending: Spending) -> Spending:
-    """Return a `Spending` in which the defaults of `NoSpending` replace any missing methods.
+    """Wrap a budget tracker that may implement only part of the `Spending` protocol, so that every
+    method can be called.
 
-    The object may have been written for an earlier release.  A method that it only inherits from
-    the protocol counts as missing.
+    This supports trackers written for an earlier release.  A missing method behaves as if there
+    were no budget (see `NoSpending`).  So does an empty stub inherited from the protocol.
     """
     whole = NoSpending()
     for name in (name for name in vars(NoSpending) if not name.startswith("_")):
@@ -276,20 +297,24 @@ def completed(spending: Spending) -> Spending:
 
 @runtime_checkable
 class Rents(Protocol):
-    """Optional: a provider that rents its machines.
+    """An optional interface for providers whose machines cost money.
 
-    Their leases have `RENTED_AT`, and `PRICE` if it is known, in `provider_metadata`.
+    Such a provider describes each machine with two keys in `provider_metadata`.  `RENTED_AT` says
+    when the rental began.  `PRICE` is the hourly price, and is left out if unknown.
     """
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Decide whether a machine can be rented now for at most `price_max` per hour.  This is
-        called before each `create_lease`, and must create nothing.
+        """Check whether a machine can be rented now for at most `price_max` per hour, without
+        renting it.
 
-        Return None to go ahead: `create_lease` follows at once, and must keep to that price.
-        Otherwise return the cheapest machine's price, and when to ask again.  The first call for
-        each machine has a `price_max` of 0, to get a quote.
+        If so, return None.  The reconciler then calls `create_lease` at once, which must not exceed
+        that price.  If not, return a `CreateDeferred` with the lowest available price and the delay
+        before the next check.
+
+        For each machine, the reconciler first calls this with a `price_max` of 0, just to learn the
+        price.
         """
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
@@ -300,10 +325,11 @@ class Rents(Protocol):
         """
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:
-        """Return how long a machine of this spec lasts at most without a reconciler.
+        """Return how long this node's machine would keep running, at most, if the reconciler
+        process went away.  It may shut down sooner if the budget runs out.
 
-        The budget may end it sooner.  None means that it stays until it is destroyed, and
-        `UNTIL_SPENT` that only the budget ends it.
+        Two results are special.  `UNTIL_SPENT` means that the machine runs until the budget is used
+        up.  None means that it never shuts itself down.
         """
 
     def watch_spending(self, spending: Spending) -> None:

@@ -15,11 +15,14 @@ from cluster_reconciler.executors.node.trees.delivery import is_folder
 def merged(
     own: dict[str, str], folders: Sequence[str], globs: Sequence[str], stop: Event | None
 ) -> dict[str, str]:
-    """Return a gang member's `own` files, merged with the other members' checkpoints in `folders`.
-    If several have the same file, the newest copy wins.
+    """Add the checkpoints saved by the other nodes of a group to the files that one node will
+    restart with.
 
-    `globs` selects the checkpoints.  `own` and the result map relative paths to local paths, with
-    each folder before its content.  Raises OSError.
+    `own` lists that node's files, as a map from relative path to location on this computer.  The
+    result has the same form, with each folder before its content.
+
+    The checkpoints are the files in `folders` that match `globs`.  If a path occurs more than once,
+    the newest file wins.  Raises OSError.
     """
     sources = dict(own)
     for folder in filter(os.path.isdir, folders):
@@ -42,10 +45,12 @@ def _time_of(path: str) -> int:
 
 
 def _incomplete(sources: dict[str, str]) -> Iterator[str]:
-    """Yield the newest numbered checkpoint folders that lack files which an earlier one has.
+    """Yield the latest checkpoint folders if they are incomplete, so that a job does not resume
+    from them.
 
-    This happens if a gang member is lost before its part of a checkpoint is copied.  The job must
-    not resume from such a folder.
+    For example, `step-20` is incomplete if it has only some of the files of `step-10`.  That
+    happens when several nodes each write part of a checkpoint, and one is lost before its part is
+    copied.  `sources` maps each relative path to where it is stored locally.
     """
     content: defaultdict[str, set[str]] = defaultdict(set)
     series: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)

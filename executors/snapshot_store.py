@@ -25,8 +25,10 @@ TREES, CONTENT, LIST = "trees", "content", ".list"
 
 
 class _Sources(dict[str, Source]):
-    """Maps the content hashes of a loaded snapshot to the files that hold that content.  The
-    snapshot is protected from deletion while this object is alive.
+    """Says where each file of a saved copy of the user's code is stored, by the hash of the file's
+    content.
+
+    That copy is not deleted from disk as long as this object exists.
     """
 
     snapshot = ""
@@ -58,8 +60,10 @@ def is_whole(snapshot: str) -> bool:
 
 
 def load(snapshot: str) -> Tree:
-    """Load a snapshot's file tree.  The snapshot is protected from deletion for as long as the
-    tree's `sources` object is alive.
+    """Read the list of files in a saved copy of the user's code.  `snapshot` is the copy's path.
+
+    The files' contents stay on disk.  They are not deleted while anything holds a reference to the
+    result's `sources` attribute.
     """
     sources = _Sources()
     sources.snapshot = snapshot
@@ -120,7 +124,11 @@ def draft(folder: str) -> Iterator[Draft]:
 
 
 def prune(folder: str, used: Iterable[str]) -> None:
-    """Remove the snapshots that are neither in `used` nor being read, and any abandoned drafts."""
+    """Delete the saved copies of the user's code in `folder` that are no longer needed, including
+    half-written ones.
+
+    A copy is kept if it is named in `used`, or if this process is still reading it.
+    """
     trees = os.path.join(folder, TREES)
     with writing(folder):
         with _read_lock:

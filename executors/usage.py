@@ -51,8 +51,9 @@ class MeasuresNodes(Protocol):
     def measure_nodes(
         self, identities: Collection[AttemptIdentity]
     ) -> Mapping[AttemptIdentity, Reading]:
-        """Measure the resource use of these nodes, omitting any that do not run or answer.
+        """Measure the resource use of these nodes.  Leave out nodes that are not running or do not
+        answer.
 
-        This may block for up to 30 seconds.  It runs beside any other call, but never twice at
-        once.
+        An implementation may block for up to 30 seconds.  Other provider methods may be called
+        meanwhile, but two calls of this method never overlap.
         """

@@ -25,7 +25,10 @@ def is_host(text: str) -> bool:
 
 
 def named_node(value: str) -> LogicalNodeId | None:
-    """Return the node in an `address:` value, or None for text such as "address: 1 Main St"."""
+    """Return the node that a reference such as "address:db-0" points to.
+
+    Return None for any other text, even with the same prefix, as in "address: 1 Main St".
+    """
     match = value.startswith(PREFIX) and re.fullmatch(_REFERENCE, value)
     return LogicalNodeId(match[1]) if match else None
 
@@ -37,23 +40,28 @@ def named_port(value: str) -> int | None:
 
 
 def references_in(env: Mapping[str, str]) -> References:
-    """Return the variables of the form `address:NODE` with their nodes, which need not exist."""
+    """Return a `(variable name, node)` pair for each environment variable whose value is
+    `address:NODE`.  This does not check that the nodes exist.
+    """
     return tuple(sorted((name, node) for name in env if (node := named_node(env[name]))))
 
 
 def stays_text(value: str, groups: Container[NodeGroupId]) -> bool:
-    """Return whether a value of the form `address:NODE:PORT` must be treated as plain text, because
-    the node's group is not in `groups`.
+    """Return whether a value looks like the reference `address:NODE:PORT`, but names a node outside
+    all of `groups`.
 
-    This keeps the behaviour of version 0.2.0, which passed such values on unchanged.
+    Such a value is not an error.  It is passed on as plain text, as it was in version 0.2.0.
     """
     match = re.fullmatch(_REFERENCE, value)
     return bool(match and match[2] and group_of(match[1]) not in groups)
 
 
 def references_among(env: Mapping[str, str], groups: Container[NodeGroupId]) -> References:
-    """Return (variable, node) for each value in `env` that asks for a node's address.  An
-    `address:NODE:PORT` value whose group is not in `groups` is plain text, and is skipped.
+    """Return a `(variable name, node)` pair for each environment variable that refers to a node's
+    address, as "address:db-0" does.
+
+    A value with a port, such as "address:db-0:5432", counts as a reference only if the node's group
+    is in `groups`.
     """
     return tuple(pair for pair in references_in(env) if not stays_text(env[pair[0]], groups))
 

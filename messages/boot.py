@@ -104,17 +104,22 @@ class ReadyCheck(Struct, frozen=True, gc=False):
 
 
 class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no hash either
-    """The command that a node runs, with its environment and its start and stop settings.
+    """The command that a node runs, with its environment and the settings for starting and stopping
+    it.
 
-    Commands are shell command lines, and `args` are appended to the start command.  An `env` value
-    may name a secret (`env:NAME`, `file:PATH`), which is read when the node starts, or a node
-    (`address:scheduler-0`), whose host it gets once that node is ready.  `*_sources` are
-    files on the node whose lines are shown as output.
+    Each command is a shell command line.  `args` are appended to the start command.
+    `stdout_sources` and `stderr_sources` name files on the node whose lines are shown as its
+    output.
 
-    In a shape, the durations here and in `ready` may also be numbers of seconds.
+    A value in `env` may be a reference:
 
-    Comparisons ignore the order of mounts and sources, so that reordering them in a shape file
-    restarts no node.
+    - `env:NAME` or `file:PATH` stands for a secret, which is read when the node starts.
+    - `address:scheduler-0` stands for that node's host, which is filled in once that node is ready.
+
+    Inside a `ClusterShape`, the durations here and in `ready` may also be given in seconds.
+
+    Equality ignores the order of `mounts` and of the two lists of sources, so reordering them in
+    the configuration file restarts no node.
     """
 
     ssh_user: str = ""
@@ -181,7 +186,11 @@ def time_to_get_ready(boot: BootSpec) -> timedelta:
 
 
 def time_before_stop(boot: BootSpec) -> timedelta:
-    """Return the time limit of the `before_stop` command, which is a part of `stop_time`."""
+    """Return how long the `before_stop` hook may run.
+
+    The whole shutdown of a node must fit into the duration `boot.stop_time`.  The hook gets only
+    part of it, so that the main command still has time to exit.
+    """
     return boot.stop_time - min(LEFT_TO_COMMAND, boot.stop_time / 2)
 
 
@@ -194,15 +203,20 @@ def signs_of(ready: ReadyCheck) -> list[str]:
 
 
 def port_of(ready: ReadyCheck) -> int | None:
-    """Return the port of localhost that the check uses, by its number or in its URL."""
+    """Return the port on the node that this readiness check connects to, or None if there is none.
+
+    The port comes from the check's `port` field, or from its `http` URL if that points to
+    localhost.
+    """
     if url := re.fullmatch(_LOCAL_URL, ready.http):
         return int(url["port"] or (443 if url["tls"] else 80))
     return ready.port
 
 
 def ready_of(ready: ReadyCheck, node: str) -> ReadyCheck:
-    """Return the readiness check for one node, with its port raised by `port_step` times the node's
-    index.
+    """Return the group's readiness check, adjusted to this node's port.
+
+    For example, with port 8000 and a `port_step` of 10, "web-2" is checked on port 8020.
     """
     if not ready.port_step or (first := port_of(ready)) is None:
         return ready
@@ -296,9 +310,9 @@ IN_ANY_ORDER = frozenset({"mounts", "stdout_sources", "stderr_sources"})
 
 
 def _has_same_items(first: object, second: object) -> bool:
-    """Return whether two tuples differ only in their order.
+    """Return whether both values are tuples with the same items, in any order.
 
-    A caller's values may be of any type.
+    The values may be unvalidated user input, so their items need not be hashable or sortable.
     """
     if not (isinstance(first, tuple) and isinstance(second, tuple) and len(first) == len(second)):
         return False

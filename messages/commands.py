@@ -43,10 +43,11 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def boot_without_addresses(self) -> BootSpec:
-        """Return `boot` without the variables that hold other nodes' addresses.
+        """Return the node's startup settings without the environment variables that hold other
+        nodes' addresses.
 
-        Use the result to resolve secret references.  An address comes from a provider, and must
-        never be interpreted as a reference such as `env:NAME`.
+        Use this copy when replacing references such as `env:NAME` with secrets.  The addresses come
+        from a provider, so one that happens to look like a reference must not be expanded.
         """
         if not self.addresses:
             return self.boot
@@ -56,8 +57,10 @@ class BootstrapSessionSpec(Struct, frozen=True, gc=False, omit_defaults=True):
 
 @final
 class CreateLease(Struct, frozen=True, gc=False, tag=True):
-    """Asks a provider to create a machine for a node.  With `adopt_only`, it only searches for a
-    machine that an earlier request may have created.
+    """Asks a provider to create a machine for a node.
+
+    If `adopt_only` is set, the provider creates nothing.  It only looks for the machine, in case an
+    earlier request has created it.
     """
 
     spec: LogicalNodeSpec
@@ -79,8 +82,10 @@ class LookupEndpoint(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class StartBootstrap(Struct, frozen=True, gc=False, tag=True):
-    """Asks a provider to start a node's command on its machine.  With `adopt_only`, it only
-    searches for a command that an earlier request may have started.
+    """Asks a provider to start a node's command on its machine.
+
+    If `adopt_only` is set, the provider starts nothing.  It only looks for the command, in case an
+    earlier request has started it.
     """
 
     session: BootstrapSessionSpec
@@ -176,12 +181,17 @@ def kind_of(command: NodeManagerCommand) -> OperationKind:
 
 
 def is_adopt_only(command: NodeManagerCommand) -> bool:
-    """Return whether the command only searches for an existing machine or session."""
+    """Return whether this request to a provider must not create or start anything, but only look
+    for what an earlier request may have created or started.
+    """
     return (type(command) is CreateLease or type(command) is StartBootstrap) and command.adopt_only
 
 
 class PlannedEffect(Struct, frozen=True, gc=False):
-    """A provider command for one node, with the operation id that its result will carry."""
+    """A request that is to be sent to a node's provider, such as to create a machine.
+
+    The reply carries the same `operation` id, so that the two can be matched.
+    """
 
     node: LogicalNodeId
     operation: OperationId

@@ -122,7 +122,11 @@ def _between(
 
 
 def _circle(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
-    """Yield a conflict if groups wait for each other in a cycle, through `after` or addresses."""
+    """Yield an error if the dependencies between the groups form a cycle.
+
+    A group depends on another if it names that group in `after`, or uses the address of one of its
+    nodes.
+    """
     waits = {}
     for group in groups:
         referenced = (group_of(node) for _, node in references_in(group.boot.env))

@@ -16,7 +16,7 @@ from cluster_reconciler.messages.shape import ClusterShape
 
 @final
 class UpdateDesired(Struct, frozen=True, gc=False, tag=True):
-    """Asks the driver, which owns the cluster state, to work towards a new desired cluster."""
+    """A request to change the running cluster so that it matches the configuration in `shape`."""
 
     shape: ClusterShape
 
@@ -83,17 +83,20 @@ class Trigger(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class RunPass(Struct, frozen=True, gc=False, tag=True):
-    """Makes the driver compare the observed and desired cluster, and act on the differences.  At
-    most one such message is queued at a time.
+    """Asks for one round of reconciliation: compare the actual cluster with the desired one, and
+    act on the differences.
+
+    At most one of these messages is queued at a time.
     """
 
 
 @final
 class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
-    """Notifies the driver, which owns the cluster state, that a deadline has passed.
+    """Tells the actor that manages the cluster's state that a deadline has passed.
 
-    The driver does not time anything out yet.  It queues the message again with `judged=True`, and
-    acts on that copy.  Results that were already queued are thus handled first.
+    The awaited result may already be in the actor's mailbox, behind this message.  So the actor
+    first sends itself a copy with `judged=True`, and declares a timeout only when that copy
+    arrives.
     """
 
     judged: bool = False

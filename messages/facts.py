@@ -103,7 +103,9 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def address(self) -> str | None:
-        """Return the configured address at which other nodes reach this local node, if any."""
+        """Return the address that other nodes should use for a node that runs on the reconciler's
+        own computer, or None if the user has configured none.
+        """
         return self.texts.get("address")
 
     @property
@@ -114,8 +116,9 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def stopped_price(self) -> float | None:
-        """Return the machine's hourly price while it is switched off, or 0 if that is unknown.
-        Return None if the machine does not keep its disk when switched off.
+        """Return the hourly price of keeping the machine powered off with its disk intact.
+
+        The result is 0 if the price is unknown, and None if the machine cannot be kept that way.
         """
         return as_price(self.texts[KEEPS_DISK]) if KEEPS_DISK in self.texts else None
 
@@ -131,7 +134,9 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def starts_alone(self) -> bool:
-        """Return whether the machine can start its command without a reconciler."""
+        """Return whether the machine can start the node's command by itself, even if no reconciler
+        process is running at the time.
+        """
         return STARTS_ALONE in self.texts
 
     @property
@@ -242,7 +247,7 @@ class BootstrapFacts(Struct, frozen=True, gc=False):
 
 
 class SwactorFacts(Struct, frozen=True, gc=False):
-    """Records when and under which id a node has joined the swarm, the set of live nodes."""
+    """Records when a node joined the cluster, and the member id that it has there."""
 
     swactor_id: SwactorId
     joined_at: datetime

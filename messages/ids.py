@@ -30,7 +30,11 @@ class OperationId(Struct, frozen=True, order=True, gc=False):
 
 
 class AttemptIdentity(Struct, frozen=True, order=True, gc=False):
-    """Identifies one attempt of a node in a run.  Providers name machines and sessions after it."""
+    """Identifies one attempt to run a node, by run, node and attempt number.
+
+    A node begins a new attempt whenever it needs a new machine.  Providers derive the names of
+    machines and other resources from this identity.
+    """
 
     run_id: RunId
     node: LogicalNodeId
@@ -41,17 +45,20 @@ class AttemptIdentity(Struct, frozen=True, order=True, gc=False):
 
 
 def surplus_id(node: LogicalNodeId, attempt: NodeAttemptId) -> LogicalNodeId:
-    """Return the temporary node id under which a node's duplicate machine is cleaned up.
+    """Return a made-up node id, `NODE~ATTEMPT`, for tracking a duplicate machine until it is
+    destroyed.
 
-    No shape can contain such an id.
+    The id cannot clash with that of a configured node.
     """
     return LogicalNodeId(f"{node}~{attempt}")
 
 
 def identity_in(run_id: RunId, slot: LogicalNodeId, attempt: NodeAttemptId) -> AttemptIdentity:
-    """Return the identity by which the provider knows a node's machine.
+    """Build the identity (run, node and attempt number) that names a machine in calls to a
+    provider.
 
-    `slot` is the node's id.  The `~ATTEMPT` suffix that marks a duplicate machine is removed.
+    `slot` is normally the node's id.  A duplicate machine is tracked under a made-up id such as
+    "worker-0~3"; the identity then has the real id, "worker-0".
     """
     return AttemptIdentity(run_id, LogicalNodeId(slot.removesuffix(f"~{attempt}")), attempt)
 
@@ -63,5 +70,7 @@ group with `reuse` must not end with it.
 
 
 def pool_of(group: str) -> NodeGroupId:
-    """Return the name of the generated group that holds this group's reusable machines."""
+    """Return the name of the internal group that owns the machines on which the tasks of `group`
+    run one after another.
+    """
     return NodeGroupId(group + POOL)

@@ -96,20 +96,22 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def shares_checkpoints(self) -> bool:
-        """Return whether each member of the gang restarts with the checkpoints of all members.
+        """Return whether each node of the group receives the checkpoints of all its nodes when the
+        group restarts.
 
-        The gang must restart on new machines for this.  On an old machine, the copied checkpoints
-        would be mixed with newer files.
+        This applies only to nodes that run together and restart on new machines.  On a reused
+        machine, the copies would get mixed up with newer files that are already there.
         """
         return self.together and bool(self.checkpoints) and self.restart_on == "new-machine"
 
     @property
     def resume_timeout(self) -> timedelta:
-        """Return how long to wait for a switched-off machine to start again, so that its job's
-        result can be read.
+        """Return how long to wait for a powered-off machine to boot, in order to read its job's
+        result.
 
-        The user can normally end the wait by abandoning the job's outputs.  That is impossible for
-        a job without outputs, so its wait is capped at 5 minutes.
+        This is `fetch_timeout`, but at most 5 minutes for a job without outputs.  The reason is
+        that users cut the wait short by giving up on the outputs, which they cannot do for such a
+        job.
         """
         return self.fetch_timeout if self.outputs else min(self.fetch_timeout, timedelta(minutes=5))
 
@@ -127,8 +129,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def names_results(self) -> bool:
-        """Return whether the job declares any output besides its `summary` file.  If it does not,
-        any file that it creates may be a result.
+        """Return whether the user has said which files are the job's results, by listing them in
+        `outputs`.  The `summary` file alone does not count.
+
+        If not, any file that the job creates could be a result.
         """
         return bool(self.without_summary(self.outputs))
 
@@ -139,8 +143,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return tuple(path for path in missing if path != self.summary)
 
     def of_the_command(self) -> "Lifecycle":
-        """Return a copy for deciding whether a change must restart the command.  Settings that can
-        change without a restart are reset to their defaults.
+        """Return a copy that keeps only the settings that affect the running command.
+
+        The others, such as `retries` and `outputs`, are reset to their defaults.  Comparing two
+        such copies shows whether a configuration change requires a restart.
         """
         return replace(
             self,

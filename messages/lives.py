@@ -15,7 +15,10 @@ one that the machine is running or has last run.
 
 
 class LifeSpec(Struct, frozen=True, gc=False, omit_defaults=True):
-    """Describes one start of a command or setup, which a provider begins or attaches to."""
+    """The files and variables that a provider needs to run a node's main or setup command once.
+
+    If that execution is already under way, the provider attaches to it instead of starting another.
+    """
 
     number: int
     """The sequence number of this start of the node's command.  It grows with each start, but may
@@ -92,7 +95,11 @@ class EndCause(StrEnum):
 
 
 class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
-    """A provider's report of how one start of a command has ended."""
+    """A provider's report on a node's command that has ended: why it ended, its exit code, and how
+    long it ran.
+
+    A command that is restarted gets a separate report each time.
+    """
 
     life: int
     """The sequence number of the latest command start on the machine.  It can be higher than the

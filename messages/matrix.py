@@ -41,7 +41,11 @@ def row_text(row: Mapping[str, str]) -> str:
 
 
 def why_no_matrix(rows: Sequence[Row], env: Mapping[str, str]) -> tuple[str, str] | None:
-    """Return the first problem with these matrix rows and its remedy, or None if they are valid."""
+    """Validate a group's `matrix`, in which each row holds the variables of one task.
+
+    Return `(problem, how to fix it)` for the first problem, or None if there is none.  `env` has
+    the group's other variables, whose names the rows must not reuse.
+    """
     for name in dict.fromkeys(name for row in rows for name in row):
         if not _NAME.fullmatch(name):
             return f"{name!r} cannot be a variable", "use letters, digits and _, no digit first"

@@ -113,7 +113,9 @@ def expected_dollars(amount: float) -> str | None:
 
 
 def faults_of_budget(budget: Budget) -> Iterator[str]:
-    """Yield an error message for each invalid value in a budget whose types are correct."""
+    """Yield an error message for each invalid setting in the budget.  The caller must already have
+    checked the fields' types.
+    """
     if budget.per_hour is None and budget.total is None:
         yield "budget sets no limit; give per_hour, total or both"
     for name, amount in ("per_hour", budget.per_hour), ("total", budget.total):

@@ -63,7 +63,7 @@ class BootstrapFailed(Struct, frozen=True, gc=False, tag=True, omit_defaults=Tru
 
 @final
 class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
-    """Reports that a node has started and joined the swarm, the set of nodes known to be alive."""
+    """Reports that a node has started up and is now a member of the cluster."""
 
     session_id: BootstrapSessionId
     swactor_id: SwactorId
@@ -75,16 +75,18 @@ class SwactorJoined(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapClosed(Struct, frozen=True, gc=False, tag=True):
-    """Reports that a node's startup session has ended without being cancelled."""
+    """Reports that the provider's work of starting a node is over.  It is not sent if the startup
+    was cancelled.
+    """
 
     session_id: BootstrapSessionId
 
 
 @final
 class CommandEnded(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Reports that a node's command has ended, and that its machine is still usable.
+    """Reports that a node's command has ended, while its machine is still usable.
 
-    Unlike other startup reports, it is also accepted after the node has become ready.
+    A provider may send this during the node's startup or at any time after it.
     """
 
     session_id: BootstrapSessionId
@@ -97,7 +99,9 @@ class CommandEnded(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
 
 @final
 class NodeLost(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """Reports that a node has ended or left the swarm, as confirmed by the node or its machine."""
+    """Reports that a node has exited or left the cluster.  This is more than a suspicion: the node
+    or its machine has confirmed it.
+    """
 
     reason: str
     exit_code: int | None = None

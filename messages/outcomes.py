@@ -21,9 +21,10 @@ class LeaseCreated(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class LeaseAbsent(Struct, frozen=True, gc=False, tag=True):
-    """Reports that the provider lists no machine of this attempt.
+    """Reports that the node's machine was not found in the provider's list.
 
-    `conclusive` means that enough time has passed for an existing machine to be listed.
+    A new machine may take a while to appear there.  `conclusive` is true once that delay has
+    passed, so that the machine really does not exist.
     """
 
     conclusive: bool = True
@@ -60,8 +61,10 @@ class CreateDeferred(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapStarted(Struct, frozen=True, gc=False, tag=True):
-    """Reports that the provider has begun a node's startup session.  If that session has already
-    ended, a `BootstrapClosed` follows.
+    """Reports that the provider has begun to start a node on its machine.
+
+    The startup may already be over when this is reported.  In that case a `BootstrapClosed` message
+    follows.
     """
 
     session_id: BootstrapSessionId
@@ -69,9 +72,9 @@ class BootstrapStarted(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapAbsent(Struct, frozen=True, gc=False, tag=True):
-    """Reports that the provider has found no startup session for the node on its machine.
+    """Reports that the provider found no sign that the node's command was started on its machine.
 
-    `conclusive` means that enough time has passed for an existing session to be found.
+    A recent start may take a while to show.  `conclusive` is true once that delay has passed.
     """
 
     conclusive: bool = True
@@ -79,7 +82,7 @@ class BootstrapAbsent(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class BootstrapConvergenceAccepted(Struct, frozen=True, gc=False, tag=True):
-    """Reports that the provider has acknowledged that the node has joined the cluster."""
+    """The provider's acknowledgement after it was told that a node has joined the cluster."""
 
 
 @final
@@ -118,9 +121,11 @@ OperationOutcome = (
 
 
 def id_in(outcome: OperationOutcome) -> str:
-    """Return the lease or session id in an outcome as text for a message, or "" if it has none.
+    """Return the id of whatever a provider call has created, as text such as "lease_id 123", or ""
+    if it created nothing.
 
-    If the outcome is refused, the user can find the machine by this id in the provider's console.
+    The text goes into messages.  If the reconciler has to ignore the call's result, the id lets the
+    user find the machine in the provider's console.
     """
     match outcome:
         case LeaseCreated(lease):

@@ -41,8 +41,10 @@ class Place(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     def lease_of(self, provider: ProviderKind, task: NodeAttemptId) -> LeaseFacts:
-        """Return a lease for the task's use of the reusable machine, so that the task can be
-        handled like a node with its own machine.
+        """Describe the shared machine as if the provider had allocated it to this task alone.
+
+        The task's attempt number is appended to the machine's id.  Other code can then treat the
+        task like any node with a machine of its own.
         """
         return LeaseFacts(provider, f"{self.lease_id}#{task}", provider_metadata=self.metadata)
 
@@ -61,14 +63,18 @@ class Turn(Struct, frozen=True, gc=False):
 
 
 def served_by(group: str) -> NodeGroupId:
-    """Given the name of a pool of reusable machines, return the name of the group whose tasks use
-    it.  Any other name is returned unchanged.
+    """Map the name of an internal group that owns shared machines back to the user's group whose
+    tasks run on them.
+
+    This is the inverse of `pool_of`.  Any other name is returned unchanged.
     """
     return NodeGroupId(group.removesuffix(POOL))
 
 
 def is_pool(spec: LogicalNodeSpec) -> bool:
-    """Return whether the node stands for a reusable machine, rather than for a task or service."""
+    """Return whether this is an internal node whose only purpose is to hold a machine on which a
+    group's tasks run one after another.
+    """
     lifecycle = spec.boot.lifecycle
     return lifecycle is not None and lifecycle.reuse and spec.group_id.endswith(POOL)
 

@@ -121,7 +121,9 @@ class SwarmJoinTemplate(Struct, frozen=True, gc=False):
 
 
 class SwarmJoinSpec(Struct, frozen=True, gc=False):
-    """The address, token reference and node id with which one node joins the swarm."""
+    """What a node needs to join the cluster: the address to contact, the name of the secret that
+    authenticates it, and its own node id.
+    """
 
     orch_swactor_addr: str = ""
     join_token_ref: str = ""
@@ -212,12 +214,12 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
 
     @property
     def pool(self) -> "RunNodeGroupSpec | None":
-        """Return this group's pool, the machines on which its tasks take turns, or None if `reuse`
-        is off.
+        """Return an internal group with one node for each machine that this group's tasks share.
+        Return None if the tasks do not share machines (`reuse` is off).
 
-        The pool is itself a group, with one node for each machine.  It copies this group's
-        settings, and so has the same shutdown timers.  Files are uploaded when `setup` starts, so a
-        pool without a `setup` gets the command `true`.
+        The internal group copies this group's settings, so that its machines shut themselves down
+        under the same conditions.  It always has a `setup` command, `true` if need be, because
+        running the setup is what uploads the files.
         """
         if (job := self.boot.lifecycle) is None or not job.reuse:
             return None
@@ -232,8 +234,10 @@ _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)
 
 
 class LogicalNodeSpec(Struct, frozen=True, gc=False):
-    """The desired state of one node.  Unless `boot.lifecycle` is set, any change to it moves the
-    node to a new machine.
+    """The desired configuration of one node.
+
+    If it changes, the node's machine is replaced.  The exception is a node with `boot.lifecycle`
+    set, which can apply some changes on the machine that it has.
     """
 
     run_id: RunId
@@ -249,7 +253,11 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
 
     @property
     def boot_with_values(self) -> BootSpec:
-        """Return `boot` with the node's matrix values in `env`, where they override `env_file`."""
+        """Return the node's startup settings, with its parameters from the group's `matrix` added
+        as environment variables.
+
+        They take precedence over variables of the same name in `env_file`.
+        """
         if not self.values:
             return self.boot
         texts = {
@@ -259,8 +267,10 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
 
 
 class ProviderLimits(Struct, frozen=True, gc=False):
-    """The limit on concurrent calls to one provider.  Cleanup calls are counted separately, against
-    a limit of the same size.
+    """Limits how many calls to one provider may run at the same time.
+
+    Up to `in_flight` ordinary calls may run, plus the same number of cleanup calls, such as those
+    that destroy machines.
     """
 
     in_flight: int = DEFAULT_IN_FLIGHT
@@ -341,8 +351,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return nodes
 
     def with_pools(self) -> tuple[RunNodeGroupSpec, ...]:
-        """Return the declared groups, followed by one generated group of reusable machines for each
-        group with `reuse`.
+        """Return the user's groups, followed by the internal groups that own shared machines.
+
+        There is one internal group for each group whose tasks take turns on the same machines
+        (`reuse`).
         """
         return *self.groups, *filter(None, (group.pool for group in self.groups))
 
@@ -358,8 +370,11 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return tuple(_node(group, name, row) for name, row in self.tasks_of(group).items())
 
     def with_rows(self, known: Mapping[NodeGroupId, Rows]) -> "ClusterShape":
-        """Return a copy in which each `matrix` task has a node index, recorded in `rows`.  Tasks in
-        `known` keep their indexes, and new tasks are appended.
+        """Return a copy of this configuration in which the tasks of each `matrix` (parameter sweep)
+        are numbered.
+
+        A task's number is its position in the copy's `rows`.  `known` lists each group's earlier
+        tasks, which keep their numbers.  New tasks get the next ones.
         """
         if not (known or self.rows or any(group.matrix for group in self.groups)):
             return self
@@ -383,10 +398,12 @@ class ClusterShape(Struct, frozen=True, gc=False):
         }
 
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
-        """Return a copy of this shape with the run-time state of `other`: its stopped nodes,
-        requested restarts, and numbering of `matrix` tasks.
+        """Return a copy of this cluster configuration that carries over state from the
+        configuration `other`.
 
-        Code snapshots are taken from `other` where this shape has none.
+        That state is which nodes were stopped, which were asked to restart, and how the `matrix`
+        tasks are numbered.  A group that has no snapshot of its code here also gets the snapshot
+        from `other`.
         """
         code = other.code | self.code if isinstance(self.code, dict) else self.code
         return replace(
@@ -422,10 +439,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:
-    """Return the shape without its obsolete requests to stop or restart nodes.
+    """Return the cluster configuration without the stop and restart requests that no longer apply.
 
-    A request is obsolete if its node is no longer in the shape.  A restart request is also obsolete
-    if its node is stopped.
+    Both kinds are dropped for a node that is no longer configured.  A restart request is also
+    dropped for a node that the user has stopped.
     """
     nodes = {node for group in shape.with_pools() for node in shape.tasks_of(group)}
     stopped = with_their_gangs({node for node in shape.stopped if node in nodes}, shape)
@@ -449,9 +466,10 @@ def with_their_gangs(nodes: set[LogicalNodeId], shape: ClusterShape) -> set[Logi
 
 
 def _plain(value: object) -> object:
-    """Convert structs to dicts and tuples to lists, recursively.  Raise TypeError for a set.
+    """Recursively convert structs to dicts and tuples to lists.  Raises TypeError for a set.
 
-    `msgspec.to_builtins` would also turn bytes and dates into text, and give a set some order.
+    `msgspec.to_builtins` is not used, because it would hide values of the wrong type: it turns
+    bytes and dates into strings, and sets into lists in arbitrary order.
     """
     if isinstance(value, Struct):
         return {field: _field(field, getattr(value, field)) for field in value.__struct_fields__}
@@ -482,7 +500,11 @@ def expand_node_group(group: RunNodeGroupSpec) -> tuple[LogicalNodeSpec, ...]:
 
 
 def first_node(group: RunNodeGroupSpec) -> LogicalNodeSpec:
-    """Return a spec for node 0 that represents the group in comparisons, even if its count is 0."""
+    """Return the configuration that node 0 of this group would have, even if the group has no
+    nodes.
+
+    Use it as a sample node when comparing two versions of a group.
+    """
     return _node(group, node_name(group.group_id, 0), {})
 
 

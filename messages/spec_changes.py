@@ -96,8 +96,10 @@ def _without_resources(spec: LogicalNodeSpec) -> LogicalNodeSpec:
 
 
 def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, str]:
-    """Return the code snapshot that each group keeps when the cluster changes from `old` to `new`.
-    Groups that the change restarts are left out.
+    """Return the groups that keep running their current code when the configuration changes from
+    `old` to `new`, each with the saved copy of that code.
+
+    These are the groups whose nodes do not have to restart for the change.
     """
     before = {group.group_id: group for group in old.groups if group.group_id in old.code}
     return {
@@ -110,18 +112,22 @@ def code_that_stays(old: ClusterShape, new: ClusterShape) -> dict[NodeGroupId, s
 
 
 def command_of(group: RunNodeGroupSpec) -> LogicalNodeSpec:
-    """Return the group's node spec reduced to the settings whose change restarts its command with
-    fresh code, for use in comparisons.
+    """Return the configuration of one of the group's nodes, without the settings that can change
+    while its command keeps running.
 
-    The group must have a lifecycle.
+    If the results for two versions of a group differ, the command must restart, and it then gets
+    the user's latest code.  `group.boot.lifecycle` must be set.
     """
     assert group.boot.lifecycle is not None, f"{group.group_id}: its machine keeps the whole spec"
     return _of_the_command(first_node(group), group.boot.lifecycle)
 
 
 def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
-    """Return the spec reduced to the settings whose change requires a new machine, for use in
-    comparisons.  `spec.boot.lifecycle` must be set.
+    """Return a copy of a node's configuration with only the settings that cannot change on an
+    existing machine.
+
+    Comparing two such copies shows whether the node needs a new machine.  `spec.boot.lifecycle`
+    must be set.
     """
     boot = spec.boot
     assert boot.lifecycle is not None, f"{spec.logical_node_id}: its machine keeps the whole spec"

@@ -99,10 +99,13 @@ _ENDS_OF_COMMANDS = ("exited with ", "was ended by ", "was stopped ", "`setup` "
 
 
 def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[[str], str]:
-    """Return a function that rewrites internal failure and status messages in plain words.
+    """Return a function that turns internal failure and status messages into wording for users.
 
-    The messages cannot be reworded where they are created.  Older traces hold their checksums, and
-    programs read them in the status field `waits_for`.
+    `stages` gives the wording for each step of a node's startup, and `calls` for each kind of
+    provider call.
+
+    The internal messages themselves must not change.  Recorded runs are replayed against checksums
+    that cover them, and scripts read them in the status field `waits_for`.
     """
     shown = _SHOWN | {
         **{f"the bootstrap failed: {stage}": text for stage, text in stages.items()},
@@ -127,8 +130,10 @@ def reason_in_queue(text: str) -> str:
 
 
 def without_operation(text: str) -> str:
-    """Remove the trailing operation id, such as `op(4,2)`, from the text that says what a node
-    waits for.  The id stays in `waits_for`, where programs expect it.
+    """Remove a trailing internal id, such as ", op(4,2)", from a node's status text before showing
+    it to the user.
+
+    The machine-readable field `waits_for` keeps the id, because scripts may rely on it.
     """
     return text.partition(", op(")[0]
 
@@ -142,7 +147,10 @@ def step_of(kind: str, text: str) -> Step:
 
 
 def names_silent_host(warning: str) -> bool:
-    """Return whether an older reconciler's warning says that nodes wait for a silent host."""
+    """Return whether this warning is about an unresponsive SSH host that nodes are waiting for.
+
+    The text has to be matched when it comes from an older version of the reconciler.
+    """
     return "`hosts gone " in warning
 
 
@@ -182,8 +190,8 @@ def is_end_of_command(cause: str) -> bool:
 
 
 def is_own_exit(reason: str) -> bool:
-    """Return whether a message from a node's supervisor (its keeper) says that the command ended
-    without being asked to stop.
+    """Return whether this description of a command's end means that we did not stop the command: it
+    exited by itself, or something else killed it.
     """
     return reason.startswith(("exited with ", "was ended by "))
 
@@ -216,9 +224,7 @@ def is_unattended_end(cause: str) -> bool:
 
 
 def without_reason(described: str) -> str:
-    """Shorten the description of a message in a trace to the part before its first colon, such as
-    `lost`.
-    """
+    """Cut the explanation from a trace entry: "lost: its machine is gone" becomes "lost"."""
     return described.partition(": ")[0]
 
 
@@ -230,15 +236,18 @@ def after_operation(described: str, operation: str | None) -> str:
 
 
 def cause_of_refusal(text: str) -> str:
-    """Return why the driver ignored a traced message, given the text of that event."""
+    """Extract REASON from a trace line of the form "MESSAGE refused, REASON".  Return any other
+    line unchanged.
+    """
     return text.partition(" refused, ")[2] or text
 
 
 def short_refusal(described: str, why: str) -> str:
-    """Return a short line for a trace that says which message the driver has ignored, and why.
+    """Build the short trace line for a message that the cluster has ignored: "MESSAGE [refused:
+    REASON]".
 
-    The command and its output are left out, because an earlier report of the same failure already
-    shows them.
+    `described` is the message as text, and `why` is the reason.  If they quote a failed command and
+    its output, that part is cut, because the trace has already shown it.
     """
     # The node may have been ready.
     cause = re.sub("^its start failed: ", "a failure is reported: ", split_reason(described).cause)
@@ -252,8 +261,8 @@ def node_in_failure(failure: str) -> str:
 
 
 def is_kept_for_outputs(left: str) -> bool:
-    """Return whether `left`, the stored description of a machine that was not destroyed, says that
-    it was kept because it still has outputs.
+    """Return whether a machine was left undestroyed because its outputs had not been fetched.
+    `left` is the saved text that describes the leftover machine.
     """
     return "outputs" in left
 
@@ -297,7 +306,9 @@ def is_own_note(line: str, stream: str | None) -> bool:
 
 
 def is_stored_gap_note(text: str) -> bool:
-    """Return whether an output line in a journal of version 0.2.0 is a note about dropped lines."""
+    """Return whether this line of saved output is the marker that version 0.2.0 wrote in place of
+    lines that it dropped.
+    """
     return text.startswith("[lines that were not kept: ")
 
 

@@ -88,7 +88,11 @@ def lock_run(state_dir: Path, run_id: RunId) -> RunLock:
 
 
 def _locked_file(path: Path) -> int:
-    """Open and lock the file, and check that it is still the one at `path`."""
+    """Lock the file at `path`, and return its open descriptor.  Raises RunHeld if it is already
+    locked.
+
+    If the file is deleted or replaced between opening and locking it, this tries again.
+    """
     while True:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -118,11 +122,13 @@ def _held_by(holder: str, path: Path) -> RunHeld:
 
 
 def _bound_name(path: Path) -> socket.socket | None:
-    """Bind and return an abstract Unix socket as a second lock for `path`, which unlike the file
-    cannot be deleted.  Return None on systems other than Linux.
+    """Take a second lock that still holds if someone deletes the lock file at `path`.
 
-    The socket's name includes the mount namespace, because containers may share socket names while
-    they have different files at the same path.
+    The lock is a bound abstract Unix socket, which is returned.  Only Linux has those, so the
+    result is None elsewhere.  Raises RunHeld if another process has the lock.
+
+    The socket's name depends on the mount namespace as well as on `path`, because the same path can
+    mean different files in two containers.
     """
     if sys.platform != "linux":
         return None

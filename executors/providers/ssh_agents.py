@@ -45,10 +45,11 @@ def offer(run_folder: Path) -> None:
 
 
 def accept_offers(run_folder: Path, hint: Callable[[], str]) -> None:
-    """Make this reconciler look in `run_folder` for a symlink to the user's ssh-agent.  Later CLI
-    commands create that symlink.
+    """Let later CLI commands share the user's ssh-agent with this long-running process.
 
-    `hint` returns the CLI command to suggest to the user when an ssh-agent is needed.
+    Such a command puts a symlink to the agent's socket in `run_folder`, and this call registers
+    that folder as a place to look.  `hint` returns the command to suggest to the user when there is
+    no working agent.
     """
     for ended in [folder for folder in _runs.copy() if not folder.exists()]:
         _runs.pop(ended, None)

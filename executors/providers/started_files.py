@@ -16,7 +16,12 @@ FOLDER = "shape-files"
 
 
 def note(file: str) -> None:
-    """Record that a run was started from this shape file, on disk if possible."""
+    """Remember that `file` is a configuration file from which a run was started, so that it is not
+    treated as part of the user's code.
+
+    The path is also saved in the state directory for other processes.  A failure to save it is
+    ignored.
+    """
     real = os.path.realpath(file)
     shape_files.add(real)
     with suppress(OSError, ProviderError):
@@ -34,8 +39,11 @@ def note(file: str) -> None:
 
 
 def recall() -> frozenset[str]:
-    """Load and return the real paths of the shape files from which runs were started.  From then
-    on, these files are left out when a run's code is hashed.
+    """Load the saved list of configuration files from which this user has started runs, and return
+    their resolved paths.
+
+    As a side effect, this process stops treating those files as code, so editing one does not count
+    as a code change.
     """
     with suppress(OSError, ProviderError):
         shape_files.update(_noted().values())
@@ -43,8 +51,10 @@ def recall() -> frozenset[str]:
 
 
 def _noted() -> dict[Path, str]:
-    """Return the paths of the shape files from which runs were started, keyed by the file that
-    records each path.  Partly written records are skipped.
+    """Return the paths of the configuration files from which runs were started.
+
+    Each path is saved in a small file of its own in the state directory.  The result maps that file
+    to the path inside it.  Files that are only partly written are skipped.
     """
     paths = {}
     for note_file in (default_state_dir() / FOLDER).iterdir():

@@ -42,7 +42,12 @@ class _Refused(Exception):
 
 
 def variables_in(content: bytes, outer: Mapping[str, str]) -> dict[str, str]:
-    """Parse a `.env` file, or raise BadLine.  `${NAME}` uses earlier lines first, then `outer`."""
+    """Parse the content of a `.env` file and return its variables.  Raises BadLine for an invalid
+    line.
+
+    `${NAME}` in a value is replaced by the variable from an earlier line or, if there is none, from
+    `outer`.
+    """
     text, at, room = _decoded(content), 0, VALUES_BYTES_MAX
     variables: dict[str, str] = {}
     known = ChainMap(variables, dict(outer))

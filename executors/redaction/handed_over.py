@@ -11,8 +11,10 @@ from msgspec import Struct
 
 
 class Secrets(Struct, frozen=True):
-    """The secret variables and files that the user's computer has sent to the controller, the host
-    that runs the reconciler.  Files are keyed by their paths on the controller.
+    """The secret environment variables and files that the user's computer sends to a reconciler
+    running on a remote host.
+
+    The keys of `files` are paths on that remote host.
     """
 
     variables: dict[str, str]
@@ -48,17 +50,20 @@ def own_machine() -> str:
 
 
 def take(new: Secrets) -> None:
-    """Store the secrets that the user's computer has sent to this controller host.
+    """Keep in memory the secrets that the user's computer has sent to this remotely running
+    reconciler.
 
-    Files are updated, but a variable keeps its first value, just as the environment of a local
-    reconciler cannot change.
+    A file that is sent again replaces the earlier version.  An environment variable keeps its first
+    value, as it would for a process on the user's computer.
     """
     HELD.variables.update(new.variables | HELD.variables)
     HELD.files.update({os.path.normpath(path): content for path, content in new.files.items()})
 
 
 def environment() -> Mapping[str, str]:
-    """Return this process's environment.  On a controller host, the secret variables sent from the
-    user's computer override it.
+    """Return the environment variables of this process.
+
+    When the reconciler runs on a remote host, the user's computer sends it secret variables.  Those
+    are included, and take precedence.
     """
     return {**os.environ, **HELD.variables} if HELD.variables else os.environ

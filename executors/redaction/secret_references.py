@@ -124,8 +124,11 @@ def read_env_file(path: str, earlier: Mapping[str, str], *, shown: str) -> Hidde
 
 
 def parts_to_hide(secrets: Iterable[str]) -> frozenset[str]:
-    """Return the strings to mask: each secret and each of its lines,
-    as output is masked by line."""
+    """Return the strings to redact from output in order to hide these secrets.
+
+    Output is redacted line by line, so each line of a multi-line secret is also included by itself.
+    Very short strings are left out.
+    """
     parts = {part for secret in secrets for part in (secret, *secret.splitlines())}
     return frozenset(part for part in parts if len(part) >= MASKED_LENGTH_MIN)
 
@@ -238,8 +241,9 @@ def looks_like_secret(literal: str, name: str = "") -> bool:
 
 
 def _is_path(literal: str) -> bool:
-    """Return whether the text looks like a path rather than a random key, because the parts between
-    its separators are all short.
+    """Guess whether a long string is a file path rather than a random secret.
+
+    It counts as a path if splitting it at `/`, `-`, `_` and `=` leaves only short pieces.
     """
     return max(len(part) for part in re.split(r"[/\-_=]", literal)) < 16
 

@@ -164,10 +164,10 @@ def line_without_secrets(line: str, before: str) -> str:
 
 
 def hidden_as_in(found: str, line: str, shown: str) -> str:
-    """Mask the secrets in `found`, a value quoted from `line`.
+    """Redact `found`, an excerpt of `line` that an error message is going to quote.
 
-    `shown` is the masked version of `line`.  Whatever it hides is also hidden in `found`, as is
-    anything else that looks like a secret.
+    `shown` is the whole line after redaction.  Any word hidden there is hidden in the excerpt too,
+    even if it looks harmless out of context.  So is anything else that looks like a secret.
     """
     for part in _hidden_parts(line, shown):
         found = found.replace(part, MASK)
@@ -176,9 +176,10 @@ def hidden_as_in(found: str, line: str, shown: str) -> str:
 
 @lru_cache(maxsize=64)
 def _hidden_parts(line: str, shown: str) -> tuple[str, ...]:
-    """Return the parts of `line` that are hidden in its masked version `shown`, the longest first.
+    """Return the words that were redacted from `line`, longest first.  `shown` is the line after
+    redaction.
 
-    This is cached, because many error messages may quote the same line.
+    The result is cached, because many error messages may quote the same line.
     """
     hidden = set(_PART.findall(line)) - set(_PART.findall(shown))
     return tuple(sorted(hidden, key=len, reverse=True))
@@ -195,8 +196,10 @@ def words_without_secrets(words: Sequence[str]) -> tuple[str, ...]:
 
 
 def value_without_secrets(values: Mapping[KeyPath, Any], key_path: KeyPath) -> Any:  # noqa: ANN401
-    """Return the value at `key_path`, with likely secrets masked.  Its key, or the preceding list
-    entry (such as `--password`), helps to recognise a secret.
+    """Return `values[key_path]`, with anything that looks like a secret redacted.
+
+    Context counts too: a value is a secret if its key is `password`, for example, or if it follows
+    `--password` in a list.
     """
     value = values.get(key_path)
     last = key_path[-1]

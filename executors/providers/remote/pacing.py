@@ -46,10 +46,13 @@ class Pacer:
 
     @contextmanager
     def turn(self, timeout: float, *, is_shared: bool = True) -> Iterator[None]:
-        """Wait until the rate limit allows the API call in the `with` block.  Raises Throttled at
-        once if the wait would exceed `timeout`.
+        """Wait until the rate limit allows another API call, which the caller makes in the `with`
+        block.
 
-        If the API throttles that call and `is_shared` is set, later calls back off too.
+        If the wait would be longer than `timeout` seconds, raise Throttled without waiting.
+
+        The API may still reject the call as too frequent, so that the block raises Throttled.
+        Later calls are then delayed too, unless `is_shared` is false.
         """
         began = self._wait(timeout)
         try:

@@ -113,12 +113,16 @@ class Source(Protocol):
         """Return all leases of the run, including those that earlier reconcilers created."""
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """Return the machine's endpoint if it is reachable, even if the provider does not list it.
-        Otherwise return that it is not ready or is gone.
+        """Look up the address of a machine.  The result gives the address, or says that the machine
+        is not reachable yet, or that it no longer exists.
+
+        A machine that answers must be reported as reachable, even if the provider's list omits it.
         """
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the session on its machine, through `Runner.start`."""
+        """Start the node's command on its machine, as `session` describes.  Implementations do this
+        by calling `Runner.start`.
+        """
 
     def stop(self, identity: AttemptIdentity, machine: str, life: int) -> LifeEnd | None:
         """Stop the command and return how it ended, or None if that is unknown.  The result names
@@ -167,12 +171,16 @@ class MachinesProvider:
         secrets: Sequence[str] = (),
         owner: str = "",
     ) -> None:
-        """Create a provider.  Durations are timedeltas or seconds.
+        """Create a provider that gets its machines from the plug-in `machines`.
 
-        `kind` is the name by which groups select it, by default `machines.kind` or "machines".
-        `secrets` are masked in the output of programs that connect to machines.  `owner` is the tag
-        that marks machines as ours, by default an id from the state directory.  For the other
-        arguments see docs/reference/machines/ssh.md.  Raises ValueError or ProviderError.
+        - `kind`: the provider's name in a group's configuration.  The default is `machines.kind`,
+          or else "machines".
+        - `secrets`: strings to redact from the output of programs such as `ssh`.
+        - `owner`: a tag that tells our machines from other people's.  The default is an id that is
+          saved in the state directory.
+
+        See docs/reference/machines/ssh.md for the other arguments.  Durations are timedeltas or
+        seconds.  Raises ValueError or ProviderError.
         """
         self._machines = checked = CheckedMachines(machines)
         traits = checked.traits
@@ -201,11 +209,11 @@ class MachinesProvider:
         self._join(runner, source, checked.settle_time)
 
     def _join(self, runner: Runner, source: Source, settle_time: timedelta) -> None:
-        """Initialize the provider from a runner, which runs commands, and a source, which supplies
-        machines.
+        """Set the attributes that this class and all its subclasses need.  `source` supplies
+        machines, and `runner` runs commands on them.
 
-        A subclass with its own source calls this instead of `__init__`.  It must also override the
-        methods that need a `Machines` plug-in.
+        A subclass that has no `Machines` plug-in calls this instead of `super().__init__`.  It must
+        then override every method that uses the plug-in.
         """
         self.kind, self.settle_time = runner.kind, settle_time
         self.unattended = timedelta(seconds=runner.links.settings.unattended)
@@ -234,12 +242,16 @@ class MachinesProvider:
         return self._ownership.lock_run(run_id)
 
     def send_notices_to(self, notices: Notices) -> None:
-        """Send warnings, waits and progress to `notices` from now on."""
+        """Set where this provider sends its messages for the user: warnings, progress, and what
+        each node is waiting for.
+        """
         self._links.run(self._links.send_notices_to(notices))
 
     def send_unread_to(self, sink: UnreadSink) -> None:
-        """Set the callback that gets the remaining log lines of nodes that are removed before this
-        process has attached to them, as when `down` cleans up after a dead reconciler.
+        """Set the callback for log lines that would otherwise be lost when a node is removed.
+
+        This concerns nodes whose output this process never followed.  For example, the `down`
+        command may remove nodes that a crashed reconciler left behind.
         """
         self._links.unread = sink
 
@@ -265,7 +277,9 @@ class MachinesProvider:
         return self._source.create_lease(identity, spec)
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Assign an existing machine of a pool, which `place` identifies, to a task."""
+        """Let the task `identity` run on an existing machine that its group reuses from task to
+        task.  `place` says which machine.
+        """
         self._runner.lend(Turn(identity, digest_of(spec), place))
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
@@ -275,12 +289,18 @@ class MachinesProvider:
         return LeaseCreated(self._task_machines.lease_of(identity)) if is_task else created
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the leases of the run's machines, and of the tasks that borrow them."""
+        """List the run's machines, each with its node and its state.
+
+        If a machine runs several tasks in turn, its current task gets an additional entry.
+        """
         return [*self._task_machines.with_tasks(self._source.list_leases(run_id))]
 
     def lookup_endpoint(self, identity: AttemptIdentity, lease: LeaseFacts) -> Lookup:
-        """Look up the machine's endpoint, which is reported only once the machine is reachable.
-        For a task on a reusable machine, also create the task's directory there.
+        """Look up the address at which the node's machine can be reached.  The result has no
+        address until the machine accepts connections.
+
+        Some machines run several tasks, one after another.  On such a machine, this call also
+        creates the new task's directory.
         """
         machine, lease_id = self._task_machines.of(identity, lease.lease_id)
         answer = self._source.lookup_endpoint(machine, lease_id)
@@ -293,8 +313,11 @@ class MachinesProvider:
         return answer
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
-        """Destroy the lease's machine, or only release it if a task has borrowed it from a pool.
-        Return whether that is complete.
+        """Destroy the node's machine.  Return True when that is done, or False if the call must be
+        repeated.
+
+        A machine that runs several tasks in turn is not destroyed with a task.  It is only cleaned
+        up for the next one.
         """
         machine, lease_id = self._task_machines.of(identity, handle.lease_id)
         if machine == identity:
@@ -315,10 +338,11 @@ class MachinesProvider:
         self._source.start(session, replace(context, identity=machine))
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the id of the attempt's session, if this provider object has started one.
+        """Return the id that `start_bootstrap` gave to this node's startup, or None if this
+        provider object has not started the node.
 
-        For a session of an earlier reconciler this returns None, and `start_bootstrap` then
-        attaches to the running command.
+        After the reconciler restarts, the result is therefore None even if the node's command still
+        runs.  That is safe, because `start_bootstrap` then attaches to the running command.
         """
         if (session := self._runner.session(self._task_machines.machine(identity))) is None:
             return None
@@ -328,12 +352,16 @@ class MachinesProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Do nothing.  This provider keeps a node's session open after startup, so that it can
-        report when the command ends.
+        """Ignore the news that a node has finished starting.
+
+        A provider could stop watching the node at this point.  This one keeps watching, in order to
+        report when the node's command ends.
         """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """Stop the node's processes, if this session is still its current one."""
+        """Cancel the startup that `session_id` identifies, and stop the node's processes.  Do
+        nothing if the node has been started again since.
+        """
         session = self._runner.session(identity)
         if session is not None and session.context.session_id == session_id:
             self._links.run(self._runner.nodes[identity].cancel())
@@ -341,13 +369,16 @@ class MachinesProvider:
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """Stop the node's command, and return how it ended, if that is known.  `life` is the
-        sequence number of the command's start.
+        """Stop the node's command and return how it ended, or None if that is unknown.
+
+        Each start or restart of the command has a number, and `life` says which of them to stop.
         """
         return self._source.stop(*self._task_machines.of(identity, lease.lease_id), life)
 
     def amend_lifecycle(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
-        """Pass changed lifecycle settings on to the attempt's machine."""
+        """Tell a node's machine about changed settings that apply without a restart, such as which
+        files are outputs.
+        """
         if (machine := self._task_machines.machine(identity)) in self._source.records:
             self._runner.amend(machine, lifecycle)
 
@@ -358,13 +389,17 @@ class MachinesProvider:
         return self._source.fetch(*self._task_machines.of(identity, lease.lease_id), paths, folder)
 
     def limit_rescues(self, seconds: float) -> None:
-        """Allow at most this many more seconds for downloading files that jobs wrote but did not
-        list in `outputs`.
+        """Set a deadline, `seconds` from now, for fetching undeclared outputs.
+
+        These are files that a job wrote although its `outputs` setting does not name them.
         """
         self._runner.limit_rescues(seconds)
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
-        """Start a request such as an `exec` in the node, and return a socket connected to it."""
+        """Open an interactive connection to a running node, for example to execute a command there.
+
+        `request` says what to do.  The returned socket carries its input and output.
+        """
         return self._open_exec(identity, request)
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
@@ -400,8 +435,10 @@ class MachinesProvider:
         return checkpoints.copy(node, order)
 
     def kept_of(self, run_id: RunId) -> Sequence[str]:
-        """Return the folders, local or on a shared disk, that preserve files which the run's jobs
-        wrote but which were not fetched as outputs.
+        """Return the folders in which the user can still find files that the run's jobs wrote,
+        apart from the fetched outputs.
+
+        A folder is either on this computer or on the cluster's shared disk.
         """
         disk = self._leases.disk
         return [*rescued_of(run_id), *(self._links.run(disk.kept_of(run_id)) if disk else ())]
@@ -409,8 +446,11 @@ class MachinesProvider:
     def read_ends(
         self, leases: Mapping[AttemptIdentity, LeaseFacts]
     ) -> Mapping[AttemptIdentity, LifeEnd]:
-        """Read from the shared disk how these attempts' commands ended.  Empty without such
-        a disk."""
+        """Return how the commands of these nodes ended, as recorded on the disk that the cluster's
+        machines share.
+
+        Commands that have not ended are left out.  The result is empty if there is no shared disk.
+        """
         if not self.reads_ended_machines or (disk := self._leases.disk) is None:
             return {}
         return self._links.run(
@@ -422,7 +462,9 @@ class MachinesProvider:
         return self.first_offers(shape, None)
 
     def first_offers(self, shape: DesiredNodeShape, count: int | None) -> Sequence[Offer]:
-        """Return the best offers for this shape.  The search may stop after `count` offers."""
+        """Return the rental offers that meet the requirements in `shape`, best first.  The search
+        may stop once it has found `count` offers.
+        """
         if not self._machines.traits.sells:
             return []
         market = self._leases.orders.market
@@ -457,10 +499,11 @@ class MachinesProvider:
         return self._leases.timers.ends_after(spec)
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """Return what happens without a reconciler: whether the job may finish, when its machine
-        shuts down, and whether the disk is kept.
+        """Describe what would happen to this job if the reconciler process went away.
 
-        Return None if the node is not a job, or if its machine has no self-destruct timer.
+        The result says whether the job could finish, when its machine would shut itself down, and
+        whether the disk would survive.  It is None for a node that is not a job, and for a machine
+        that never shuts itself down.
         """
         return self._leases.timers.left_alone(spec)
 
@@ -509,10 +552,13 @@ class MachinesProvider:
         return self._ownership.runs(tagged)
 
     def list_namesakes(self, shape: ClusterShape) -> Sequence[Namesake]:
-        """Return the machines that are tagged with this run's name but a different owner id.
+        """Return the machines that carry this run's name, but the id of a different owner.
 
-        They may still belong to this user, who gets a new owner id if the state directory is lost.
-        Where machines are not tagged with run names, group names are compared instead.
+        They may be this user's after all: the owner id is kept in the state directory, and changes
+        if that directory is lost.
+
+        If machines are not tagged with a run name, a machine matches if its node's group has the
+        same name as a group in `shape`.
         """
         groups = {group.group_id for group in shape.groups if group.provider == self.kind}
         # A slow listing is left to the nodes, which need it more.
@@ -537,8 +583,11 @@ class MachinesProvider:
         return self._machines.destroy(machine)
 
     def close(self) -> None:
-        """Close all connections.  The machines stay, and nodes run on for the `unattended`
-        period."""
+        """Close all connections, without destroying any machine.
+
+        Nodes keep running for as long as the `unattended` setting allows them to run without a
+        reconciler.
+        """
         self._machines.closed.set()
         self._runner.close()
         self._machines.close()
@@ -547,9 +596,11 @@ class MachinesProvider:
 def _without_keys(
     session: BootstrapSessionSpec, context: BootstrapContext, keys: Sequence[str]
 ) -> BootstrapContext:
-    """Return the context without the `env_file` variables that contain an account key.
+    """Keep the cloud account's API keys, `keys`, out of a node's environment.
 
-    A `.env` often has the account's own key, which the owner of a rented host could read.
+    Users often have such a key in their `.env` file, and the owner of a rented host could read it.
+    The returned copy of `context` therefore lacks the variables that contain a key.  Variables that
+    the user has set explicitly in `env` are kept.
     """
     keys = [key for key in keys if len(key) >= KEY_BYTES_MIN]
     env = context.env

@@ -132,10 +132,13 @@ class TooLarge(Exception):
 
 
 def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begins: str) -> str:
-    """Return the batch script that runs the command `first` on each host of a multi-host Slurm job.
+    """Build the batch script for a Slurm job that spans several hosts.  The script runs the command
+    `first` on each host.
 
-    If `starters` is not empty, each host first runs the shell code in `begins`, with its node's
-    directory in `$folder`.
+    `comment` is the job's comment field, to which the script appends the reason for a failure.
+
+    To let the nodes start without a reconciler, pass one entry per host in `starters`.  Each host
+    then runs the shell code `begins` beforehand, with `$folder` set to its node's directory.
     """
     task = f'{shlex.join(("/bin/sh", "-c", _AS_A_JOB, "sh"))} "$SLURM_JOB_NAME"'
     alone = ""
@@ -210,8 +213,9 @@ class Allocations:
     ) -> str:
         """Submit one Slurm job with a host for each node in `members`, and return the job's id.
 
-        `tags` and `words` are the tags and `sbatch` options of the submitting node.  Raises
-        TooLarge if the nodes do not fit into one job.
+        One node submits on behalf of all: `tags` are its tags, and `words` are its `sbatch`
+        options.  `starters` are optional scripts that start each node's command without a
+        reconciler.  Raises TooLarge if there are too many nodes for one job.
         """
         offsets = ",".join(str(member.attempt - int(tags[ATTEMPT])) for member in members)
         tags = {**tags, GANG: offsets}
@@ -236,11 +240,10 @@ class Allocations:
         return job
 
     def _most_hosts(self, words: Sequence[str]) -> int:
-        """Return the number of hosts in the largest partition that these `sbatch` options name, or
-        0 if they name none.
+        """Return the most hosts that a job with the `sbatch` options `words` could get: the size of
+        the largest partition in `--partition`.  Return 0 without that option.
 
-        The caller checks the job's size itself, because Slurm may silently queue a job that fits
-        none of its partitions.
+        Slurm may queue a larger job forever instead of rejecting it, so we have to check.
         """
         given = (word.partition("=")[2] for word in words if word.startswith("--partition="))
         counts = Counter[str]()
@@ -252,8 +255,11 @@ class Allocations:
         return max(counts.values(), default=0)
 
     def machines(self, job: Job) -> Iterator[Machine]:
-        """Yield a machine for each member of a gang's job, or the one machine of an
-        ordinary job."""
+        """Convert a Slurm job into `Machine` values, one for each node that runs in the job.
+
+        An ordinary job has one node.  A job for nodes that must run together has one on each of its
+        hosts.
+        """
         if not size_of(job.tags):
             yield self._plain(job)
             return
@@ -307,13 +313,13 @@ class Allocations:
 
 
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
-    """Derive one node's tags from the `tags` of the Slurm job that its gang shares.
+    """Return the tags of one node in a Slurm job that several nodes share.
 
-    `index` is the node's number in the gang.  `offset` is its attempt number minus that of the node
-    that submitted the job.
+    The job's own `tags` describe the node that submitted it.  For the result, the node's number is
+    replaced by `index`, and `offset` is added to the attempt number.
 
-    Only the submitting node keeps the `DIGEST` tag, which reveals a changed spec.  That is enough,
-    because replacing any node ends the whole job.
+    The `DIGEST` tag, a hash for detecting configuration changes, is kept only for the submitting
+    node.  One is enough, because replacing that node ends the job for all.
     """
     member_tags = {
         NODE: node_name(group_of(tags[NODE]), index),

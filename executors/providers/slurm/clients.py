@@ -241,10 +241,11 @@ def error_text(done: Finished) -> str:
 def failure_of_sbatch(
     done: Finished, partitions: Callable[[], Sequence[str]] = list
 ) -> ProviderError:
-    """Translate a failed `sbatch` into a ProviderError.
+    """Build the exception for a failed `sbatch` command from its exit code and output.
 
-    The error says that a job may exist anyway, unless `sbatch` reports that the job was refused or
-    never sent.
+    Slurm may have queued the job despite the failure.  So the error is marked as ambiguous, unless
+    the output shows that the job was rejected or never sent.  `partitions` returns the names to
+    suggest if the partition was wrong.
     """
     text = error_text(done)
     if _AWAY.search(text):

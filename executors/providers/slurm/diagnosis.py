@@ -146,8 +146,11 @@ def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[
 def _of_gang(
     trial: Callable[[Sequence[str]], Finding], words: Sequence[str], count: int
 ) -> Finding:
-    """Check that Slurm accepts one job on `count` hosts.  Warn if it accepts only single-host
-    jobs.
+    """Test whether Slurm would accept one job that spans `count` hosts, and return the result for
+    the `doctor` command.
+
+    `trial` does a dry run of `sbatch`, and `words` are the job's options.  If Slurm accepts the job
+    only on a single host, the result is a warning.
     """
     try:
         return trial([*words, f"--nodes={count}"])
@@ -220,8 +223,11 @@ def _default(clients: Clients, key: str) -> str:
 
 
 def _is_among(clients: Clients, key: str, given: str, listed: str) -> bool:
-    """Return whether an account or QoS is in a partition's list.  Sub-accounts count too, as in
-    newer Slurm releases.
+    """Return whether the name `given` is in `listed`, a comma-separated list from a Slurm
+    partition's access rules.
+
+    `key` says whether the names are accounts or QoS levels.  A sub-account of a listed account also
+    matches, as it does in newer Slurm releases.
     """
     names = listed.lower().split(",")
     if key == "account" and given.lower() not in names:

@@ -103,8 +103,10 @@ class Gangs:
     # -- the start --------------------------------------------------------------------------------
 
     def prepare(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> CreateDeferred | None:
-        """Make a node wait until all nodes that will share its Slurm job have requested a machine.
-        Return None if it may go ahead.
+        """Return how long to postpone this node's request for a machine, or None to go ahead now.
+
+        Nodes that must run together share a single Slurm job, so each waits until all of them have
+        asked for a machine.
         """
         if not (spec.boot.lifecycle and spec.boot.lifecycle.together):
             return None
@@ -173,10 +175,11 @@ class Gangs:
         return None
 
     def create(self, tags: Mapping[str, str], submit: Submit) -> str | None:
-        """Return the node's machine id within its group's shared Slurm job.  The last node of the
-        group to ask submits that job here.
+        """Give a node its part of the Slurm job that its whole group shares, and return that part's
+        machine id.  `tags` identify the node.
 
-        Return None if the node needs a job of its own.
+        If this node was the last of its group to ask for a machine, first call `submit` to submit
+        the shared job.  Return None if the caller should submit a separate job for the node.
         """
         if (identity := self._runner.ownership.identity(tags)) is None:
             return None
@@ -203,11 +206,11 @@ class Gangs:
         return machine
 
     def _starters(self, members: Sequence[_Request]) -> Sequence[Starter]:
-        """Return each node's script for starting without a reconciler, or an empty sequence unless
-        all nodes can start that way.
+        """Return one script per node, with which their shared Slurm job can start the nodes'
+        commands while no reconciler is running.
 
-        The nodes must also have the same environment variables, because their shared Slurm job
-        carries only one set.
+        The result is empty if any node has no such script.  It is also empty if the nodes need
+        different environment variables, because a Slurm job has only one environment.
         """
         candidates = [
             self._starter and self._starter(member.identity, member.spec) for member in members
@@ -227,11 +230,12 @@ class Gangs:
     # -- another `count` --------------------------------------------------------------------------
 
     def refusal(self, identity: AttemptIdentity, life: LifeSpec) -> LifeEnd | None:
-        """Return a result that cancels the command's start if the group's node count no longer
-        matches its shared Slurm job.  Otherwise return None.
+        """Check whether the node's group was resized after the Slurm job that its nodes share was
+        submitted.
 
-        The group then gets a job of the right size, which leaves no host idle.  This does not count
-        against `retries`.
+        If not, return None, and the command may start.  If so, return a "stopped" result to report
+        instead of starting the command.  The group then gets a new Slurm job of the right size,
+        without using up any of its `retries`.
         """
         size = self._size_of_job(identity)
         if not size or life.variables.get("CLUSTER_RECONCILER_COUNT") in {None, str(size)}:
@@ -240,11 +244,11 @@ class Gangs:
         return LifeEnd(life.number, EndCause.STOPPED, reason, is_last=True)
 
     def paths(self, identity: AttemptIdentity, paths: Sequence[str]) -> Sequence[str]:
-        """Return the paths to download from a node: `paths`, plus all files that it has written if
-        it needs them on a new machine.
+        """Return the paths to fetch from a node, which normally are just `paths`.
 
-        That happens when a gang with `restart_on = "same-machine"` is resized, because the gang
-        must then move to a new Slurm job.
+        With `restart_on = "same-machine"`, a node expects to find all its files again after a
+        restart.  But if its group shares a Slurm job and is resized, the node has to move.  The
+        result then also covers every file that the node has written.
         """
         if ALL_MADE in paths or self._size_of_job(identity) in {0, self._count(identity)}:
             return paths
@@ -270,12 +274,14 @@ class Gangs:
         return [record for record in self._records.held() if shared_job(record.machine) == job]
 
     def is_left_to_others(self, machine: str) -> bool:
-        """Return whether a Slurm job that several nodes share must keep running when this node's
-        machine is destroyed.
+        """Return whether to skip cancelling a Slurm job when destroying `machine`, which is one of
+        several hosts in that job.
 
-        The job must keep running while other nodes use it.  The same holds if this node's part has
-        ended and another node is exiting by itself, because cancelling would then hide the job's
-        result from `sacct`.
+        The job is not cancelled in two cases:
+
+        - Other nodes are still using it.
+        - It is about to end by itself, because this host is done and another node is exiting.
+          Cancelling now would make `sacct` show "cancelled" instead of the real result.
         """
         job = shared_job(machine)
         if self.holders(job):
@@ -292,12 +298,13 @@ class Gangs:
         return any(member.exits for member in members.values())
 
     def leave(self, identity: AttemptIdentity, machine: str) -> QueueRecord:
-        """Prepare to remove a node from a shared Slurm job, and return the node's `QueueRecord`.
-        The job's other nodes are made to leave too.
+        """Handle the removal of a node from a Slurm job that it shares with other nodes, and return
+        the node's record.  Call this before each try to destroy the node's machine.
 
-        Call this before each try to destroy the node's machine.  If another node has failed, the
-        leaving node gets a non-zero exit code.  Slurm then shows the job as failed instead of
-        cancelled.
+        The job can only end as a whole, so the other nodes are made to give up their machines too.
+
+        If one of them has failed, a non-zero exit code is recorded for this node as well.  That
+        makes Slurm show the job as failed rather than cancelled.
         """
         record: QueueRecord = self._records.of(identity)
         codes = {member.exit_code for member in self._others(identity)} - {None}
@@ -310,11 +317,13 @@ class Gangs:
         return record
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
-        """Return whether a shared Slurm job must be cancelled.  That is so when all nodes have left
-        the job, but some node's init process is still running.
+        """Return whether the caller must now cancel a Slurm job that several nodes shared.
 
-        `left` is the record of the node that has just left.  Call this right after the first try to
-        destroy that node's machine, since there may be no second try.
+        Such a job ends by itself once our process on each host has exited.  It must be cancelled if
+        no node uses it any more, but one of those processes is not going to exit.
+
+        `left` is the record of the node that was just removed.  Call this right after the first try
+        to destroy that node's machine, because there may be no second try.
         """
         is_alive = left.listed is None or left.listed.alive
         with self._lock:
@@ -326,11 +335,12 @@ class Gangs:
             return is_due
 
     def _end_for_all(self, job: str, why: str) -> None:
-        """Report the idle nodes of a shared Slurm job as lost, so that the reconciler replaces
-        their machines.
+        """Make the nodes that share this Slurm job give up their machines, by reporting the
+        machines as lost.  `why` goes into the message.
 
-        Call this repeatedly: busy nodes become idle once the reconciler has stopped their commands.
-        Losing an idle node does not count against `retries`.
+        Only nodes with no running command are reported, so that none of their `retries` is used up.
+        Call this repeatedly, to catch the other nodes once the reconciler has stopped their
+        commands.
         """
         notices = self._runner.links.notices
         for member in self.holders(job):

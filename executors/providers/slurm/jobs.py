@@ -166,7 +166,10 @@ class Job(NamedTuple):
 
     @property
     def has_failed_silently(self) -> bool:
-        """Return whether the job exited with code 1 and left no error message in its comment."""
+        """Return whether the Slurm job exited with code 1 without saying why.
+
+        Our batch script normally writes the reason for a failure into the job's comment field.
+        """
         return self.code_and_signal == (1, 0) and not self.note
 
     @property

@@ -36,7 +36,11 @@ class Limits:
         self._answers: dict[tuple[str, ...], tuple[float, str]] = {}
 
     def misfit(self, job: Job) -> str:
-        """Return the limit that a pending job can never meet, with advice, or an empty string."""
+        """Check whether a queued job asks for more than Slurm's limits will ever allow.
+
+        Return a message that names the limit and says what to change, or "" if no such limit is
+        found.
+        """
         with suppress(ProviderError):
             return next(filter(None, self._misfits(job)), "") if job.state == "PENDING" else ""
         return ""
@@ -94,10 +98,11 @@ class Limits:
         return [rows[name] for name in order if name in rows]
 
     def _by_account(self, job: Job) -> str:
-        """Return a message if the job alone exceeds its account's resource limit.
+        """Return an error message if the job asks for more resources than its Slurm account may use
+        in total.  Otherwise return "".
 
-        The limit must be exceeded on every cluster in the database, as Slurm does not say which is
-        ours.
+        Slurm's database may have limits for several clusters, and we cannot tell which cluster is
+        ours.  So the job is reported only if it exceeds the limit of every one.
         """
         factors = (row[2] for row in self._qos_of(job, "LimitFactor"))
         if any(re.fullmatch(r"\d+(\.\d+)?", factor) and float(factor) > 1 for factor in factors):

@@ -133,8 +133,11 @@ class SlurmMachines:
         run_name: str = "",
         state_dir: str = "",
     ) -> None:
-        """Set up access to Slurm.  `timeout` is the seconds for which a newly started Slurm job
-        waits for a command or a reconciler before it exits.
+        """Prepare to submit and track Slurm jobs, running Slurm's commands through `clients`.
+
+        `poll_s` is the minimum number of seconds between two listings of the queue.  A job that has
+        just started exits after `timeout` seconds if it has no command to run and no reconciler has
+        connected.
         """
         self._clients, self._python, self._timeout = clients, python, timeout
         self._prefix = re.sub(r"[^\w.-]", "-", run_name)[:24] + "." if run_name else ""
@@ -168,10 +171,10 @@ class SlurmMachines:
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """Submit a job that avoids `hosts` if possible, and return its machine id.
+        """Submit a Slurm job that should not run on any of `hosts`, and return its machine id.
 
-        Slurm refuses to exclude an unknown host, or all suitable hosts.  The job is then submitted
-        without the exclusion.
+        Slurm rejects the job if one of those hosts is unknown, or if no suitable host would be
+        left.  In that case the job is submitted again without excluding them.
         """
         return self.create_with_starter(name, tags, shape, hosts, None)
 
@@ -356,11 +359,14 @@ class SlurmProvider(MachinesProvider):
         unattended: timedelta | float = 0,
         **others: Any,  # noqa: ANN401
     ) -> None:
-        """Create the provider without connecting.  Durations are timedeltas or seconds.
+        """Create the provider.  This does not contact the cluster yet.
 
-        `login` is the host on which Slurm's commands run, or None for this machine.  `settle_time`
-        is how long a job is looked for after its `sbatch` has timed out.  `others` are the
-        arguments of `MachinesProvider`.  Raises ValueError or ProviderError.
+        - `login` is the SSH host on which to run Slurm's commands, or None to run them locally.
+        - `settle_time` applies when `sbatch` times out, and so may or may not have submitted a job.
+          It is how long to watch the queue for that job.
+        - `others` are passed on to `MachinesProvider`.
+
+        Durations are timedeltas or seconds.  Raises ValueError or ProviderError.
         """
         try:
             host = parse_host(login) if login else None

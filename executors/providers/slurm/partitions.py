@@ -49,7 +49,9 @@ def settings(output: str) -> dict[str, dict[str, str]]:
 
 
 def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
-    """Return the hosts of the comma-separated partitions, or else of the default partition."""
+    """Return the entries of `hosts` that belong to the Slurm partitions in `names`, a
+    comma-separated list.  An empty `names` means the default partition.
+    """
     return [
         group
         for group in hosts
@@ -58,9 +60,11 @@ def of_partitions(hosts: Sequence[Hosts], names: str) -> list[Hosts]:
 
 
 def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int | None) -> str:
-    """Return a message if none of these partitions allows a job this long, or an empty string.
+    """Return an error message if a job asks for more time than any of the Slurm partitions in
+    `names` allows.  Otherwise return "".
 
-    `seconds` is None or 0 for a job that asks for unlimited time.
+    `time` is the requested duration as text, for the message.  `seconds` is the same duration as a
+    number, with None or 0 for unlimited.
     """
     limits = {
         seconds_on_clock(group.time_limit) or 0: group.time_limit

@@ -40,7 +40,9 @@ class Submission(msgspec.Struct):
     """The job's id.  Empty until `sbatch` has answered."""
 
     def has_time_of(self, job: Job) -> bool:
-        """Return whether the job's submission time lies within this record's time range."""
+        """Return whether `job` was submitted at the right time to be the result of this `sbatch`
+        call.
+        """
         return job.submitted.isdecimal() and self.earliest <= int(job.submitted) <= self.latest
 
 
@@ -72,8 +74,11 @@ class Submissions:
         self._keep(record)
 
     def recognise(self, listed: Sequence[Job]) -> dict[str, Job]:
-        """Return our jobs among those listed, by id, restoring any tags that their comments have
-        lost.
+        """Pick out the Slurm jobs in `listed` that this program submitted, and return them by job
+        id.
+
+        A job is normally recognised by the tags in its comment field.  If the comment was
+        overwritten, the tags are restored from our record of the submission.
         """
         files = self._load()
         by_name = {record.name: record for record in self._known.values()}
@@ -102,10 +107,13 @@ class Submissions:
         return ours
 
     def _follow(self, record: Submission, job: Job, files: set[str]) -> None:
-        """Update a submission record with the job's id and submission time from `squeue`, or delete
-        the record's file if the job has ended.
+        """Update our record of an `sbatch` call from `job`, which `squeue` has just reported.
 
-        A record with another job id is left alone, because an earlier job may have the same tags.
+        While the job is queued or running, save its id and submission time.  Once it has ended,
+        delete the record's file, if that is among the existing `files`.
+
+        Do nothing if the record names a different job id: `job` may be an older job with the same
+        tags.
         """
         if job.is_over:
             if job.id == record.job and _file(record) in files:

@@ -117,7 +117,9 @@ def hosts_in(entry: str | SshHost) -> list[SshHost]:
 
 
 def name_of(host: SshHost) -> str:
-    """Return the host's name as it appears in leases, in the status and in `hosts`."""
+    """Return the normalised name, `[user@]host[:port]`, by which this host is identified and shown
+    to the user.
+    """
     return host_text(parse_host(host.host))
 
 
@@ -272,5 +274,5 @@ def _called(name: str, host: SshHost) -> Iterator[str]:
 
 
 def choices(hosts: Mapping[str, SshHost]) -> Sequence[str]:
-    """Return all labels and host names, as suggestions for a word that matches no host."""
+    """Return every label and name by which the user can select hosts, to suggest after a typo."""
     return [*dict.fromkeys(label for host in hosts.values() for label in host.labels), *hosts]

@@ -84,22 +84,27 @@ class Host:
         return self.seen_at > -math.inf
 
     def taken(self) -> Iterator[tuple[str, NodeDirectoryInfo]]:
-        """Yield the name and details of each directory that occupies a slot."""
+        """Yield the name and details of each node directory that counts towards this host's limit
+        on nodes.
+        """
         for name, directory in self.directories.items():
             if directory["taken"] and name not in self.link.abandoned:
                 yield name, directory
 
     def kept_slots(self, run_tags: Mapping[str, str]) -> list[str]:
-        """Return the directories that reserve a slot for a restarting node of the run with these
-        tags.
+        """Return the names of a run's placeholder directories on this host.  `run_tags` identifies
+        the run.
+
+        A placeholder reserves room on the host for a node while that node restarts.
         """
         kept = (item for item in self.directories.items() if item[0].startswith(NEXT))
         return [name for name, directory in kept if run_tags.items() <= directory["tags"].items()]
 
     @property
     def load(self) -> Load:
-        """Return how many slots are taken.  The result is cached, as every placement asks every
-        host.
+        """Return how many of this host's slots for nodes are in use.
+
+        The result is cached, because all hosts are compared each time that a node needs a host.
         """
         if self._load is None:
             counts = {directory["slot"]: directory["counts"] for _, directory in self.taken()}
@@ -107,8 +112,10 @@ class Host:
         return self._load
 
     def add(self, name: str, tags: dict[str, str], slot: int, *, counts: bool) -> None:
-        """Add a node directory to the cached list of this host's directories, without asking the
-        host.
+        """Record in our cache that a directory for a node was just created on this host.
+
+        `slot` is the number of the place that the host assigned to the node.  `counts` says whether
+        the node counts towards the host's limit on nodes.
         """
         self.directories[name] = NodeDirectoryInfo(
             tags=tags, slot=slot, alive=True, taken=True, counts=counts
@@ -123,10 +130,12 @@ class Host:
         self.full_at = -math.inf
 
     async def look(self, age: float = 0.0) -> bool:
-        """Refresh the cached list of the host's node directories unless it is under `age` seconds
-        old.  Return whether the list is up to date.
+        """Ask the host which node directories it has, and cache the answer.  Return whether the
+        cache is now up to date.
 
-        Concurrent calls share one request.  While a request is overdue, calls return False at once.
+        No request is sent if the cache is less than `age` seconds old.  Concurrent calls share one
+        request.  If the host is down, or is late in answering an earlier request, return False
+        without waiting.
         """
         if not self.is_up or self.is_late:
             return False
@@ -154,9 +163,12 @@ class Host:
 
 
 class HostPool:
-    """Connects to a provider's SSH hosts, and lists their node directories as machines.
+    """Manages the connections to a provider's SSH hosts, and finds the nodes on them.
 
-    A machine's id is `HOST/DIRECTORY`.  The coroutines run on the event loop thread of `Links`.
+    Each node has a directory on its host.  The rest of the program treats that directory as the
+    node's "machine", with the id `HOST/DIRECTORY`.
+
+    The async methods must run on the event loop that handles all connections (see `Links`).
     """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, links: Links) -> None:
@@ -224,8 +236,8 @@ class HostPool:
         return self.hosts[name]
 
     async def let_go_of_unused(self) -> None:
-        """Disconnect from hosts that are no longer configured and on which this process holds no
-        slot.
+        """Disconnect from hosts that were removed from the configuration, unless we still have a
+        node or a reservation there.
         """
         for name in self.hosts.keys() - self.listed.keys():
             host = self.hosts.get(name)
@@ -258,7 +270,10 @@ class HostPool:
             await connecting
 
     async def _await_hosts(self, hosts: Sequence[Host]) -> None:
-        """Wait for a first login try on each host, so that not all nodes go to the fastest host."""
+        """Wait, for a limited time, until the first login to each host has succeeded or failed.
+
+        Without this wait, all nodes would be assigned to whichever host connects first.
+        """
         links = (host.link for host in hosts if self.mark_of(host.name) != "gone")
         untried = {asyncio.create_task(link.tried.wait()) for link in links}
         with suppress(TimeoutError):
@@ -273,11 +288,11 @@ class HostPool:
         await look_at(hosts)
 
     async def await_others(self) -> None:
-        """Wait for the initial logins that are still in progress, so that all hosts are considered
-        when a node is placed.
+        """Wait for hosts whose first login is still in progress.  Call this before choosing a host
+        for a node, so that slower hosts are considered too.
 
-        `connect` alone is not enough.  It ignores hosts that were added later, and stops waiting
-        early if no host answers quickly.
+        This waits longer than `connect`, which gives up early if no host answers quickly, and does
+        not wait for hosts that were added to the configuration later.
         """
         await self.connect()
         if self._connecting and any(host.link.heard.is_set() for host in self.hosts.values()):
@@ -286,9 +301,11 @@ class HostPool:
     # -- the directories --------------------------------------------------------------------------
 
     async def list(self, tags: Mapping[str, str]) -> Sequence[Machine]:
-        """Return the node directories with these tags on all hosts, as machines.
+        """List the nodes with these tags on all hosts.  Each node has a directory on its host, and
+        each such directory is returned as one `Machine`.
 
-        Raises ProviderError if the login to every host fails in a way that the user must fix.
+        Raises ProviderError if no host can be logged in to, and retrying would not help with any of
+        them.
         """
         await self.connect()
         await look_at(self.hosts.values())
@@ -307,10 +324,13 @@ class HostPool:
         return [*machines.values()]
 
     def _is_alive(self, host: Host, name: str) -> bool:
-        """Return whether the node in the directory `name` counts as alive.
+        """Return whether to report the node in this host's directory `name` as alive.
 
-        Every node on an unreachable host counts as alive.  If `unattended` is set, a node that has
-        exited counts too, so that the reconciler still collects its exit code.
+        Besides a running node, this is true in two cases:
+
+        - The host is unreachable, so that we cannot tell.
+        - The node has exited, and nodes may run without a reconciler (`unattended`).  Reporting it
+          as alive makes the reconciler attach to it and collect its exit code.
         """
         has_news = bool(self._links.settings.unattended) and name in host.exited
         return host.directories[name]["alive"] or has_news or not host.is_up
@@ -329,8 +349,10 @@ class HostPool:
         return None if is_known else True
 
     async def forget(self, machine: str) -> None:
-        """Drop the directory of a removed node, and disconnect from its host if no longer
-        needed."""
+        """Stop tracking a node that was removed.  `machine` is its location, as `HOST/DIRECTORY`.
+
+        If the host is no longer configured and nothing else uses it, also close the connection.
+        """
         name, _, directory = machine.rpartition("/")
         if (host := self.hosts.get(name)) is not None:
             host.forget(directory)

@@ -111,7 +111,9 @@ class Placement:
         self._choices: tuple[Mapping[str, SshHost], dict[str, set[str]]] = {}, {}
 
     async def expect(self, identity: AttemptIdentity, machine: str, tags: dict[str, str]) -> None:
-        """Register the slot of an attempt that an earlier reconciler created."""
+        """Record that a previous reconciler process put this node at `machine`, given as
+        `HOST/DIRECTORY`, so that its room on the host counts as taken.
+        """
         host, _, directory = machine.rpartition("/")
         self._pool.expect(host, directory, tags)
         known = self._placed.get(identity.node)
@@ -121,15 +123,18 @@ class Placement:
     # -- choosing ---------------------------------------------------------------------------------
 
     def limit(self, host: str, options: SshOptions) -> int | None:
-        """Return the host's slot limit for a node with these options, or None if only GPUs limit
-        it.
+        """Return how many nodes the host may run at once, for placing a node with these options.
+
+        Return None if the node needs GPUs and the user has set no limit.  The number of free GPUs
+        then decides.
         """
         return self._pool.written_slots(host) if options.gpu else self._pool.slots_of(host)
 
     async def capacity(self, request: PlacementRequest) -> list[tuple[Host, int | None]]:
-        """Return the hosts that the node may use, best first, each with its free slots.
+        """Return a `(host, count)` pair for each host on which the node could run, best first.
 
-        The count is None if only GPUs limit the node.
+        The count is how many more such nodes the host can take.  None means as many as its free
+        GPUs allow.
         """
         await self._pool.await_others()
         await look_at(self._pool.hosts.values(), FRESH_S)
@@ -179,7 +184,9 @@ class Placement:
         raise lack
 
     def why_barred(self, host: str) -> str:
-        """Return a message that the host is drained or gone, or an empty string.  Thread-safe."""
+        """If the user has taken this host out of service, return a message that says so and how to
+        undo it.  Otherwise return "".  Thread-safe.
+        """
         mark = self._pool.mark_of(host)
         return f"{host} is {mark}; `hosts resume {host}` ends that" if mark else ""
 
@@ -193,10 +200,11 @@ class Placement:
         return node in self._placed or next_of(name) in host.directories
 
     def note_unfit(self, node: LogicalNodeId, host: str, fitting: Collection[str]) -> bool:
-        """Record that `host` cannot run the node, for example because its disk is full.  Return
-        whether `fitting` names another usable host that has not failed for this node.
+        """Remember that `host` cannot run this node, for example because its disk is full, and
+        return whether another host is left to try.
 
-        If there is no such host, the failures are forgotten, so that every host is tried again.
+        `fitting` names the candidates.  If each of them is unavailable or has failed too, the
+        node's failures are forgotten, so that its next try considers all hosts again.
         """
         unfit = self._unfit.setdefault(node, set())
         unfit.add(host)
@@ -228,10 +236,10 @@ class Placement:
         return self._choices[1][choice]
 
     async def _ranked(self, request: PlacementRequest) -> list[Host]:
-        """Return the candidate hosts for a node, best first.
+        """Return the hosts on which a node could run, best first.
 
-        A restarting node returns to its slot.  New nodes are spread out, away from hosts that other
-        groups need.
+        A restarting node prefers the host that has room reserved for it.  A new node prefers hosts
+        that no other group depends on, and among those the hosts with the fewest nodes.
         """
         node = request.identity.node
         pool = self._pool
@@ -283,7 +291,10 @@ class Placement:
         return avoided if any(map(self._is_usable, others)) else ()
 
     def _hosts_with_port_of(self, node: LogicalNodeId) -> Iterator[str]:
-        """Yield the hosts on which another node of the run uses this node's `ready` port."""
+        """Yield the hosts where this node would have a port conflict with another node of the run.
+
+        Only the ports named in the nodes' readiness checks are compared.
+        """
         groups = self.demand.groups() if self.demand else ()
         checks = {group.group_id: group.boot.ready for group in groups}
 
@@ -313,8 +324,11 @@ class Placement:
         return +Counter(free)
 
     def _needed_by_others(self, own_group: str, free: Counter[str]) -> set[str]:
-        """Return the hosts to leave free for other groups, which are restricted to those hosts and
-        need all of their free slots.
+        """Return the hosts that nodes of `own_group` should leave to other groups.
+
+        Some groups may run only on certain hosts.  Those hosts are returned if such groups still
+        need all the room on them.  `free` gives the number of additional nodes that each host can
+        take.
         """
         groups = self.demand.groups() if self.demand else ()
         choosy = []
@@ -371,7 +385,12 @@ class Placement:
     async def _ask(
         self, host: Host, name: str, tags: dict[str, str], slots: int | None, takes: str
     ) -> bool:
-        """Ask the host's agent for a slot, and return whether it was granted."""
+        """Ask the host to reserve room for one node, in a directory called `name`.  Return whether
+        it did.
+
+        `slots` is the most nodes that the host may run, or None for no limit.  `takes` names an
+        existing directory whose reservation passes to the new one.
+        """
         host.claimed.add(name)
         slot = None
         try:
@@ -392,11 +411,14 @@ class Placement:
     async def leave(
         self, identity: AttemptIdentity, machine: str, *, was_ready: bool | None
     ) -> bool:
-        """Keep a stopping node's slot on its host reserved if the node will restart.  Return
-        whether the node will use the same slot again.
+        """Record that a node is stopping.  If it will restart, reserve its room on the host.
+        Return whether it is expected to restart on that same host.
 
-        Call this before removing the node's directory from the host.  `was_ready` is True if the
-        node became ready, False if it ended before that, and None if it was stopped before either.
+        Call this before the node's directory is removed from the host.
+
+        `was_ready` serves to steer the node away from a host where it keeps failing to start.  Pass
+        True if the node became ready, False if it exited before that, and None if we interrupted
+        its startup.
         """
         node = identity.node
         name, _, directory = machine.rpartition("/")
@@ -439,10 +461,11 @@ class Placement:
                 await host.link.ask("drop", name=name)
 
     async def tidy(self, run_tags: Mapping[str, str]) -> None:
-        """Renew slot reservations after a reconnect, and release those that no node needs any more.
+        """Go through the reservations that hold room on hosts for this run's restarting nodes.
+        Release those that are no longer needed, and renew the others if their host has reconnected.
 
-        Call this periodically, because the provider is not notified when a node is deleted while it
-        waits to restart.
+        Call this periodically.  A node can be deleted while it waits to restart, and nothing tells
+        the provider when that happens.
         """
         hosts = self._pool.hosts.values()
         kept = [(host, name) for host in hosts for name in host.kept_slots(run_tags)]

@@ -67,8 +67,11 @@ LOGIN_S = 20.0
 
 
 class _Default(int):
-    """An int that marks `slots` as left at its default.  Only an explicitly set `slots` limits how
-    many GPU nodes a host runs.
+    """An int subclass that tells the default of the `slots` argument from the same number passed
+    explicitly.
+
+    `slots` limits the nodes per host.  Nodes that use GPUs obey it only if it was passed
+    explicitly.
     """
 
 
@@ -118,7 +121,11 @@ class SshProvider(MachinesProvider):
     # -- the run ----------------------------------------------------------------------------------
 
     def lock_run(self, run_id: RunId) -> RunLock:
-        """Take the run's lock, and load the timeouts that earlier reconcilers gave its nodes."""
+        """Take the lock that lets only one reconciler manage the run, and return it.
+
+        The run may have nodes from a previous reconciler, so also load how long those nodes were
+        allowed to keep running without contact.
+        """
         lock = super().lock_run(run_id)
         self._hosts.take_over(run_id)
         return lock
@@ -129,8 +136,8 @@ class SshProvider(MachinesProvider):
         return self._ownership.runs(machine.tags for machine in machines)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Use `demand` from now on to tell which nodes will restart, so that their slots on the
-        hosts stay reserved.
+        """Start consulting `demand`, which says which nodes the run still needs.  That lets a node
+        keep its room on a host while it restarts.
         """
         self._links.run(self._hosts.watch_demand(run_id, demand))
 
@@ -144,10 +151,11 @@ class SshProvider(MachinesProvider):
         self._links.run(self._pool.change(hosts_by_name(settings.get("hosts"), None), slots))
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-        """Check the login and Python on each host, and whether there are enough GPUs.
+        """Check that each host accepts our login and has a usable Python, and that the groups can
+        get enough GPUs.
 
-        Whether there are enough slots is checked with the configuration file instead, since that
-        depends on which groups run at the same time.
+        This does not check that the hosts have room for all nodes.  That depends on which groups
+        run at the same time, so it is part of validating the configuration file.
         """
         hosts_for = self._placement.chosen
         chosen = [(group, hosts_for(SshOptions.of(group.shape.options).hosts)) for group in groups]
@@ -163,7 +171,11 @@ class SshProvider(MachinesProvider):
         return self._runner.describe(machine) | self._gpus.describe(machine)
 
     def close(self) -> None:
-        """Close all connections.  The nodes keep running for the `unattended` period."""
+        """Close all SSH connections.
+
+        Nodes keep running for as long as the `unattended` setting allows them to run without a
+        reconciler.
+        """
         self._gpus.close()
         self._runner.close()
 
@@ -201,7 +213,11 @@ class SshProvider(MachinesProvider):
         return {*placed, *those_that_fit(others, self._hosts.capacity, self._gpus.surveys)}
 
     def mark_host(self, run_id: RunId, host: str, mark: Cordon | None) -> Sequence[str]:
-        """Mark the matching hosts as drained or gone, or clear their mark.  Return their names."""
+        """Take the hosts that match `host` out of service for this run, and return their names.
+
+        `mark` is "drained" for hosts that should be cleared of nodes, or "gone" for hosts that no
+        longer exist.  None puts the hosts back into service.
+        """
         cordons = self._hosts.serve(run_id)
         names = self._links.run(_hosts_to_mark(self._pool, host, mark, cordons.all()))
         cordons.set(names, mark)
@@ -252,14 +268,17 @@ class SshProvider(MachinesProvider):
         return {link.name: kept for link, kept in zip(links, folders, strict=True)}
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether a node directory that was abandoned on an unreachable host has this
-        provider's owner tag.
+        """Return whether a leftover directory is ours, judging by its owner tag.
+
+        The directory belonged to a node, and could not be removed because its host was unreachable.
         """
         return directory.tags.get(OWNER) == self._ownership.owner
 
     def tries(self, login: Login) -> bool:
-        """Return whether this provider already connects to the host with these login settings.  If
-        so, it removes abandoned nodes there by itself.
+        """Return whether this provider is connected, or is trying to connect, to the host that
+        `login` describes.
+
+        If so, the caller need not clean up leftover nodes on that host, because this provider will.
         """
         return self._links.tries(login)
 
@@ -305,7 +324,11 @@ class SshProvider(MachinesProvider):
         """Return None, because SSH hosts need no credit."""
 
     def destroy_namesake(self, machine: str) -> bool:  # noqa: ARG002
-        """Return True, because this provider has no rented machines to destroy."""
+        """Do nothing and report success.
+
+        Other providers use this to destroy a rented machine of another run with the same name, but
+        SSH hosts are not rented.
+        """
         return True
 
 
@@ -353,11 +376,14 @@ async def _report(pool: HostPool, host: Host, ownership: Ownership, run_id: RunI
 async def _hosts_to_mark(
     pool: HostPool, word: str, mark: Cordon | None, marked: Collection[str]
 ) -> list[str]:
-    """Return the hosts that match `word`, which is a name, label or pattern.  The hosts in `marked`
-    can match even if they are no longer configured.
+    """Return the hosts that the user means by `word` when taking hosts out of service or putting
+    them back.
 
-    Raises ProviderError if no host matches, or if `mark` is "gone" and a matching host is still
-    reachable.
+    `word` is a name, label or pattern.  It may also match the hosts in `marked`, which are already
+    out of service and may no longer be configured.
+
+    Raises ProviderError if nothing matches.  It is also raised if the user claims that a host no
+    longer exists (`mark="gone"`), but that host still answers.
     """
     known = {name: SshHost(name) for name in (*pool.listed, *pool.hosts, *marked)} | pool.listed
     try:
@@ -416,7 +442,12 @@ def those_that_fit(
     capacity_of: Callable[[AttemptIdentity, LogicalNodeSpec], Capacities],
     surveys: Surveys,
 ) -> Iterator[LogicalNodeId]:
-    """Yield the nodes that would get a slot if placed in this order, without claiming any."""
+    """Simulate assigning the nodes to hosts in the given order, and yield those for which there is
+    room.  Nothing is reserved.
+
+    `capacity_of` returns a node's candidate hosts, each with the number of nodes that it can still
+    take.  `surveys` supplies the state of the hosts' GPUs.
+    """
     capacity: dict[str, Capacities] = {}
     placed = Counter[str]()
     given = set[str]()

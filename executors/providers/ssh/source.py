@@ -69,8 +69,10 @@ class Cordons:
             self._marks = msgspec.json.decode(self._path.read_bytes(), type=_Stored)
 
     def of(self, host: str) -> Cordon | None:
-        """Return "gone" if the user has declared the host gone, "drained" if it is only drained,
-        and otherwise None.
+        """Return why the user has taken this host out of service, or None if they have not.
+
+        "drained" means that the host should be cleared of nodes.  "gone" means that it no longer
+        exists, and wins if both apply.
         """
         marks = self._marks.get(host, ())
         if "gone" in marks:
@@ -82,10 +84,11 @@ class Cordons:
         return {host: mark for host in self._marks if (mark := self.of(host))}
 
     def set(self, hosts: Iterable[str], mark: Cordon | None) -> None:
-        """Record that these hosts are drained or gone, or put them back into service if `mark` is
-        None.
+        """Take hosts out of service, or put them back if `mark` is None.
 
-        Raises ProviderError, and changes nothing, if that cannot be saved to disk.
+        `mark` gives the user's reason: the hosts should be cleared of nodes, or they no longer
+        exist.  If the change cannot be saved to disk, this raises ProviderError and changes
+        nothing.
         """
         with self._lock:
             now = self._marks
@@ -96,7 +99,9 @@ class Cordons:
             self._marks = marks
 
     def has_returned(self, host: str) -> None:
-        """Remove the "gone" mark from a host that answers again."""
+        """Undo the user's declaration that this host no longer exists, because the host is
+        answering again.
+        """
         with self._lock:
             self._marks = self._marks | {host: self._marks[host] - {"gone"}}
             self._write(self._marks)
@@ -124,9 +129,11 @@ class SlotRecord(Struct):
 
 
 class Hosts:
-    """Gives each node a slot on an SSH host as its machine.  Implements `Source`.
+    """Supplies "machines" for nodes from a list of existing SSH hosts.  Where a cloud would create
+    a machine, this class reserves room for one node on a host.
 
-    Any thread may call it, but calls for one attempt must not overlap.
+    It implements the `Source` protocol.  Any thread may call the methods, but calls with the same
+    `identity` must not overlap.
     """
 
     def __init__(self, listed: dict[str, SshHost], slots: int | None, runner: Runner) -> None:
@@ -155,11 +162,11 @@ class Hosts:
     # -- the run ----------------------------------------------------------------------------------
 
     def take_over(self, run_id: RunId) -> None:
-        """Load how long earlier reconcilers allowed this run's nodes to keep running without
-        contact.
+        """Load the timeout that previous reconciler processes gave this run's nodes.  A node stops
+        itself once it has had no contact with a reconciler for that long.
 
-        The time is kept in a local file, because it is needed when a host is unreachable and cannot
-        be asked.
+        The timeout tells us when a node on an unreachable host must have stopped.  Such a host
+        cannot be asked, so the value is read from a local file.
         """
         file = self._ownership.file_of_run(run_id, "unattended")
         with suppress(OSError, ValueError):
@@ -174,8 +181,9 @@ class Hosts:
         self.note_finishing(self._earlier_finished or self._links.settings.finishes_jobs)
 
     def note_finishing(self, finishes: bool) -> None:
-        """Save to disk, for later reconcilers, whether this run's jobs may keep running to
-        completion without a reconciler.
+        """Save whether this run's jobs are allowed to finish while no reconciler is running.
+
+        The next reconciler that manages the run reads the setting from disk.
         """
         if self._run_id is not None:
             file = self._ownership.file_of_run(self._run_id, "finish")
@@ -186,8 +194,10 @@ class Hosts:
                     file.unlink()
 
     def serve(self, run_id: RunId) -> Cordons:
-        """Load and return which hosts are drained or declared gone for this run, and keep new nodes
-        off them from now on.
+        """Return the record of which hosts the user has taken out of service for this run, loading
+        it if necessary.
+
+        From now on, no new node is assigned to those hosts.
         """
         if run_id not in self._cordons:
             self._cordons.setdefault(run_id, Cordons(self._ownership, run_id))
@@ -195,8 +205,10 @@ class Hosts:
         return self._cordons[run_id]
 
     async def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Use `demand` from now on to tell which nodes will restart, so that their slots stay
-        reserved.  Also start a background task that releases unneeded slots.
+        """Start consulting `demand`, which says which nodes the run still needs.
+
+        That lets a node keep its room on a host while it restarts.  This also starts a background
+        task that frees the room of nodes that are no longer needed.
         """
 
         async def tidy_often() -> None:
@@ -209,8 +221,10 @@ class Hosts:
         self._tidying = asyncio.create_task(tidy_often())
 
     async def tidy(self, run_id: RunId) -> None:
-        """Clear the "gone" state of hosts that are reachable again, and release reserved slots that
-        no node needs.
+        """Clean up outdated records about the run's SSH hosts.
+
+        A host that was declared gone is put back into service if it answers again.  Room that was
+        reserved on a host is released if no node needs it any more.
         """
         cordons = self.serve(run_id)
         for name, mark in cordons.all().items():
@@ -289,15 +303,22 @@ class Hosts:
             self._links.notices.waits(identity, wait)
 
     def _lease(self, machine: str) -> LeaseFacts:
-        """Build the lease for a slot.  It includes the host's name, so that the node's status can
-        show the host even while that is unreachable.
+        """Build the reconciler's description of the "machine" `HOST/DIRECTORY`, which is a node's
+        directory on an SSH host.
+
+        The host's name goes into the metadata, so that the node's status can show it even while the
+        host is unreachable.
         """
         host = machine.rpartition("/")[0]
         return LeaseFacts(self._runner.kind, machine, provider_metadata={"host": host})
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease, or None.  A known slot is looked for on its own host
-        first."""
+        """Find the host and directory that were already assigned to this node.  Return None if
+        there are none.
+
+        If we remember a host, that one is checked first.  All hosts are searched only if that
+        fails.
+        """
         record = self._record(identity)
         if record.machine and self._is_alive(record.machine) is not None:
             return LeaseCreated(self._lease(record.machine))
@@ -311,8 +332,11 @@ class Hosts:
         return self._links.run(self.pool.is_alive(machine, is_fresh=True))
 
     def _find(self, identity: AttemptIdentity, machine: str | None = None) -> ListedLease | None:
-        """Search all hosts for the attempt's lease, preferring the given id, and then a
-        live lease."""
+        """Search all hosts for this node's directory, and return its location and state, or None.
+
+        If there are several, prefer the one at `machine` (`HOST/DIRECTORY`), and then one whose
+        node is alive.
+        """
         return max(
             (listed for listed in self._list(identity.run_id) if listed.identity == identity),
             key=lambda listed: (listed.lease.lease_id == machine, listed.state is LeaseState.LIVE),
@@ -366,7 +390,11 @@ class Hosts:
     # -- nodes ------------------------------------------------------------------------------------
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
-        """Return the host's endpoint, or an answer that it is unreachable or the slot is gone."""
+        """Look up the address of the SSH host that this node was assigned to.
+
+        The result has no address while the host is unreachable.  It is `LeaseAbsent` if the node's
+        directory on the host no longer exists.
+        """
         record = self._record(identity)
         record.was_looked_up = True
         if (node := self._node(identity, machine)) is None:
@@ -419,8 +447,10 @@ class Hosts:
             node.timeout.give_up()
 
     def _fitting(self, choice: str, requirement: Requirement | None) -> list[str]:
-        """Return the hosts that match `choice`, and would have the required GPUs if they were
-        empty.
+        """Return the hosts that could run a node, ignoring what is running on them now.
+
+        A host must match `choice`, which is the `hosts` setting of the node's group.  It must also
+        have the GPUs that `requirement` asks for, if any.
         """
 
         def has_gpus(name: str, requirement: Requirement) -> bool:
@@ -431,8 +461,12 @@ class Hosts:
         return [host for host in chosen if not requirement or has_gpus(host, requirement)]
 
     def _node_unless_gone(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """Return the attempt's `Node`, or None if the node is gone.  Raises ProviderError if the
-        node is missing at `machine`, but a search of all hosts finds it alive.
+        """Return the object that controls this node on its SSH host, or None if the node no longer
+        exists.
+
+        `machine` says where the node should be.  If it is not there, all hosts are searched.
+        Raises ProviderError if that search finds the node alive, since it must not be reported as
+        gone.
         """
         node = self._node(identity, machine)
         if node is None and (listed := self._find(identity)) and listed.state is LeaseState.LIVE:
@@ -440,7 +474,7 @@ class Hosts:
         return node
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the session in the attempt's slot."""
+        """Start the node's command on the SSH host that the node was assigned to."""
         node = self._node(context.identity, session.lease_id)
         self._runner.start(node, self._record(context.identity).spec, session, context)
 

@@ -20,10 +20,13 @@ ANSWER_S, LOOK_S = 1.0, 0.05
 
 
 def sweep(given_up: Collection[GivenUp], seconds: float, stop: threading.Event) -> list[str]:
-    """Remove these abandoned nodes from their hosts.  Return `HOST:PATH` of each working folder
-    that was kept because it holds unfetched outputs.
+    """Clean up nodes that were left behind earlier because their SSH hosts were unreachable.
 
-    All hosts are tried concurrently.  A host is skipped if it does not answer within `seconds`.
+    A node's working folder is not deleted if it has outputs that were never fetched.  Return those
+    folders, as `HOST:PATH`.
+
+    All hosts are tried at once, and any that does not answer within `seconds` is skipped.  Setting
+    `stop` ends the waiting early.
     """
 
     async def sweep_host(login: Login) -> list[str]:
@@ -58,8 +61,10 @@ async def _await_login(link: Link, seconds: float, stop: threading.Event) -> Non
 
 
 async def await_removals(link: Link, stop: threading.Event | None = None) -> None:
-    """Wait, for a limited time, until the host has removed the nodes that were abandoned while it
-    was unreachable.
+    """Wait for a reconnected host to clean up the nodes that we gave up on while it was
+    unreachable.
+
+    Return early on a timeout, if the connection drops, or if `stop` is set.
     """
     end = monotonic() + WORK_S
     while link.abandoned and link.up.is_set() and monotonic() < end:
@@ -69,8 +74,11 @@ async def await_removals(link: Link, stop: threading.Event | None = None) -> Non
 
 
 async def kept_on(link: Link) -> dict[str, dict[str, str]]:
-    """Return the tags of each folder on the host that holds a removed node's unfetched outputs, by
-    path.  The result is empty if the host does not answer.
+    """Ask a host which folders it has kept from removed nodes because their outputs were never
+    fetched.
+
+    Return a map from each folder's path to the tags that identify its node.  It is empty if the
+    host does not answer.
     """
     with suppress(ProviderError):
         return dict((await link.ask_within(ANSWER_S, "kept"))["folders"])

@@ -63,10 +63,10 @@ class Accounts:
                 new.replace(file)
 
     def listed(self, machines: Iterable[str]) -> None:
-        """Record that these machines belong to the current API key's account.
+        """Remember that these machines belong to the Vast.ai account whose API key is in use.
 
-        The account's id is requested now, because the key may be revoked by the time the id is
-        needed.
+        This also asks Vast.ai for the account's id.  Asking only when the id is needed could fail,
+        because the key may have been revoked by then.
         """
         for machine in machines:
             if monotonic() >= self._ask_at:
@@ -76,7 +76,11 @@ class Accounts:
             self.keep(machine)
 
     def check(self, missing: Iterable[str]) -> None:
-        """Raise ProviderError if any of these missing machines may belong to another account."""
+        """Make sure that machines that are `missing` from Vast.ai's list can be considered gone.
+
+        An API key sees only its own account's machines.  So this raises ProviderError if one of
+        them may have been rented under a different account, where it could still be running.
+        """
         notes = {machine: note for machine in sorted(missing) if (note := self.note(machine))}
         owners = {machine: n.account for machine, n in notes.items() if n.key not in self._own_keys}
         account = self._own_account() if owners else ""

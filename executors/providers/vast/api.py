@@ -103,10 +103,11 @@ class Api:
         self._limits = Limits()
 
     def session(self) -> str:
-        """Return the session key that the latest `vastai tfa login` has saved, or an empty string.
+        """Return the session key that `vastai tfa login` saved after a two-factor login, or "" if
+        there is none.
 
-        A session key that may belong to another account is ignored, because with it all our
-        machines would seem to be gone.
+        Also return "" unless the `vastai` program has the same API key as we do.  Its session could
+        otherwise be for another account, in which all our machines would appear to be missing.
         """
         key = _saved(_SESSION_FILE) if _saved(_KEY_FILE) == self._saved_key else ""
         return key if re.fullmatch("[!-~]+", key) else ""
@@ -210,8 +211,11 @@ class Api:
         raise self._refusal(status, words, is_no=bool(is_no))
 
     def _refusal(self, status: int, words: str, *, is_no: bool) -> ProviderError:
-        """Build the error for a failed request.  `is_no` says that the response has Vast.ai's usual
-        error format, which proves that the request was rejected.
+        """Build the exception for a failed API request from its HTTP status and its error message,
+        `words`.
+
+        `is_no` is true if the response has Vast.ai's usual error format.  Without that, an
+        unrecognised error might come from a proxy, and the request may have taken effect.
         """
         if status == httpx.codes.PAYMENT_REQUIRED or re.search(_NO_CREDIT, words):
             text = "the account at Vast.ai has no credit"
@@ -273,10 +277,11 @@ def unclear(text: str) -> ProviderError:
 
 
 def rows_of(answer: Row, name: str, *, whole: bool = False) -> list[Row]:
-    """Return the valid rows in the answer's list `name`.
+    """Return the objects in the list `answer[name]` of an API response, skipping those without a
+    valid id.
 
-    Raises ProviderError if the list is missing, which must not look like an empty list.  With
-    `whole`, a single invalid row is an error too.
+    Raises ProviderError if the list is missing or has only invalid entries, so that a broken
+    response is not mistaken for an empty one.  If `whole` is set, any invalid entry raises.
     """
     rows = answer.get(name)
     if isinstance(rows, list):

@@ -54,7 +54,11 @@ class _Load(Struct):
 
 
 class Instances:
-    """Converts listed instances into machines, tracking each image's loading.  Not thread-safe."""
+    """Converts the instances that Vast.ai's API lists into `Machine` values.  Not thread-safe.
+
+    It also tracks each instance's download of its container image, to detect instances that will
+    never start.
+    """
 
     def __init__(
         self, key_file: str, load_timeout: float, settle_time: float, *, has_login: bool = False
@@ -190,7 +194,11 @@ def _has_expired(row: Row) -> bool:
 
 
 def _can_resume(row: Row) -> bool:
-    """Return whether a stopped instance can be restarted.  An outbid one has lost its GPUs."""
+    """Return whether a stopped Vast.ai instance can be started again.
+
+    It cannot if its rental has expired or its container fails to start.  Nor can an instance that
+    was rented by bidding, because a higher bidder has taken its GPUs.
+    """
     return not (row.get("is_bid") or _has_expired(row) or _cannot_start(row))
 
 

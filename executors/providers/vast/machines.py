@@ -126,8 +126,10 @@ class VastMachines:
         return self.first_offers(shape, OFFERS_MAX)
 
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
-        """Return about `count` of the cheapest offers, which uses less of the daily search
-        quota."""
+        """Return the cheapest rental offers that meet the requirements in `shape`.
+
+        The search stops at about `count` offers, to conserve Vast.ai's daily search quota.
+        """
         fault = self._key_fault or self._cannot_rent
         if fault:
             raise ProviderError(str(fault), retry_after=USER_S, needs_user=True)
@@ -263,11 +265,11 @@ class VastMachines:
         return self._page(query, tries - 1)
 
     def let_in(self, machine: str) -> None:
-        """Schedule our SSH key to be attached to this machine through the API, during a later call
-        of `list`.
+        """Arrange for Vast.ai to authorize our SSH key on this machine.  The API request is sent
+        later, when `list` is called.
 
-        The boot script installs the key too, but Vast.ai may overwrite authorized_keys afterwards,
-        and the machine may have been rented with a key that is now lost.
+        The boot script already installs a key, but that is not enough.  Vast.ai may overwrite
+        authorized_keys afterwards, and we may since have lost that key.
         """
         self._attach_at.setdefault(machine, 0.0)
 

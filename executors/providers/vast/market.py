@@ -122,10 +122,11 @@ class Market:
         return [row for row in rows if row["dph_total"] is not None]
 
     def _count_search(self) -> None:
-        """Count a search against Vast.ai's limit per minute, or raise Throttled if that is reached.
+        """Record that we are about to search for offers.  Raise Throttled if that would exceed the
+        number of searches that Vast.ai allows per minute.
 
-        Bursts are allowed, because spacing searches evenly would delay each group's first machine
-        by six seconds.
+        Within that limit, searches may follow each other immediately.  Spacing them evenly would
+        add a six-second wait for each group at startup.
         """
         with self._lock:
             self._need_searches(1)
@@ -160,10 +161,12 @@ class Market:
         return f"{cause}; {advice}"
 
     def _informative_sample(self, cheapest: list[Row], requirements: Requirements) -> list[Row]:
-        """Return a sample of offers with which to explain to the user why no offer fits.
+        """Return rental offers that nearly meet the requirements, to show the user why none meets
+        them all.
 
-        The most useful offers fail only the default quality limits, or only the price limit.  If
-        `cheapest` has no such offer, search again without those limits.
+        An offer is a near miss if it is ruled out by our default minimums for quality alone, or by
+        its price alone.  `cheapest` is the result of an earlier search.  If it contains no near
+        miss, search again without those conditions.
         """
         whole = requirements.conditions
         floors = {condition for condition in whole if condition.lowered_by}
@@ -244,8 +247,11 @@ def _offer(row: Row, requirements: Requirements) -> Offer:
 
 
 def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
-    """If some offer fails only our default quality limits, return advice on which of those limits
-    to relax.  Otherwise return an empty string.
+    """Return advice on which of our defaults to override in order to get one of the rental offers
+    in `rows`.
+
+    An offer may have everything that the user asked for, yet fall short of a default such as our
+    minimum reliability.  Return "" if there is no such offer.
     """
     unmet = ((row, _unmet(row, requirements)) for row in rows)
     worse = [
@@ -261,10 +267,11 @@ def _below_floors(rows: Sequence[Row], requirements: Requirements) -> str:
 
 
 def _worst_requirement(rows: Sequence[Row], requirements: Requirements) -> str:
-    """Return a message that names the requirement most worth relaxing.
+    """Return a message that tells the user which requirement to relax, given that none of the
+    rental offers in `rows` meets them all.
 
-    It prefers a requirement that is the only obstacle to some offer, and then the one that excludes
-    the most offers.
+    A requirement is preferred if relaxing it alone would make an offer fit.  Ties go to the
+    requirement that rules out the most offers.
     """
     unmet = [(row, _unmet(row, requirements)) for row in rows]
     excluded = Counter(condition for _, failed in unmet for condition in failed)

@@ -52,12 +52,15 @@ class VastProvider(MachinesProvider):
         cannot_rent: str = "",
         **others: Any,  # noqa: ANN401
     ) -> None:
-        """Create the provider without connecting.  Durations are timedeltas or seconds.
+        """Create the provider.  This does not contact Vast.ai yet.
 
-        `api_key` and `image_login` are the secret values themselves.  Without `api_key`, the key of
-        the `vastai` program is used.  `cannot_rent` is a reason to manage existing machines but
-        rent no more.  `others` are the arguments of `MachinesProvider`.  Raises ValueError or
-        ProviderError.
+        - `api_key` and `image_login` are the actual secrets, not references such as `env:NAME`.
+          `api_key` defaults to the key that the `vastai` program uses.
+        - `cannot_rent`, if set, blocks new rentals with this error message.  Existing machines are
+          still managed.
+        - `others` are passed on to `MachinesProvider`.
+
+        Durations are timedeltas or seconds.  Raises ValueError or ProviderError.
         """
         require("vast", "httpx")
         require("ssh")
@@ -100,11 +103,11 @@ class VastProvider(MachinesProvider):
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Start tracking an earlier reconciler's attempt, and have our SSH key attached to its
-        machine.
+        """Start tracking a node that a previous reconciler process created.
 
-        Even a machine that is about to be destroyed needs the key, so that its outputs can be
-        fetched.
+        If the node has a machine (`lease_id`), also have Vast.ai authorize our SSH key there.  That
+        is needed even if the machine is about to be destroyed, because its outputs are fetched
+        first.
         """
         if lease_id is not None:
             self._vast.let_in(lease_id)
@@ -115,11 +118,12 @@ class VastProvider(MachinesProvider):
     def lookup_endpoint(
         self, identity: AttemptIdentity, lease: LeaseFacts
     ) -> EndpointLookup | LeaseAbsent:
-        """Look up the machine's endpoint.
+        """Look up the address at which the rented machine can be reached.
 
-        If its image cannot be pulled, raise an error that destroys the machine and delays the next
-        rental.  Keeping the machine would cost money, and its self-destruct timer would never
-        start.
+        Raises ProviderError if the container image cannot be pulled.  The error tells the
+        reconciler to destroy the machine, and to wait before renting another.  Left alone, the
+        machine would cost money indefinitely, because its self-destruct timer runs inside the
+        container.
         """
         self._vast.let_in(lease.lease_id)
         try:

@@ -163,8 +163,10 @@ def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> 
 
 
 def searches_for(gpus: Iterable[tuple[str | None, int]]) -> list[tuple[list[str], int]]:
-    """Group GPU alternatives into as few searches as possible, each with its models and GPU
-    count."""
+    """Plan the fewest Vast.ai searches that cover all the GPU choices that a node accepts.
+
+    Each choice is `(model or None, number of GPUs)`.  Each search is `(models, number of GPUs)`.
+    """
     alike: dict[tuple[int, object], list[str]] = {}
     for name, count in gpus:
         filters = model_in(name).memory_mib if name else None, bool(_AMD.search(name or ""))
@@ -239,11 +241,14 @@ def expected_host(text: str) -> str | None:
 
 
 def _floors(shape: DesiredNodeShape, options: VastOptions, model: str) -> Iterator[Requirement]:
-    """Yield the default quality limits that filter out the cheapest, barely usable offers.
+    """Yield search conditions that exclude barely usable machines, such as a default minimum for
+    reliability and for bandwidth.
 
-    They are not stored in a node's spec, so changing them does not replace running machines.
-    Verified hosts are not required by default, because users could not turn that off:
-    `require_verified = false` looks the same as no setting.
+    These defaults are not saved in a node's configuration, so changing them here does not cause
+    running machines to be replaced.
+
+    They do not require a host that Vast.ai has verified.  Users could not opt out of that, because
+    `require_verified = false` cannot be told from an omitted setting.
     """
     for key, field, least, is_lifted in (
         ("min_reliability", "reliability", 0.95, shape.min_reliability is not None),

@@ -46,11 +46,14 @@ def onstart(script: str, public_key: str) -> str:
 
 
 def with_image_environment(python: str) -> str:
-    """Wrap a Python command so that it runs with the image's environment after an SSH login.
+    """Wrap the command `python` so that, when run over SSH, it has the environment that the
+    container image defines.
 
-    A login gets neither the image's PATH nor its virtual environment in /venv/main, and so may not
-    find Python.  The wrapper also waits for the boot script, so that no node starts before the
-    self-destruct timer does.
+    An SSH session lacks the image's PATH and its virtual environment in /venv/main, so it might not
+    find Python at all.
+
+    The wrapper also waits for the container's boot script.  That ensures that the machine's
+    self-destruct timer is running before any node starts.
     """
     return f"sh -c {shlex.quote(_LOGIN)} sh {python}"
 
@@ -66,10 +69,11 @@ def self_stop(url: str) -> str:
 
 
 def _request(url: str, method: str, body: str) -> str:
-    """Return a shell command that sends an API request about the container's own instance.
+    """Return a shell command with which a container calls Vast.ai's API to act on its own instance.
 
-    It uses the container's key, which is valid only for that instance.  It tries curl, wget and
-    Python, since an image may lack any of them.  It checks the body, as a refusal may have HTTP
+    The command authenticates with the API key that Vast.ai gives the container, which works for
+    that instance only.  It tries curl, then wget, then Python, because an image may lack any of
+    them.  It judges success by the response body, because Vast.ai may send an error with status
     200.
     """
     return (

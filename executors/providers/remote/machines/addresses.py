@@ -62,10 +62,14 @@ class Addresses:
         """
 
     def of(self, machine: str, *, is_urgent: bool) -> Address | None:
-        """Return the machine's latest known address, asking the cloud if the rate limit allows.
+        """Return the machine's address, or None if it has none yet.
 
-        If the cloud is slow, this raises NoAddressYet and a later call gets the answer.  Blocking
-        instead would hold up a request to destroy the machine.
+        The cloud is asked if our rate limit allows it or `is_urgent` is set.  Otherwise its last
+        answer is returned.
+
+        If the cloud does not answer quickly, this raises NoAddressYet, and a later call picks up
+        the answer.  It does not keep waiting, because the machine cannot be destroyed while this
+        call runs.
         """
         with self._lock:
             now = monotonic()
@@ -93,11 +97,14 @@ class Addresses:
         return address
 
     def _takes_turn(self, query: _Query) -> bool:
-        """Return whether the rate limit allows asking the cloud for this machine's address now.
+        """Decide whether to ask the cloud for this machine's address now, and count the request
+        against our rate limit if so.
 
-        For fairness, only the half of the machines that have waited longest may ask.  The limit is
-        lifted while the last two requests have both returned new addresses.  Machines that were
-        rented together tend to get their addresses together.
+        To be fair to all machines, a machine is refused if more than half of those waiting have
+        waited longer.
+
+        Neither rule applies if the last two requests each returned a new address.  Machines rented
+        together tend to get their addresses together, so more are probably ready.
         """
         if self._news < 2:
             if self._allowance.wait():
@@ -126,10 +133,12 @@ class LastAddresses:
         self._ownership = ownership
 
     def keep(self, identity: AttemptIdentity, machine: str, link: Link) -> None:
-        """Store the link's SSH address and host key.
+        """Save the SSH address and host key of the connection `link` to disk, so that a later
+        reconciler can reach the machine.
 
-        The key is needed because the address may later belong to a stranger's machine.  A
-        `CommandAddress` is not stored, because its arguments may hold secrets.
+        The host key guards against the address being reassigned to someone else's machine.  Nothing
+        is saved for a connection through a command such as `kubectl exec`, whose arguments may
+        contain secrets.
         """
         if isinstance(link.dialer, Dialer):
             address = msgspec.structs.replace(link.address, host_key=link.dialer.host_key())

@@ -88,8 +88,12 @@ class CheckedMachines:
     ) -> str:
         """Create a machine and return its id.
 
-        If a cloud throttles the request, all requests to create machines are paused.  If a batch
-        scheduler does, they are not, because its limit may apply to only one group; see `Refusals`.
+        `avoided` names hosts to stay off if possible.  `starter` is a script with which the machine
+        can start the node's command without a reconciler.
+
+        If a cloud answers that we are over its limit, all further calls of this method are delayed.
+        A batch scheduler's limit may affect just one group of nodes, so there `Refusals` delays
+        only that group.
         """
         with self.pacers["create"].turn(CREATE_TIMEOUT_S, is_shared=not self.traits.lists_ends):
             if starter is not None:
@@ -212,7 +216,11 @@ class CheckedMachines:
     def _read(
         self, method: str, *arguments: object, pace: str = "", timeout: float = TIMEOUT_S
     ) -> object:
-        """Call a read-only method of the plug-in, retrying until `timeout` if it is throttled."""
+        """Call the plug-in method named `method`, which must be safe to repeat.  If a rate limit
+        rejects the call, keep retrying for up to `timeout` seconds.
+
+        `pace` selects the rate limit to apply.  By default it is that of `method`.
+        """
         deadline = monotonic() + timeout
         pacer = self.pacers[pace or method]
         while True:

@@ -79,7 +79,9 @@ class CloudRecord(LeaseRecord):
 
     @property
     def may_be_hidden(self) -> bool:
-        """Return whether the machine is so new that the service may wrongly deny that it exists."""
+        """Return whether the machine was created so recently that the cloud's API may not know
+        about it yet.  A "not found" answer then proves nothing.
+        """
         return not self.was_seen and monotonic() < self.settled_at
 
 
@@ -269,10 +271,11 @@ class Cloud:
                 self._give_up(record, f"{records.name_of(record.machine)} {reason}")
 
     def _time_to_keep(self, record: CloudRecord) -> float:
-        """Return the seconds to wait for an offline machine that may hold a job's results.
+        """Return how many seconds to wait for an offline machine to come back, so that a job's
+        results on it are not lost.
 
-        The result is 0 if waiting would cost money and the run has no total budget.  For a node in
-        a gang, the cost of all the gang's machines counts.
+        Return 0 if waiting costs money and the run has no total budget to cap that cost.  When
+        nodes must run together, they all wait, so waiting is free only if all their machines are.
         """
         if not record.offline_since or record.has_died or record.is_ending or not record.holds_work:
             return 0.0
@@ -289,7 +292,11 @@ class Cloud:
         return timeout.total_seconds()
 
     def _keep(self, record: CloudRecord, seconds: float) -> None:
-        """Set how long an offline machine is kept, and update the user's warning about it."""
+        """Set how many seconds we wait for an offline machine that holds a job's work, and warn the
+        user about the wait.
+
+        Pass 0 to stop waiting and withdraw the warning.
+        """
         before, record.kept_for = record.kept_for, seconds
         warning = None
         if seconds:
@@ -315,10 +322,10 @@ class Cloud:
             self._runner.links.notices.warn(f"offline machine of {record.identity}", warning)
 
     def _believes(self, record: CloudRecord, listed: Listed) -> bool:
-        """Return whether a machine that is missing from the cloud's list should count as gone.
+        """Return whether to conclude that a machine is gone, given that the cloud's list omits it.
 
-        An empty list may be a fault of the cloud's API.  It is never trusted while any machine of
-        the run is still connected.
+        A list that shows other machines is believed.  A completely empty list may be an API glitch,
+        and is never believed while we are still connected to one of the run's machines.
         """
         with self._lock:
             if listed.machines or listed.ended:
@@ -335,7 +342,10 @@ class Cloud:
             self._runner.links.notices.warn(f"doubt of {self._runner.kind}", text)
 
     def _give_up(self, record: CloudRecord, reason: str) -> None:
-        """Report the machine as stopped, which fails its node, unless the machine still answers."""
+        """Declare the machine dead, so that the node on it fails with `reason`.
+
+        Do nothing if we are still connected to the machine, or are already destroying it.
+        """
         if not record.is_ending and not record.answers:
             record.has_died = True
             reason = self.leases.timers.explain(record, reason)

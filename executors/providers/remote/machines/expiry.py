@@ -32,10 +32,10 @@ from cluster_reconciler.messages.uncoded import is_unattended_end, split_reason
 
 
 class Expiry:
-    """Works out the result of a command whose machine reached its time limit or shut down.
+    """Works out how a command ended when its machine ran out of time or shut down.
 
-    Any thread may call it, but calls for one attempt must not overlap.  Its coroutines run on the
-    event loop thread of `Links`.
+    Any thread may call the ordinary methods, but calls for the same machine must not overlap.  The
+    async methods must run on the event loop that handles all connections (see `Links`).
     """
 
     def __init__(
@@ -52,11 +52,12 @@ class Expiry:
         """
 
     def take_limits(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Arrange for each command to stop before its machine's time limit, such as a Slurm wall
-        time.  `listed` is the provider's list of machines with their remaining time.
+        """Schedule each node's command to stop before its machine runs out of time, as a Slurm job
+        does.  `listed` gives each machine's remaining time.
 
-        This is skipped if no machine has ever been listed with a limit.  Pass `may_be_lifted` to
-        run it anyway, which clears a node's deadline if its limit was removed.
+        As a shortcut, this does nothing until a machine with a time limit has been seen.  Pass
+        `may_be_lifted` to skip the shortcut if a limit may have been removed, so that the scheduled
+        stop is cancelled.
         """
         self._has_limits |= any(machine.time_left is not None for machine in listed.all())
         if self._has_limits or may_be_lifted:
@@ -64,10 +65,11 @@ class Expiry:
                 self._links.run(self.wall_times.take(listed))
 
     def explain(self, record: LeaseRecord, machine: str, end: LifeEnd | None) -> LifeEnd | None:
-        """Return a stopped command's result, adjusted if the machine's time limit caused the stop,
-        so that the node moves to a new machine.
+        """Return how a command ended, taking its machine's time limit into account.
 
-        If `end` is None and the machine is unreachable, the result is read from the shared disk.
+        `end` is the result known so far.  If the command failed because the machine ran out of
+        time, the returned result says so, and the node then moves to a new machine.  If `end` is
+        None and the machine is unreachable, the result is read from the shared disk.
         """
         node = record.node
         if end is None and self._disk is not None and not record.answers:
@@ -140,10 +142,11 @@ class Expiry:
         return LifeEnd(end.life, cause, REASON + why, None, end.ran, end.ago, is_last=True)
 
     async def _has_gang_progress(self, record: LeaseRecord, life: int) -> bool:
-        """Return whether any node that runs together with this one has written outputs since the
-        command last started.
+        """For nodes that run together as one distributed job, return whether any of them has
+        written outputs since they last started.  Return False for an independent node.
 
-        Often only one node of such a gang writes checkpoints, so all get the same answer.
+        Often only one of the nodes writes checkpoints, so its progress counts for all.  `life`
+        numbers the start, and the answer is computed once for each start.
         """
         if not record.lifecycle.together:
             return False
@@ -155,8 +158,11 @@ class Expiry:
         return any(await self._gangs[key][1])
 
     async def _has_progress(self, record: LeaseRecord) -> bool:
-        """Return whether the command has written outputs, waiting for it if it is still
-        stopping."""
+        """Return whether the node's command has written any output files.
+
+        A command may save its work while it shuts down, so wait for it to exit before answering
+        False.
+        """
         if record.machine is None or record.spec is None:
             return False
         until = monotonic() + (record.spec.boot.stop_time + KILL_TIME).total_seconds()
@@ -189,10 +195,11 @@ class Expiry:
 
 
 def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
-    """Return the command's result and whether it wrote outputs, parsed from the message that its
-    machine left when it terminated.
+    """Parse the final message that a machine left with its provider as it shut down.  Return `(how
+    the command ended, whether it wrote outputs)`.
 
-    Return None if there is no such message, or if it is not about the machine's current task.
+    Return None if there is no message, or if it concerns a different task that used the same
+    machine.
     """
     task = record.runner.task_machines.tasks.get(record.identity)
     task_directory = None if task is None else f"{TASK_PREFIX}{task.attempt}"
@@ -200,16 +207,21 @@ def _last_words(record: LeaseRecord) -> tuple[LifeEnd, bool] | None:
 
 
 def listed_end(record: LeaseRecord) -> LifeEnd | None:
-    """Return the command's result from the termination message that the provider lists for its
-    machine, or None if there is none.
+    """Return how the node's command ended, according to the final message of its machine, or None
+    if there is no such message.
+
+    A machine can leave this message with the provider as it shuts down, so no connection is needed
+    to read it.
     """
     last_words = _last_words(record)
     return None if last_words is None else replace(last_words[0], is_last=True)
 
 
 def lost_outputs(record: LeaseRecord) -> NotFetched | None:
-    """Return why a job's outputs cannot be fetched, if its machine shut down because no reconciler
-    connected in time.  Otherwise return None.
+    """Explain to the user that a job's outputs are unavailable because its machine gave up waiting
+    for a reconciler and shut down.
+
+    Return None if that is not what happened to this machine.
     """
     last_words = _last_words(record)
     listed = record.listed

@@ -150,11 +150,14 @@ class Leases(Generic[R]):
     def create(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, find: Callable[[], object]
     ) -> LeaseCreated:
-        """Create a machine for the attempt unless it already has one, and return the machine's
+        """Create a machine for the node, unless it already has one, and return the machine's
         details.
 
-        If the reply to an earlier request was lost, `find` first searches for that machine, so that
-        no duplicate is created.  Raises Throttled if the request must be retried later.
+        An earlier request may have created a machine even though its reply was lost.  To avoid a
+        duplicate, this method then calls `find` to look for that machine, and raises ProviderError
+        if the outcome is still unknown.
+
+        Raises Throttled if the caller must try again later.
         """
         record = self.records.setdefault(identity, self.records.new(identity))
         if record.is_unconfirmed:
@@ -195,10 +198,10 @@ class Leases(Generic[R]):
         return LeaseCreated(self.records.lease(entry.id, record))
 
     def of_run(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return a lease for each machine of the run.
+        """List the run's machines, each with its node and its state.
 
-        The first call also includes ended machines that have left a directory on the shared disk.
-        Their leases have the state `DEAD`.
+        A machine that no longer exists may have left a directory on the cluster's shared disk.  The
+        first call lists such machines too, with the state `DEAD`.
         """
         # Read the directories first, so that the listing includes each of their running machines.
         directories = self.disk.first_survey(run_id) if self.disk else {}
@@ -216,8 +219,11 @@ class Leases(Generic[R]):
         return leases + self.disk.leftovers(run_id, directories, leases) if self.disk else leases
 
     def take(self, listed: Listed, *, may_be_lifted: bool = False) -> None:
-        """Update the machines' time limits from a new machine list, and destroy accidental
-        duplicates of the machines that this process uses.
+        """Act on a new list of machines from the provider.
+
+        This updates each machine's time limit; pass `may_be_lifted` if a limit may have been
+        removed.  If the list shows that one of our nodes has accidentally got a second machine,
+        that duplicate is destroyed.
         """
         self.expiry.take_limits(listed, may_be_lifted=may_be_lifted)
         self._destroys = {
@@ -236,10 +242,11 @@ class Leases(Generic[R]):
     # -- logins -----------------------------------------------------------------------------------
 
     def look_up(self, record: R, machine: str) -> EndpointLookup | None:
-        """Try to log in to the machine, and return its endpoint.
+        """Try to log in to the machine.  There are three possible results:
 
-        Return a result without an endpoint if the request for its address is still pending, and
-        None if the machine has no address or does not answer.
+        - An `EndpointLookup` with the machine's address, if the login worked.
+        - An empty `EndpointLookup`, if the provider has not yet answered our query for the address.
+        - None, if the machine has no address or does not respond.
         """
         record.was_looked_up = True
         try:
@@ -269,10 +276,12 @@ class Leases(Generic[R]):
         return answer
 
     def _node(self, record: R, machine: str, *, is_urgent: bool = True) -> Node | None:
-        """Return the machine's `Node`, connecting if needed, or None if the machine has no address.
+        """Return the object through which we control the node on this machine, starting to connect
+        if necessary.  Return None if the machine has no address.
 
-        While the node is disconnected and has started no command, the address is looked up again in
-        case it has changed.  If that fails, the existing node is kept.
+        A machine's address can change.  So each call looks it up again, unless we are connected or
+        have started a command there.  If such a repeated lookup fails, the old address stays in
+        use.  Pass `is_urgent=False` if the lookup can be left to a later call.
         """
         with record.lock:
             identity, node = record.identity, record.node
@@ -320,10 +329,11 @@ class Leases(Generic[R]):
         return None
 
     def _is_there(self, record: R, listed: Listed) -> bool:
-        """Return whether a machine that the provider no longer lists is still reachable.
+        """Check whether a machine still exists although it is missing from the provider's list.
 
-        For an unreachable machine, this raises ProviderError if the provider's list is known to be
-        wrong.  The machine may then still exist.
+        Return True if we can connect to the machine, and normally False if we cannot.  But if the
+        list is empty while other machines still answer, the list cannot be trusted.  ProviderError
+        is then raised instead of returning False.
         """
         if record.machine is None or record.is_ending:
             return False
@@ -374,11 +384,12 @@ class Leases(Generic[R]):
         self._runner.start(node, record.spec, session, context)
 
     def stop(self, record: R, machine: str, life: int) -> LifeEnd | None:
-        """Stop the command and return how it ended, or None if that is unknown.
+        """Stop the node's command and return how it ended, or None if that is unknown.  `life`
+        numbers the execution of the command to stop.
 
-        If the machine is powered off, the first call raises MachineOff.  A second call powers the
-        machine on to read the result.  Powering on costs money, so call again only if the result is
-        needed.
+        The result cannot be read from a machine that is powered off, so the first call raises
+        MachineOff.  Calling again powers the machine on.  That costs money, so do it only if the
+        result is needed.
         """
         self._stop_if_stuck(record)
         if record not in self._resumptions:
@@ -403,10 +414,10 @@ class Leases(Generic[R]):
         return end
 
     def _stop_if_stuck(self, record: R) -> None:
-        """Arrange to power off a machine from which no results are arriving.
+        """Mark a machine to be powered off if fetching its results has stalled.
 
-        This applies to machines that are kept until their results are fetched, which would
-        otherwise be billed at full price indefinitely.
+        Some machines are not destroyed until their results have been fetched.  Without this check,
+        such a machine could run at full price forever.
         """
         is_listed = not self.listing.calls(record.identity.run_id).error
         if record.keeps_disk and self._resumptions.must_stop(record, is_listed=is_listed):
@@ -432,7 +443,11 @@ class Leases(Generic[R]):
     def _fetch_from_machine(
         self, record: R, machine: str, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """Fetch the outputs from the machine, starting it first if it was stopped with its disk."""
+        """Fetch the outputs in `paths` from the machine into the local `folder`, and return the
+        progress or the result.
+
+        If the machine is powered off but still has its disk, it is powered on first.
+        """
         find_node = partial(self._node_unless_gone, record, machine)
         self._stop_if_stuck(record)
         if record not in self._resumptions:
@@ -446,10 +461,10 @@ class Leases(Generic[R]):
         return NotFetched("its machine was stopped, and is gone now")
 
     def _resume(self, record: R, machine: str) -> bool:
-        """Ask for a stopped machine to be powered on, and return whether it is reachable yet.
+        """Ask the cloud to power on a stopped machine, and return whether we can connect to it yet.
 
-        If not, the record stays in `_resumptions` for another try, unless the machine no longer
-        exists.
+        After False, the caller can test `record in self._resumptions`.  If that is true, it should
+        call again later.  Otherwise the machine no longer exists.
         """
         identity, node = record.identity, None
         if record not in self._resumptions and record.listed is not None:
@@ -476,8 +491,11 @@ class Leases(Generic[R]):
 
     @contextmanager
     def noting_outage(self, identity: AttemptIdentity) -> Iterator[None]:
-        """Re-raise any ProviderError from the `with` block.  If the latest request to list the
-        machines has failed too, mark the error as a provider outage (`is_away`).
+        """Flag a ProviderError raised in the `with` block if the provider as a whole seems to be
+        down.
+
+        That is assumed if the latest request to list the machines also failed.  The error then gets
+        `is_away=True`.  It propagates in either case.
         """
         try:
             yield
@@ -496,11 +514,11 @@ class Leases(Generic[R]):
         return is_gone
 
     def rescues(self, record: R, machine: str) -> bool:
-        """Download the files written by a job that declares no `outputs`, and return whether that
-        is still in progress.
+        """Save a job's files before its machine is destroyed, if the job has no `outputs` setting
+        that says what to fetch.  Return True while the transfer is still running.
 
-        Call this before `remove_node`.  It is also tried for a node whose spec is unknown, since
-        that may be a job.
+        Call this until it returns False, and only then call `remove_node`.  A node whose
+        configuration is unknown is treated as such a job, to be safe.
         """
         is_known = record.spec is not None or self._runner.session(record.identity) is not None
         if record.lifecycle.names_results or (is_known and not record.lifecycle.is_job):
@@ -513,10 +531,11 @@ class Leases(Generic[R]):
         return False
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Clean up a pool's machine after a task, and return whether it is ready for the next task.
+        """Clean up a machine after one task, so that the next task can use it.  Return True when
+        that is done, or False if the call must be repeated.
 
-        Raises MachineSpoiled if the machine cannot be reused.  A machine that was powered on again
-        to read a result is never reused, because it is exempt from the budget.
+        Raises MachineSpoiled if the machine cannot be reused.  That includes a machine that was
+        powered back on just to read a result, because the budget no longer limits how long it runs.
         """
         record = self.records.of(identity)
         if self.rescues(record, machine):
@@ -533,9 +552,10 @@ class Leases(Generic[R]):
         return True
 
     def remove_node(self, record: R, machine: str) -> bool:
-        """Remove the node from its machine, as the first step of a destroy.
+        """Prepare a machine for destruction: remove the node from it, and disconnect.
 
-        Return whether it is certain that no command runs there.
+        Return False if the removal failed, so that the node's command may still be running.  That
+        failure is not raised, because the machine must be destroyed regardless.
         """
         identity, is_quiet = record.identity, False
         with record.lock:
@@ -558,17 +578,22 @@ class Leases(Generic[R]):
         return is_quiet
 
     def _has_ended_itself(self, record: R) -> None:
-        """Lower the machine's hourly price in the spending estimate, because its self-destruct
-        timer should have destroyed or stopped it by now.
+        """Stop counting a machine's running cost, because its self-destruct timer should have shut
+        it down by now.  If the machine keeps its disk, the disk's price still counts.
 
-        The price is restored if the provider still lists the machine as running.
+        The full price is counted again if the provider later lists the machine as running.
         """
         if record.identity in self.records:
             disk = record.bill.stopped_price(record.listed) if record.keeps_disk else None
             self.records.report_rate(record, disk or 0.0)
 
     def destroy_extra_machines(self, record: R) -> None:
-        """Destroy the attempt's duplicate machines.  `finish` returns False while any remain."""
+        """Destroy any duplicate machines that were created for this node, such as by a retried
+        request.
+
+        Duplicates that are not gone yet are remembered for the next call.  The node's cleanup
+        (`finish`) is not complete until all are gone.
+        """
         identity = record.identity
         # The duplicates of an attempt that this process does not run may still be adopted.
         is_ours = record.spec is not None or record.was_looked_up
@@ -604,8 +629,10 @@ class Leases(Generic[R]):
 
 
 def _others_in(listed: Listed | None, record: LeaseRecord) -> list[str]:
-    """Return the ids of the attempt's listed machines other than the one it uses.  Such duplicates
-    arise when a create request takes effect after it has been retried.
+    """Return the ids of duplicate machines that the provider lists for the node in `record`.
+
+    A duplicate arises when a create request and its retry both take effect.  The machine that the
+    node really uses is left out.  If that machine is not in `listed`, the result is empty.
     """
     ids = [entry.id for entry in listed.machines.get(record.identity, ())] if listed else []
     return (

@@ -62,10 +62,10 @@ class Listed(Struct, frozen=True):
         return chain.from_iterable(self.machines.values())
 
     def find(self, identity: AttemptIdentity, machine: str | None = None) -> Machine | None:
-        """Return the attempt's machine, or None if it is not listed.
+        """Return the listed machine of the node `identity`, or None if there is none.
 
-        Among several, prefer the machine with the given id, and then a live one.  An ended machine
-        is found only by its id.
+        If the node has several, prefer the one whose id is `machine`, and then one that is alive.
+        Machines that are known to have ended are searched only if `machine` is given.
         """
         entries = self.machines.get(identity, ())
         if machine and machine in self.ended and all(entry.id != machine for entry in entries):
@@ -119,8 +119,10 @@ class Listing:
     def __init__(
         self, machines: CheckedMachines, ownership: Ownership, on_listing: Callable[[Listed], None]
     ) -> None:
-        """Set up the cache of machine lists.  `on_listing` gets each new list before the waiting
-        callers do, except for a list that arrives after a newer one.
+        """Create an empty cache for the provider's lists of machines.
+
+        When a list arrives, `on_listing` is called with it before any waiting caller gets it.  The
+        callback is skipped if a more recent list has already arrived.
         """
         self._machines, self._ownership, self._on_listing = machines, ownership, on_listing
         self._lock = threading.RLock()
@@ -160,8 +162,10 @@ class Listing:
         return Listed(run_id, began, machines, ended)
 
     def ask(self, run_id: RunId) -> Future[Listed]:
-        """Schedule a request for the run's machine list, unless one is waiting to begin, and return
-        its future.
+        """Ask the provider for the run's machines in the background, and return a future for the
+        answer.
+
+        If such a request is already scheduled and has not begun, return its future instead.
         """
         with self._lock:
             calls = self.calls(run_id)
@@ -182,8 +186,9 @@ class Listing:
         raise ProviderError(f"{self._machines.name}.list has not returned for {timeout:.0f} s")
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """Request the run's machine list, and wait for it without a timeout.  Do not call this
-        where blocking could delay the destruction of a machine.
+        """Ask the provider for the run's machines, for the periodic check that they still exist.
+
+        This waits for the answer with no timeout, so code that destroys machines must not call it.
         """
         return self.ask(run_id).result()
 
@@ -321,10 +326,11 @@ class QueueListing(Listing):
         return self.newest(run_id) or listed
 
     def for_lease_check(self, run_id: RunId) -> Listed:
-        """Request and return the run's machine list.
+        """Ask the scheduler for the run's machines, for the periodic check that they still exist.
 
-        If the request fails while the run is polled in the background, return the cached list,
-        because the poller warns the user.  Without a poller or a cached list, raise the error.
+        A failed request normally raises ProviderError.  But if a background thread is polling the
+        scheduler too, that thread already warns the user.  The last successful list is then
+        returned, if there is one.
         """
         try:
             return self.fresh(run_id)
@@ -335,15 +341,22 @@ class QueueListing(Listing):
             raise
 
     def recent(self, run_id: RunId) -> Listed | None:
-        """Return the run's latest machine list, or None if there is none.  A failed request raises
-        nothing; call `trouble` to get its error.
+        """Return the run's machines as the scheduler last listed them, or None if no list has
+        arrived yet.
+
+        This does not raise if the scheduler cannot be queried.  The method `trouble` returns that
+        error.
         """
         if not self.is_watched(run_id):
             self.refresh(run_id)
         return self.newest(run_id)
 
     def refresh(self, run_id: RunId) -> None:
-        """Wait briefly for a new listing, if the rate limit allows one soon."""
+        """Ask the scheduler for the run's machines to update the cache, and wait briefly for the
+        answer.
+
+        If the rate limit would delay a new request for long, the previous request is used instead.
+        """
         wait_for_future(self._soon(run_id), SOON_S)
 
     def of_owner(self) -> Sequence[Machine]:

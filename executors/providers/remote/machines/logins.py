@@ -88,11 +88,14 @@ class Boots:
         record.waits(wait and replace(wait, what=wait.what + log))
 
     def _log(self, record: LeaseRecord, entry: Machine | None) -> str:
-        """Return the end of the machine's boot log, as " (its log ends: ...)", to explain a failed
-        login.  Return "" if no log is available.
+        """Return the last lines of the machine's boot log, for appending to a message about a
+        failed login.
 
-        Raises ProviderError the first time that the log is read, so that the user sees it as the
-        node's last error.  Also raises ProviderError if the log shows that sshd cannot start.
+        The text looks like " (its log ends: ...)", or is empty if no log is available.  In two
+        cases ProviderError is raised instead:
+
+        - The log shows that sshd cannot start.
+        - The log has arrived for the first time.  Raising makes it show up as the node's error.
         """
         if not (self._machines.can.boot_log and record.is_unused and entry) or entry.is_queued:
             return ""
@@ -143,10 +146,12 @@ class Boots:
         return Wait(what, unreachable=not record.is_new)
 
     def never_starts(self, record: LeaseRecord, entry: Machine) -> EndpointLookup:
-        """Report that the node's machine cannot start until somebody fixes the cause.
+        """Handle a machine that cannot start until the user fixes something, and show the cause in
+        the node's status.
 
-        The node's status shows the cause.  ProviderError is raised only once per group; other calls
-        return a "still queued" result.  The machine is kept, because a replacement would fail too.
+        For the first such node of a group, raise ProviderError to alert the user.  After that,
+        return a result that says the machine is still queued.  The machine is not replaced, because
+        a new one would have the same problem.
         """
         why = ("" if entry.alive else entry.cause) or entry.waiting or "no reason is given"
         kind = WaitKind.NEVER_STARTS
@@ -204,10 +209,11 @@ class _Effort(Struct):
 
 
 class Resumptions:
-    """Powers stopped machines on again, so that their outputs and exit codes can be fetched.
+    """Powers stopped machines back on in order to fetch their jobs' outputs and exit codes.
 
-    If nothing arrives from a machine that must be kept for its results, it is powered off and
-    retried later.  Any thread may call this class, but calls for one attempt must not overlap.
+    If fetching stalls, the machine is powered off again to save money, and tried again later.
+
+    Any thread may call the methods, but calls for the same machine must not overlap.
     """
 
     def __init__(self, machines: CheckedMachines, links: Links, timers: Timers) -> None:
@@ -221,25 +227,35 @@ class Resumptions:
         return record.identity in self._resumptions
 
     def is_first_stop(self, identity: AttemptIdentity) -> bool:
-        """Record that a request to stop the attempt's command found the machine powered off, and
-        return whether that happened for the first time.
+        """Return True the first time that this is called for `identity`, and False after that.
+
+        Call it when a command cannot be stopped because its machine is powered off.  Only a
+        repeated request to stop should power the machine on.
         """
         is_first = identity not in self._stopped
         self._stopped.add(identity)
         return is_first
 
     def note_progress(self, record: LeaseRecord, fetched: int | None = None) -> None:
-        """Record that the machine has reported its result, or has sent `fetched` bytes in total."""
+        """Note that fetching results from this machine is making progress, so that it is not
+        powered off as stuck.
+
+        `fetched` is the total number of bytes received, and counts as progress only if it has
+        grown.  Pass None when the machine has reported how its job ended.
+        """
         effort = self._efforts.get(record.identity)
         if effort is not None and (fetched is None or fetched > effort.bytes):
             effort.billed, effort.bytes = 0.0, fetched or effort.bytes
 
     def must_stop(self, record: LeaseRecord, *, is_listed: bool) -> bool:
-        """Return whether to power off a machine with unfetched results now, because it delivers
-        nothing or the budget is spent.  If so, also record how long it stays off.
+        """Decide whether to power off a machine that we are paying for only to fetch its results.
+        Call this before each request to the machine.
 
-        Call this before each request to such a machine.  `is_listed` says that the cloud's API is
-        reachable, so that the local network is not to blame.
+        Return True if fetching has made no progress for too long, or if the budget is used up.
+        This method then records how long the machine is to stay off, but does not power it off.
+
+        `is_listed` says whether the cloud's API is answering.  If it is not, our own network may be
+        down, so that time does not count against the machine.
         """
         now = monotonic()
         listed = record.listed
@@ -265,10 +281,11 @@ class Resumptions:
         return resumption is not None and monotonic() < resumption.paused_until
 
     def keep(self, record: LeaseRecord, machine: Machine) -> None:
-        """Ask the cloud to power on a machine with unfetched results, or to power it off if
-        fetching is paused.  Also tell the user why the machine is still rented.
-
+        """Manage a machine that is still rented only because its results have not been fetched.
         Call this repeatedly while waiting for the machine.
+
+        This asks the cloud to power the machine on, or off while we pause between tries to fetch.
+        It also tells the user why the machine is still there.
         """
         identity = record.identity
         lifecycle = record.lifecycle

@@ -68,7 +68,9 @@ class _Demand(Struct):
     """Whether renting fails for a reason that newer offers cannot fix, such as a lack of credit."""
 
     def is_final(self, search: _Search) -> bool:
-        """Return whether it is too soon to expect a better result from another search."""
+        """Return whether to accept the result of this search for offers for now, because it is too
+        soon to search again.
+        """
         pause = min(max(RETRY_SHARE * (search.ended - self.since), RETRY_S), RETRY_MAX_S)
         return monotonic() < search.ended + pause and (self.is_refused or not search.has_served)
 
@@ -96,9 +98,14 @@ class Market:
         *,
         needs_price: bool,
     ) -> Offer | None:
-        """Return the offer to rent next, or None while the search is still running.
+        """Return the best rental offer for the requirements in `shape`, or None while the search is
+        still running.  Raises ProviderError or Throttled.
 
-        Raises ProviderError or Throttled.
+        Hosts in `avoided` are a last resort.  `needs_price` rules out offers whose price is
+        unknown.
+
+        The result may cost more than `price_max`.  That limit only says whether the offer is about
+        to be rented, which decides how old a cached search may be.
         """
         demand = self._demand(shape)
         shunned = avoided | self.failed_hosts
@@ -226,9 +233,11 @@ class Market:
             demand.since = demand.since if refusal else monotonic()
 
     def give_back(self, offer: Offer, why_gone: str | None = None) -> None:
-        """Release the reservation of an offer that is certainly not rented by us.
+        """Let other nodes choose this rental offer again.  Call this only when it is certain that
+        we have not rented the machine.
 
-        Pass `why_gone` if the offer proved unavailable, so that it is skipped for a while.
+        If the offer turned out to be unavailable, pass the reason as `why_gone`.  All nodes then
+        skip the offer for a while.
         """
         with self._lock:
             self.taken.discard(offer.id)

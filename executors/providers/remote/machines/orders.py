@@ -73,10 +73,13 @@ FORGET_S = 3 * ASK_MAX_S
 
 
 class Throttle:
-    """Limits how fast machines are created, by telling each node to go ahead or when to ask again.
+    """Limits how fast machines are created.  A node that asks is told either to go ahead, or when
+    to ask again.
 
-    No call blocks, so a waiting node can be deleted and never ask again.  Several nodes are
-    therefore given about the same time, and the first to ask wins.  The caller must hold a lock.
+    A turn is not reserved for one node, because that node might be deleted and never return.
+    Instead, several nodes are told to return at about the same moment, and the first gets the turn.
+
+    Not thread-safe: the caller must hold a lock.
     """
 
     def __init__(self, pacer: Pacer) -> None:
@@ -211,10 +214,10 @@ class Refusals:
                     line.asked_at.pop(identity, None)
 
     def retry_longest_waiting(self) -> None:
-        """Let the longest-waiting group request one machine immediately, because another machine
-        has ended and freed some quota.
+        """Let the group that has waited longest for quota ask for one machine right away.  Call
+        this when a machine has ended and so freed some quota.
 
-        A second request would usually be refused, and would only add load on the scheduler.
+        Only one request is allowed, because the scheduler would probably refuse a second.
         """
         with self._lock:
             if line := min(self._lines.values(), key=lambda line: line.served_at, default=None):
@@ -226,9 +229,11 @@ def _key(identity: AttemptIdentity) -> tuple[RunId, str]:
 
 
 class Orders:
-    """Chooses an offer for each attempt and orders its machine.  Methods raise ProviderError.
+    """Gets machines for nodes: it picks a rental offer, then asks the provider to create the
+    machine.
 
-    Any thread may call it, but calls for one attempt must not overlap.
+    Any thread may call the methods, but calls with the same `identity` must not overlap.  They
+    raise ProviderError on failure.
     """
 
     def __init__(self, records: LeaseRecords[R], timers: Timers) -> None:
@@ -251,11 +256,12 @@ class Orders:
     def prepare(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
-        """Reserve an offer and the rate limiter's permission to create a machine.  Return None on
-        success, or `CreateDeferred` if the attempt must wait.
+        """Get ready to create a node's machine: reserve a rental offer, and a turn under the
+        provider's rate limit.
 
-        An attempt whose offer costs more than `price_max` is deferred without queuing for the rate
-        limit.  See `Rents.prepare_lease`.
+        Return None if the machine may be created now, or `CreateDeferred` if the node must wait.
+        If the offer costs more than `price_max` per hour, the node waits without using up a turn.
+        See `Rents.prepare_lease`.
         """
         if unused := self._granted.pop(identity, None):
             self.market.give_back(unused)
@@ -313,17 +319,20 @@ class Orders:
                 return None, None
 
     def _holds_better_host(self, identity: AttemptIdentity, avoided: frozenset[str]) -> bool:
-        """Return whether any node of the same group occupies a host that is not in `avoided`.  Such
-        a host is worth waiting for, because it becomes free when that node's job ends.
+        """Return whether a node of this group is using a host that is not in `avoided`.
+
+        If so, the node `identity` can wait for that host to become free instead of settling for an
+        avoided host.
         """
         others = (record for record in self._held() if _key(record.identity) == _key(identity))
         return any(record.host not in avoided for record in others)
 
     def submit(self, record: LeaseRecord, spec: LogicalNodeSpec, tags: Mapping[str, str]) -> None:
-        """Request the machine from the provider, and store its id in the record.
+        """Ask the provider to create the node's machine, and store the machine's id in `record`.
 
-        If `prepare` was called first, this raises Throttled instead of waiting, so that the attempt
-        can be cancelled between tries.
+        On its own, this blocks until the provider's rate limit allows the request.  After a
+        successful `prepare`, it tries only once and may raise Throttled.  The caller then does the
+        retrying, and can cancel between tries.
         """
         identity, deadline = record.identity, math.inf
         if identity in self._granted:

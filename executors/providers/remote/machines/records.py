@@ -52,8 +52,10 @@ class Bill(Struct):
         return self.offer.price_stopped if self.offer else None
 
     def after_stops(self, listed: Machine | None, seconds_off: float) -> RateObserved | None:
-        """Return the rate and total cost of a machine that was stopped for `seconds_off` and runs
-        again, or None if they cannot be computed.
+        """Compute a running machine's hourly price and its total cost so far, given that it has
+        spent `seconds_off` powered off.
+
+        Return None if a price or the start of the rental is unknown, or if the times do not add up.
         """
         price = self._price(listed)
         disk = self.stopped_price(listed)
@@ -179,21 +181,28 @@ class LeaseRecord(Struct):
 
     @property
     def is_unused(self) -> bool:
-        """Return whether no command can have run on the machine: this process created it, has not
-        logged in, and has saved no start request for it.
+        """Return whether it is certain that none of our commands has run on this machine.
+
+        That is so if this process created the machine, has never logged in to it, and has not left
+        it a command to start by itself.
         """
         return self.is_new and not (self.has_had_login or self.has_stored_start)
 
     @property
     def starts_alone(self) -> str:
-        """Return the hash of the batch job's settings if the job can start its command without a
-        reconciler, and otherwise "".
+        """Return a non-empty string if this batch job can start the node's command while no
+        reconciler is running, or "" if it cannot.
+
+        The string is a hash of the settings with which the job was submitted.
         """
         return self.starter_tag or (self.listed.tags.get(STARTER, "") if self.listed else "")
 
     def is_due(self, began: float) -> bool:
-        """Return whether a machine list that was requested at the time `began` should include this
-        machine.
+        """Return whether this machine should appear in the provider's list of machines, given that
+        the list was requested at the time `began`.
+
+        A new machine may take a while to appear.  It is expected once that delay has passed, or
+        once an earlier list has included it.
         """
         return self.listed is not None or began >= self.settled_at
 
@@ -242,7 +251,9 @@ class LeaseRecords(dict[AttemptIdentity, R]):
         ]
 
     def lease(self, machine: str, record: R) -> LeaseFacts:
-        """Build the lease for a machine, with its cost in the metadata."""
+        """Build the description of a machine that the provider hands to the reconciler: its id, and
+        metadata such as its price.
+        """
         is_free = self.machines.traits.is_free
         metadata = {IS_FREE: "true"} if is_free else record.bill.metadata(record.listed)
         if record.starts_alone:

@@ -68,9 +68,10 @@ directory from other hosts for a minute.
 
 
 class DiskLink:
-    """A connection to the host that has the shared disk, opened on demand and closed when idle.
+    """A connection to a host through which the cluster's shared disk can be accessed.
 
-    Use it only on the event loop thread of `Links`.  Methods raise ProviderError.
+    It opens on first use and closes when idle.  Call its methods only on the event loop that runs
+    all connections to machines (see `Links`).  They raise ProviderError on failure.
     """
 
     def __init__(self, links: Links, address: Address) -> None:
@@ -136,10 +137,11 @@ class _Remains(Struct):
 
 
 class SharedDisk:
-    """Reads results, logs and outputs from the shared disk, and removes node directories there.
+    """Accesses nodes' directories on a disk that all machines of a cluster share, even after a
+    node's machine is gone.  It reads results, logs and outputs, and deletes the directories.
 
-    Any thread may call it, but calls for one attempt must not overlap.  Its coroutines run on the
-    event loop thread of `Links`.
+    Any thread may call the ordinary methods, but calls for the same machine must not overlap.  The
+    async methods must run on the event loop that handles all connections (see `Links`).
     """
 
     def __init__(self, address: Address, records: LeaseRecords[Any], listing: Listing) -> None:
@@ -208,11 +210,11 @@ class SharedDisk:
         session.spec["give_back"] = {"seconds": seconds, "gang": others}
 
     async def _mark_shared(self, node: Node) -> None:
-        """Wait until the login host sees the node's directory, and then mark the directory as
-        shared.
+        """Confirm that the node's directory is really on a shared disk, by having the cluster's
+        login host put a marker in it.  Retry for a while if that host cannot see the directory yet.
 
-        This tells the machine that it may shut down before its outputs are fetched, since they stay
-        readable.
+        Once the node's machine sees the marker, it may shut down without waiting for its outputs to
+        be fetched.  They can still be read through the login host.
         """
         for pause in MARK_PAUSES_S:
             await asyncio.sleep(pause)
@@ -244,8 +246,11 @@ class SharedDisk:
     async def outcome(
         self, identity: AttemptIdentity, machine: str, outputs: Sequence[str] = ()
     ) -> Message:
-        """Read the command's outcome from its directory: through the machine if it answers, or else
-        through the login host.
+        """Read the status of a node's command from the node's directory on the shared disk.
+
+        The disk is accessed through the node's machine if that is connected, and otherwise through
+        the cluster's login host.  `outputs` are the paths to check for files that the command has
+        written.
         """
         node = self._nodes.get(identity)
         if node is not None and node.link.up.is_set():
@@ -269,11 +274,11 @@ class SharedDisk:
             await asyncio.sleep(POLL_S)
 
     async def _may_be_in_use(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Return whether a command may still be running in the machine's directory.
+        """Return whether a command may still be using this machine's directory on the shared disk.
 
-        The result is False if the scheduler lists the machine as ended.  Otherwise the directory is
-        checked for a recent heartbeat.  Even an unlisted machine may be running, on another cluster
-        that shares the disk.
+        If the scheduler says that the machine has ended, the answer is no.  Otherwise it depends on
+        whether the directory has a recent heartbeat.  Being absent from the scheduler's list is not
+        enough, because the machine could belong to another cluster that mounts the same disk.
         """
         listed = self._listed(identity, machine)
         if listed is not None and listed.is_over:
@@ -374,7 +379,12 @@ class SharedDisk:
             await asyncio.wait_for(self._code.drop(run, has_ended=has_ended), KEPT_ANSWER_S)
 
     async def remove(self, identity: AttemptIdentity, machine: str, fetched: Sequence[str]) -> None:
-        """Remove the directory of a machine that is gone."""
+        """Remove the directory that a machine has left on the shared disk, now that the machine is
+        gone.
+
+        `fetched` lists the output paths that have already been fetched.  A failure is logged, not
+        raised.
+        """
         name = machine_of(self._name(identity, machine))
         try:
             if await self._may_be_in_use(identity, machine):
@@ -394,11 +404,11 @@ class SharedDisk:
         return dict(self._links.run(self._host.ask("survey"))["places"])
 
     async def kept_of(self, run_id: RunId) -> list[str]:
-        """Return the folders on the shared disk that hold unfetched outputs of an ended run.  Also
-        delete the run's cached code there.
+        """Return the `HOST:PATH` of each folder where an ended run has left outputs that were never
+        fetched.  Also delete the run's cached code from the shared disk.
 
-        Return an empty list if the login host does not answer soon, so that the shutdown is not
-        delayed.  See `KeepsOutputs`.
+        If the host with the disk does not answer soon, return an empty list rather than delay the
+        shutdown.
         """
         run_tags = self._runner.ownership.tags_of_run(run_id).items()
         with suppress(ProviderError, TimeoutError):
@@ -424,8 +434,11 @@ class SharedDisk:
     def leftovers(
         self, run_id: RunId, directories: Mapping[str, Message], leases: Sequence[ListedLease]
     ) -> list[ListedLease]:
-        """Find the run's ended machines that have left a directory on the shared disk, and return a
-        lease in the state `DEAD` for each.  Machines already in `leases` are skipped.
+        """Return the run's machines that no longer exist but still have a directory on the shared
+        disk, each with the state `DEAD`.
+
+        `directories` is the content of that disk.  `leases` are the machines that the caller
+        already knows about, which are left out.
         """
         known = {listed.lease.lease_id for listed in leases}
         dead = []

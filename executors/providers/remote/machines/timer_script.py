@@ -82,12 +82,17 @@ _STOPPING_TIMER = _TIMER.replace(
 def timer_script(
     self_destruct: str, *, date: int, most: int, least: int, self_stop: str = "", login: int = 0
 ) -> str:
-    """Return the boot script that starts a machine's self-destruct timer in the background.
+    """Return a boot script that starts a background timer, which destroys the machine at a
+    deadline.
 
-    The first deadline is the Unix time `date`, clamped to between `least` and `most` seconds after
-    the boot.  The timer then runs the command `self_destruct`, or `self_stop` if that is given and
-    results are unfetched.  When a stopped machine boots again, the reconciler has `login` seconds
-    to connect.  Raises ProviderError if the script is too long.
+    The deadline starts as the Unix time `date`, but is at least `least` and at most `most` seconds
+    after the boot.  At the deadline, the timer runs the shell command `self_destruct`.
+
+    `self_stop` is an optional command that only stops the machine.  The timer runs it instead if
+    the machine has results that nobody has fetched.  When that machine boots again, the reconciler
+    has `login` seconds to connect.
+
+    Raises ProviderError if these commands make the script too long.
     """
     timer = _TIMER
     words = _quoted(self_destruct)

@@ -98,8 +98,11 @@ class Timers:
         return self._links.settings
 
     def finishes(self, spec: LogicalNodeSpec | None) -> bool:
-        """Return whether the node is a job that postpones its machine's self-destruct timer until
-        the job has finished.
+        """Return whether this node is a job that may run to completion even if the reconciler goes
+        away.
+
+        Its machine would normally destroy itself after some time without a reconciler; such a job
+        delays that.  The result is False for machines without a self-destruct timer.
         """
         job = spec.boot.lifecycle if spec else None
         return bool(
@@ -107,7 +110,9 @@ class Timers:
         )
 
     def keeps_disk(self, spec: LogicalNodeSpec | None) -> bool:
-        """Return whether the machine stops and keeps its disk when its job ends unattended."""
+        """Return whether this node's machine powers off, rather than destroys itself, if its job
+        ends while no reconciler is running.  The results then stay on its disk.
+        """
         is_spot = spec is not None and RemoteOptions.of(spec.shape.options).spot
         return self.finishes(spec) and bool(self._traits.self_stop) and not is_spot
 
@@ -148,8 +153,10 @@ class Timers:
             self._links.run(self._release(node, ended))
 
     def explain(self, record: LeaseRecord, loss: str) -> str:
-        """Return `loss`, the message about a lost machine, extended to blame the machine's
-        self-destruct timer if that has expired.
+        """Add the likely cause to the message `loss`, which says that a machine was lost.
+
+        If the machine's self-destruct timer has run out, the returned message says so.  Otherwise
+        the message is returned unchanged.
         """
         timer = self._timers.get(record.node) if record.node else None
         has_run_out = timer is not None and time.time() > timer.ends_on
@@ -178,10 +185,11 @@ class Timers:
         return timedelta(seconds=math.ceil(seconds))
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """Return what happens without a reconciler: whether the job may finish, when its machine
-        shuts down, and whether the disk is kept.
+        """Describe what would happen to this job if the reconciler process went away.
 
-        Return None if the node is not a job, or if its machine has no self-destruct timer.
+        The result says whether the job could finish, when its machine would shut itself down, and
+        whether the disk would survive.  It is None for a node that is not a job, and for a machine
+        that never shuts itself down.
         """
         if not (self._traits.self_destruct and spec.boot.lifecycle and spec.boot.lifecycle.is_job):
             return None
@@ -289,10 +297,12 @@ class Timers:
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
-        """Renew the machine's self-destruct timer now, or as soon as the machine is connected.
+        """Push back the deadline of the machine's self-destruct timer, now or as soon as we are
+        connected to the machine.
 
-        A running job can postpone the self-destruction only after a renewal has allowed that.
-        Waiting for the next periodic renewal would leave the job unprotected.
+        The same request gives a running job permission to delay the timer until it finishes.  It
+        must not wait for the next periodic renewal: if the reconciler died before that, the machine
+        could destroy itself in mid-job.
         """
         await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):
@@ -343,11 +353,12 @@ class Timers:
     def _warn_unless_it_works(
         self, node: Node, timer: _Timer, off: int | None, failure: str | None
     ) -> None:
-        """Warn if the self-destruct timer has failed, or would destroy a machine that should only
-        be powered off.
+        """Warn the user if the machine's self-destruct timer cannot do its job.  There are two
+        cases:
 
-        `failure` is the timer's last error.  `off` is the seconds that the machine has been off, or
-        None if its timer cannot power it off.
+        - The timer has tried to shut the machine down, and got the error `failure`.
+        - The machine should power off and keep its results, but its timer can only destroy it.
+          `off` is None for such a timer; otherwise it is the seconds spent powered off.
         """
         record, warning = timer.record, None
         if failure:
@@ -364,8 +375,11 @@ class Timers:
         self._warn(node, timer, warning)
 
     def _correct(self, timer: _Timer, off: int, *, is_unconfirmed: bool) -> None:
-        """Correct the spend estimate, now that the machine reports having been stopped for `off`
-        seconds.
+        """Correct the cost counted for a machine, which has just reported that it was powered off
+        for `off` seconds in total.
+
+        `is_unconfirmed` means that the budget tracker is waiting for this report.  It is then told
+        even if nothing has changed.
         """
         record = timer.record
         if off == timer.off and not is_unconfirmed:
@@ -386,8 +400,10 @@ class Timers:
 
 
 def job_time(spec: LogicalNodeSpec | None) -> float:
-    """Return the most seconds that a job can take, including its startup checks and its time to
-    stop.  Return 0 if it has no time limit.
+    """Return an upper bound, in seconds, on how long a job runs.
+
+    This is the sum of its time limit, the timeouts of its startup checks, and its grace period for
+    shutting down.  Return 0 if the node is not a job with a time limit.
     """
     if spec is None:
         return 0.0

@@ -104,8 +104,8 @@ class WallTimes:
         return None if ends == math.inf else max(0.0, ends - monotonic())
 
     async def take(self, listed: Listed) -> None:
-        """Record when each listed machine reaches its time limit, and reschedule when the commands
-        are stopped.
+        """Read from the scheduler's list how much time each machine has left.  Then update the
+        schedule that stops each node's command before its machine runs out of time.
         """
         # A takeover lists its machines before it knows them.
         for identity in {*self._ends} - {*self._records.copy(), *listed.machines}:

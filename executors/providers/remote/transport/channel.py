@@ -92,9 +92,11 @@ def not_started(program: str, number: int, host: str = "") -> Fault:
 
 
 def no_python(last_output: str | None, python: str, *, lasts: bool) -> Fault:
-    """Build the Fault for a machine on which our Python program did not answer.
+    """Build the connection error for a machine on which our Python helper program failed to start
+    up.
 
-    The first argument is the last line of output, or None if the program is still running.
+    `last_output` is the last line that was printed, or None if the program hangs.  `python` is the
+    interpreter that was tried.  `lasts` means that retrying will not help.
     """
     if last_output is None:
         text = f"no answer within {PYTHON_S:g} s; see whether a login script waits for input"

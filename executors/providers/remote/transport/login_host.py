@@ -81,8 +81,11 @@ class _Output:
     thread."""
 
     def __init__(self, *, make_room: Callable[[int], None] | None) -> None:
-        """Create a stream.  `make_room` gets the number of bytes consumed, for flow control.
-        Without it, only the latest bytes are kept.
+        """Create a buffer for the output of a remote program.
+
+        As the buffer is read, `make_room` is called with the number of bytes consumed, so that the
+        sender can send more.  If it is None, there is no flow control, and the oldest bytes are
+        dropped when the buffer is full.
         """
         self._make_room = make_room
         self._unread = bytearray()
@@ -111,9 +114,11 @@ class _Output:
 
 
 class RemoteProgram:
-    """A program that runs on the login host, with the same interface as `Program`.
+    """A handle for a program that runs on a cluster's login host.  It has the same interface as
+    `Program`, which is for local programs.
 
-    The connection's thread calls `take` and `fail`.  One other thread may call the other methods.
+    Two threads may use it.  The thread that reads the SSH connection delivers events through `take`
+    and `fail`, and a single other thread calls the remaining methods.
     """
 
     def __init__(self, send: Callable[[Frame, bytes], None]) -> None:
@@ -211,9 +216,11 @@ class RelayConnection:
         self.is_open = True
 
     async def greeting(self) -> bytes | None:
-        """Wait for the relay program on the login host to announce that it has started.
+        """Wait until the helper program that we launched on the cluster's login host says that it
+        is running, and then return None.
 
-        Return None on success.  If the connection closes first, return what the host has printed.
+        If the connection closes before that, return the output received so far, which may explain
+        the failure.
         """
         while GREETING not in self._unread:
             if not (data := await self._channel.stdout.read(PIECE_BYTES)):
@@ -365,7 +372,13 @@ class LoginHost:
     async def started(
         self, words: Sequence[str], unset: str, *, is_bulk: bool = False
     ) -> AsyncIterator[RemoteProgram]:
-        """Start a program on the login host, and end it when the block exits.  Raises Fault."""
+        """Run the command `words` on the cluster's login host for the length of an `async with`
+        block.
+
+        Environment variables whose names match the regex `unset` are removed for the command.
+        `is_bulk` selects a separate connection for large transfers.  Raises Fault if the host
+        cannot be reached or the command cannot start.
+        """
         ordered: _Ordered = Future()
         with self._lock:
             if self._is_closed:

@@ -69,7 +69,10 @@ class NoAnswer(ProviderError):
 
 
 class Programs:
-    """Runs clients such as `sbatch` and `kubectl`, from any thread without a running event loop."""
+    """Runs command-line tools such as `sbatch` and `kubectl`, locally or over SSH.
+
+    Calls block.  They may come from any thread, except one that is running an asyncio event loop.
+    """
 
     def __init__(
         self,
@@ -177,10 +180,10 @@ class CommandDialer:
     def __init__(
         self, address: CommandAddress, python: str, ssh_config: str | None, will: str = ""
     ) -> None:
-        """Create a dialer.  `will` is a message that is sent to the machine if this process dies.
+        """Prepare to connect to a machine by running the command in `address`, such as `srun`.
 
-        It is not used for connections through a login host, because that host cannot tell whether
-        this process has died or the network has failed.
+        `will` is a message to deliver to the machine if our process dies.  It is ignored if the
+        command runs on a remote login host, which cannot tell our death from a network failure.
         """
         self._address, self._will = address, will
         login = address.login
@@ -211,9 +214,11 @@ class CommandDialer:
 
 @contextmanager
 def _send_on_death(program: Program, will: str) -> Iterator[None]:
-    """Run a helper shell that writes `will` to the program if this process dies.
+    """Arrange for the text `will` to be written to the stdin of `program` if our process dies
+    during the `with` block.
 
-    The shell also holds the program's output open, so that SIGPIPE does not end the program first.
+    A helper shell that outlives us does the writing.  It also keeps the program's stdout pipe open,
+    so that SIGPIPE cannot kill the program before it has read the text.
     """
     with ExitStack() as running:
         if will:

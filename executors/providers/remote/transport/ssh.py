@@ -86,7 +86,11 @@ class Dialer:
         return await plain_line(target) if is_plain and shutil.which("ssh") else []
 
     async def pause(self, seconds: float) -> None:
-        """Wait before the next try, but return early if an untried ssh-agent appears."""
+        """Sleep for `seconds` before the next try to log in.
+
+        Wake early if the user makes a new ssh-agent available, because it may have the key that was
+        missing.
+        """
         until = monotonic() + seconds
         while (left := until - monotonic()) > 0 and self._seen.issuperset(ssh_agents.known()):  # noqa: ASYNC110
             await asyncio.sleep(min(left, LOOK_S))

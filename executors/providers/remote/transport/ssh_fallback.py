@@ -101,8 +101,12 @@ class _Login(asyncssh.SSHClient):
         self._offered = ""
 
     def prepare(self) -> list[Target]:
-        """Read settings and keys, and return the jump hosts.  Unlike asyncssh, and like `ssh`, skip
-        files that are missing.  Raises OSError or ValueError."""
+        """Load the SSH configuration and keys for this login, and return the jump hosts to go
+        through.
+
+        Missing files are skipped, as the `ssh` program does; asyncssh by itself would fail on them.
+        Raises OSError or ValueError.
+        """
         target, key_file = self.target, self.target.address.key_file
         target.check()
         _refuse_what_needs_ssh(target.config)
@@ -128,9 +132,11 @@ class _Login(asyncssh.SSHClient):
         )
 
     def _trusted(self) -> tuple[list[asyncssh.SSHKey], ...]:
-        """Return the host's trusted keys, certificate authorities and revoked keys.
+        """Return three lists for verifying the server: its trusted host keys, the trusted
+        certificate authorities, and the revoked keys.
 
-        They are matched by host name only.  asyncssh would also trust the keys of the IP address.
+        We look these up in known_hosts ourselves, by host name only.  Left to itself, asyncssh
+        would also accept keys that are listed for the host's IP address.
         """
         read = self._read
         known = _known_hosts(self._read.config)
@@ -197,8 +203,10 @@ class _Login(asyncssh.SSHClient):
         port: int,  # noqa: ARG002
         key: asyncssh.SSHKey,
     ) -> bool:
-        """Return whether to accept an unknown host key.  It is accepted, and remembered, only at
-        the first login to a host that is trusted on first use.
+        """Decide whether to accept a host key that asyncssh does not know.
+
+        For some hosts, such as a newly rented machine, we trust whichever key we see first.  That
+        key is accepted and remembered.  Every other unknown key is rejected.
         """
         self._offered = key.get_fingerprint()
         is_first = self.target.is_pinned and not self.target.host_key

@@ -68,7 +68,11 @@ def _copy(path: str, key: bytes, folder: str) -> str:
 
 
 def _mended(path: str) -> bytes | None:
-    """Return the key in a form that `ssh` accepts, or None if the file is fine or is unreadable."""
+    """Return the content for a usable copy of a private key file that `ssh` would reject because of
+    its format or its permissions.
+
+    Return None if no copy is needed, or if the file cannot be read.
+    """
     if not (data := _read(path)):
         return None
     key = _tidy(data) or data

@@ -47,8 +47,10 @@ _KEY_FAULTS = {
 
 
 class RemoteErrors:
-    """Reads a remote command's stderr, dropping `ssh`'s own lines, which end in a carriage
-    return."""
+    """Filters the stderr of an `ssh` process, so that only the remote command's lines remain.
+
+    Messages from `ssh` itself are recognised by the carriage return at their end.
+    """
 
     def __init__(self, both: Readable) -> None:
         self._both, self._unfinished, self._ready = both, b"", b""
@@ -83,9 +85,10 @@ def fault_of(hops: Sequence[Hop], output: bytes, *, waited: float | None) -> Fau
 
 
 def stale_master(hop: Hop) -> str:
-    """Return a message that the hop's ControlMaster does not answer, with how to replace it.
+    """Return the error message for a shared SSH connection (ControlMaster) that no longer responds.
 
-    The advice avoids `ssh -O exit`, which would hang on a stopped master.
+    It tells the user to delete the socket and log in again.  It does not suggest `ssh -O exit`,
+    which hangs if the master process is suspended.
     """
     advice = (
         f"remove it with `rm {shlex.quote(hop.master)}`, and log in with `{hop.target.typed()}`"
@@ -106,8 +109,10 @@ class _Log:
         return match[match.lastindex or 0][:300] if match else ""
 
     def without_debug(self) -> "_Log":
-        """Return the `ssh` log without its debug lines.  Those lines are all about the destination
-        host, never about a jump host.
+        """Return the `ssh` log without its debug lines.
+
+        Use this to examine the failure of a jump host.  The debug lines would mislead, since they
+        describe only the final host.
         """
         return _Log(re.sub(r"(?m)^debug\d: .*\n", "", self.text).encode(), self.waited)
 

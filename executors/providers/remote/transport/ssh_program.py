@@ -93,8 +93,11 @@ async def by_ssh(target: Target, command: str) -> AsyncIterator[Channel]:
 
 
 async def plain_line(target: Target) -> list[str]:
-    """Return the `ssh` arguments, without a remote command, for a login that needs no temporary
-    files and is not keyboard-interactive.  Raises ValueError or Fault.
+    """Return a self-contained `ssh` command line that logs in to `target`.  The caller may append a
+    remote command.
+
+    The line refers to no temporary files, and turns off keyboard-interactive authentication.
+    Raises ValueError or Fault.
     """
     return command_line(await _way_to(target, 0), None, uses_master=True, allows_dialog=False)
 
@@ -220,11 +223,11 @@ async def _log_in(ssh: Program, hops: Sequence[Hop], *, has_master: bool) -> Non
 
 @contextmanager
 def _known_hosts(hop: Hop) -> Iterator[Path | None]:
-    """Yield a temporary known_hosts file if the host's key is pinned, or None if the user's own
-    file applies.
+    """Yield a temporary known_hosts file for a host whose key we track ourselves, such as a rented
+    machine.  For other hosts yield None, so that `ssh` uses the user's file.
 
-    If `ssh` adds a key on first use, that key is saved in `hop.target`, even if the login then
-    fails.
+    At the first login, `ssh` adds the host's key to the temporary file.  When the block exits, that
+    key is copied to `hop.target.host_key`, even if the login failed.
     """
     if not hop.target.is_pinned:
         yield None

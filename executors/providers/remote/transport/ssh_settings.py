@@ -78,7 +78,10 @@ class Hop(Struct, frozen=True):
         return self.target.seconds(int(self.get("connecttimeout") or 0))
 
     def known_hosts(self, name: str = "userknownhostsfile") -> list[str]:
-        """Return the paths in a known_hosts setting.  They may contain unquoted spaces."""
+        """Return the file paths that the ssh option `name` lists.
+
+        A path may contain spaces, so the value is split only at a space before `/` or `~`.
+        """
         return [path for path in re.split(r" (?=[/~])", self.get(name)) if path]
 
 
@@ -95,10 +98,13 @@ def naming(target: Target) -> list[str]:
 def command_line(
     hops: Sequence[Hop], known_hosts: Path | None, *, uses_master: bool, allows_dialog: bool
 ) -> list[str]:
-    """Return the `ssh` command line that logs in to the last hop, without a remote command.
+    """Build the `ssh` command line for a login, without a remote command.  `hops` lists the jump
+    hosts and ends with the destination.
 
-    `known_hosts` is the file for a pinned host.  `allows_dialog` permits a keyboard-interactive
-    login, which BatchMode rules out even if it asks nothing.
+    - `known_hosts`, if given, is used instead of the user's known_hosts file.
+    - `uses_master` allows reusing the user's shared connection (ControlMaster).
+    - `allows_dialog` allows keyboard-interactive authentication.  Some hosts complete that without
+      a prompt, but ssh's BatchMode would not even try it.
     """
     *jumps, hop = hops
     target, ours = hop.target, {"LogLevel": "DEBUG1"}  # Only that tells how far a login has come.
@@ -131,8 +137,12 @@ def pinned_keys(hop: Hop) -> bytes:
 def _options(
     hop: Hop, jumps: Sequence[Hop], first: Mapping[str, str], for_all: Mapping[str, str]
 ) -> list[str]:
-    """Return the `-o` arguments for a hop.  Those in `first` win, as `ssh` takes the first
-    value."""
+    """Build the `-o` arguments with which `ssh` reaches the host `hop` through the jump hosts
+    `jumps`.
+
+    The options in `first` apply to this host only, and override all others.  Those in `for_all`
+    also apply to the jump hosts.
+    """
     options = [
         *first.items(),
         *for_all.items(),
@@ -155,8 +165,9 @@ def _options(
 
 
 def _known_to(hop: Hop, options: Mapping[str, str]) -> dict[str, str]:
-    """Return those of the options that `ssh -G` lists for this host.  The others are dropped,
-    because an older `ssh` may not support them.
+    """Filter `options` down to those that the installed `ssh` is known to support.
+
+    An option counts as supported if it appears in the settings that `ssh -G` printed for this host.
     """
     return {name: value for name, value in options.items() if name.lower() in hop.settings}
 
@@ -180,8 +191,10 @@ def _home_of_account() -> str:
 
 
 def _moved(paths: Iterable[str]) -> list[str]:
-    """Return the existing counterparts in `$HOME/.ssh` of these SSH files, if $HOME differs from
-    the home directory in the passwd database.
+    """Look for these `~/.ssh` files under `$HOME`, and return the paths of those that exist there.
+
+    `ssh` takes the home directory from the passwd database, and so misses them if `$HOME` points
+    elsewhere.  If the two directories are the same, the result is empty.
     """
     home = _other_home()
     pattern = rf"(?:~|{re.escape(_home_of_account())})(/\.ssh/.*)"

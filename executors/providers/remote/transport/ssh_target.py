@@ -140,14 +140,18 @@ class Target(Struct):
         return Fault(Phase.CONNECTION, text)
 
     def failed(self, phase: Phase, cause: str, *, lasts: bool = False) -> Fault:
-        """Build a general Fault that advises running `ssh` by hand for the details."""
+        """Build a connection error that gives `cause` and suggests an `ssh` command for the user to
+        try.
+
+        `phase` is the step of connecting that failed.  `lasts` means that retrying will not help.
+        """
         return Fault(phase, f"{cause}; see what `{self.typed()} true` says", lasts=lasts)
 
     def untrusted(self, fingerprint: str, *, is_known: bool, saves_keys: bool) -> Fault:
-        """Build the Fault for a host key that is not trusted.
+        """Build the connection error for a host whose SSH key we do not trust.
 
-        `is_known` means that known_hosts has a different key for the host, and `saves_keys` that
-        `ssh` would save a key that the user accepts.
+        The flags choose the advice.  Set `is_known` if known_hosts has a different key for this
+        host.  Set `saves_keys` if the user's SSH settings let `ssh` remember a newly accepted key.
         """
         if self.is_pinned:
             text = "is not the expected one; another machine may have this address"
