@@ -13,12 +13,20 @@ import pytest
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from tests.kits.exec_kit import PROGRAM, User
 from tests.kits.ssh.hosts import QUICK, Lab
+from tests.kits.ssh.outage_clock import OutageClock
+from tests.kits.ssh.pings import STEPPED_PYTHON, host_clock
 from tests.kits.variants import proofs
-from tests.kits.waiting import DEADLINE_S, until
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
 FINISH = 'unattended = "finish"'
+TIMEOUTS = f"""
+retry.endpoint_timeout = {NEVER_S}
+retry.join_timeout = {NEVER_S}
+retry.operation_timeout = {100 * NEVER_S}
+"""
+"""The steps of a test's clock pass the first two timeouts, and never reach the third."""
 SHAPE = """\
 name = "night"
 {top}
@@ -47,7 +55,7 @@ class Night(User):
         if kind == "ssh":
             lab = stack.enter_context(Lab(folder / "lab", QUICK))
             self.hosts = [lab.host()]
-            self.lab = lab
+            self.lab, self._ssh_keys = lab, "lost_after = 1"
         elif kind == "docker":
             from tests.kits.docker.engines import IMAGE, own_engine
 
@@ -64,10 +72,17 @@ class Night(User):
                 os.kill(pid, signal.SIGCONT)
         subprocess.run([*PROGRAM, "down", "--timeout=20"], capture_output=True, check=False)
 
+    def stepped_clock(self, monkeypatch):
+        """Return a clock for the reconcilers and the first SSH host.  Call this before `write`."""
+        clock = OutageClock(self.folder / "clock", self.hosts[0])
+        monkeypatch.setenv("PYTHONPATH", str(clock.folder), prepend=os.pathsep)
+        self._ssh_keys = f"lost_after = {NEVER_S}\npython = '{STEPPED_PYTHON}'"
+        return clock
+
     def write(self, top=FINISH, more=""):
         if self.kind == "ssh":
             self.provider = (
-                f"[providers.ssh]\nhosts = {[one.name for one in self.hosts]}\nlost_after = 1\n"
+                f"[providers.ssh]\nhosts = {[one.name for one in self.hosts]}\n{self._ssh_keys}\n"
                 f"ssh_config = '{self.lab.config}'"
             )
         fields = {"provider": self.provider, "kind": self.kind, "seen": self.seen}
@@ -88,6 +103,12 @@ class Night(User):
         time.sleep(seconds)
         before = self.count("beats")
         until(lambda: self.count("beats") > before, lambda: self.count("starts"))
+
+    def works_beyond_timeouts(self, clock):
+        """Step past the timeouts of the agent and the keeper, which start in turn."""
+        for _ in range(3):
+            clock.advance(int(2 * NEVER_S))
+            self.works_for(OUTLAST_S[self.kind])
 
     def let_it_end(self):
         (self.seen / "go").touch()
@@ -180,14 +201,17 @@ def test_an_ssh_job_runs_once_although_one_reconciler_is_killed_and_the_next_is_
 
 
 @pytest.mark.parametrize("kind", [*proofs("ssh")])
-def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_host(night):
-    night.write(more="fetch_timeout = 2")
+def test_a_reconciler_frozen_for_a_minute_still_fetches_the_result_from_an_ssh_host(
+    night, monkeypatch
+):
+    clock = night.stepped_clock(monkeypatch)
+    night.write(FINISH + TIMEOUTS, f"fetch_timeout = {NEVER_S}")
     up = night.up()
 
     up.send_signal(signal.SIGSTOP)
-    night.works_for(15)
+    night.works_beyond_timeouts(clock)
     night.let_it_end()
-    time.sleep(45)  # Beyond the time after which any other node is given up.
+    clock.advance(int(2 * NEVER_S))  # Beyond the time after which any other node is given up.
     up.send_signal(signal.SIGCONT)
 
     assert up.wait(DEADLINE_S) == 0
@@ -246,20 +270,28 @@ def test_wait_command_refuses_to_take_over_a_run_whose_cluster_file_was_edited(n
 @pytest.mark.server
 @pytest.mark.parametrize("kind", ["ssh"])
 @pytest.mark.parametrize("returns", [True, *proofs(False)])
-def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone(night, returns):
+def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone(
+    night, returns, monkeypatch
+):
     # given a job on a host that is silent at a takeover, beside a free one
     night.hosts = [silent := night.lab.isolated_host()]
-    night.write(top=f"{FINISH}\nretry.endpoint_timeout = 2\nretry.join_timeout = 5")
+    clock = night.stepped_clock(monkeypatch)
+    clock.stay_awake()
+    night.write(FINISH + TIMEOUTS)
     first = night.up()
     silent.plug(is_in=False)
     first.kill()
     first.wait()
-    night.hosts.append(night.lab.host())
-    night.write(top=f"{FINISH}\nretry.endpoint_timeout = 2\nretry.join_timeout = 5")
+    night.hosts.append(free := night.lab.host())
+    host_clock(free)
+    night.write(FINISH + TIMEOUTS)
+    (log := night.folder / "up.log").write_text("")
     second = night.up()
+    until(lambda: "hosts gone" in log.read_text(), log.read_text)
+    until(lambda: "an answer of" in night("status").out, log.read_text)
 
     # when any other node would have been given up
-    night.works_for(50)
+    night.works_beyond_timeouts(clock)
 
     # then
     status = night("status")
@@ -281,18 +313,26 @@ def test_a_job_on_an_unreachable_host_moves_only_after_the_host_is_declared_gone
 @pytest.mark.server
 @pytest.mark.parametrize("kind", ["ssh"])
 @pytest.mark.parametrize("is_killed", [True, *proofs(False)])
-def test_a_job_runs_once_although_its_host_becomes_unreachable_during_the_start(night, is_killed):
+def test_a_job_runs_once_although_its_host_becomes_unreachable_during_the_start(
+    night, is_killed, monkeypatch
+):
     # given a host that falls silent before it can tell that the job's command has begun
     night.hosts = [silent := night.lab.isolated_host()]
+    clock = night.stepped_clock(monkeypatch)
+    clock.stay_awake()
     check = f"touch {night.seen}/checks; until test -f {night.seen}/cut; do sleep 0.1; done"
-    night.write(f"{FINISH}\nretry.join_timeout = 8", f"verify = ['{check}']\nverify_time = 4")
+    night.write(FINISH + TIMEOUTS, f"verify = ['{check}']\nverify_time = {NEVER_S / 4}")
     with night.starts("up", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as up:
         until((night.seen / "checks").exists)
         silent.plug(is_in=False)
         (night.seen / "cut").touch()
+        night.works_for(0)
 
         # when it returns long after join_timeout
-        night.works_for(16)
+        for _ in range(4):
+            clock.advance(int(NEVER_S / 2))
+            clock.await_join_renewal()
+        night.works_for(0)
         if is_killed:
             up.kill()
             up.wait()
