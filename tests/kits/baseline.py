@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster_reconciler.executors.log import logger
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 
 class Baseline:
@@ -36,7 +36,7 @@ class Baseline:
 
 
 def _threads():
-    logger.complete()  # Ends the thread that writes the log.
+    logger.complete(DEADLINE_S)  # Ends the thread that writes the log.
     return set(threading.enumerate())
 
 
