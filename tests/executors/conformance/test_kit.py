@@ -50,7 +50,7 @@ def test_conformance_checks_of_stopping_are_skipped_if_the_provider_drops_a_stop
     subject = broken_processes.subject(broken_processes.DropsOutputDuringAStop, tmp_path)
 
     with pytest.raises(SkipTest, match="drops what a node prints"):
-        check(law, subject)
+        check(law, replace(subject, time_limit=DEADLINE_S))
 
 
 def test_conformance_checks_of_restarts_and_outputs_are_skipped_if_the_provider_lacks_them():

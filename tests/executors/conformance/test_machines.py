@@ -7,6 +7,7 @@ from cluster_reconciler.executors.conformance import LawBroken, ProviderLaws, ch
 from tests.kits.conformance.cloud import Cloud
 from tests.kits.conformance.matrix import TAGS, catching
 from tests.kits.conformance.subjects import Here, IgnoresTags, machines
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
 
@@ -48,7 +49,7 @@ def test_conformance_checks_catch_common_bugs_in_a_plug_in_that_supplies_machine
     clock = Cloud()
     broken = replace(machines(kind), now=lambda: clock.time, sleep=clock.sleep, time_limit=0.02)
 
-    check(law, machines())
+    check(law, replace(machines(), time_limit=DEADLINE_S))
     with pytest.raises(LawBroken, match=told):
         check(law, broken)
 

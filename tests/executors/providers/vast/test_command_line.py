@@ -202,6 +202,9 @@ def test_shortening_the_fetch_timeout_replaces_an_offline_vast_machine_kept_for_
 
     project.until(lambda: project.said().count("| saved") == 2, "it starts anew")
     assert rental.ended
+    # The last fetch must succeed, so it gets the default timeout again.
+    project.write(OFFLINE_JOB, *OFFLINE_SETTINGS)
+    assert project.run("apply", "--yes")[0] == 0
     assert project.run("down")[0] == 0
     assert not project.fake.existing()
 
