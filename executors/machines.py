@@ -271,20 +271,20 @@ class Starter(Struct, frozen=True):
 
 
 class OfferGone(ProviderError):
-    """Raise this from `rent` if the offer is no longer available and no machine was created.  The
-    next offer is then tried.
+    """Raised by a plug-in's `rent` when the offered machine is no longer available and nothing was
+    rented.  The reconciler then tries the next offer.
 
-    With `needs_user`, the error is also shown to the user.  That helps if several offers fail in
-    the same way.
+    Set `needs_user` to show the error to the user as well, for example if other offers are likely
+    to fail for the same reason.
     """
 
 
 class Throttled(ProviderError):
-    """Raise this, with `retry_after`, if the service has refused a call because of its rate limit.
-    The call is repeated later, and does not count as a failure.
+    """Raised by a plug-in when its service rejects a call because of a rate limit.  Set
+    `retry_after`: the call is retried after that delay, and does not count as a failure.
 
-    A plug-in for a scheduler (one that sets `Traits.lists_ends`) also raises this from `create` if
-    a quota is used up.  Only the group that asked for the machine is then delayed.
+    A scheduler plug-in (see `Traits.lists_ends`) should also raise this when `create` hits a quota.
+    That delays only the group of nodes that wanted the machine.
     """
 
 
@@ -320,16 +320,18 @@ class Machines(Protocol):
 
 
 class Sells(Protocol):
-    """The methods with which a cloud's `Machines` lists priced offers and rents them.  They are
-    required if `Traits.sells` is set.
+    """The extra methods of a plug-in whose cloud works like a marketplace: list the machines on
+    offer with their prices, and rent one.
+
+    A plug-in that sets `Traits.sells` must implement them.
     """
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """Return the offers that meet the hardware requirements and `max_price` in `shape`, the
-        best first.
+        """List the machines for rent that meet the hardware requirements and price limit in
+        `shape`, best first.
 
-        The result is reused for many rentals.  If nothing fits, raise a `ProviderError` that names
-        the strictest requirement.
+        The caller may rent many machines from one such list.  If nothing fits, raise a
+        `ProviderError` that names the requirement that is hardest to meet.
         """
 
     def rent(self, order: Order) -> str:
@@ -340,8 +342,9 @@ class Sells(Protocol):
 
 
 class SearchesSparingly(Protocol):
-    """Optional: a `Machines` that can list just a few offers,
-    to save its service's search quota."""
+    """Optional: a cloud plug-in that can stop searching after the first few machines for rent.
+    This helps with clouds that limit how much an account may search.
+    """
 
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
         """Return the best offers for `shape`.  The search may stop once it has found `count`.
@@ -351,9 +354,10 @@ class SearchesSparingly(Protocol):
 
 
 class Avoids(Protocol):
-    """An optional plug-in method that creates a machine while avoiding faulty hosts.
+    """Optional: a plug-in that can keep a new machine off physical hosts that have proved faulty.
 
-    The plug-in's `Machines` class must have `traits`, and must fill in `Machine.host`.
+    Its `Machines` class must also have a `traits` attribute, and report each machine's host in
+    `Machine.host`.
     """
 
     def create_avoiding(
@@ -363,10 +367,10 @@ class Avoids(Protocol):
 
 
 class StartsAlone(Protocol):
-    """An optional plug-in method that queues a job which can start while no reconciler runs.
+    """Optional: a scheduler plug-in whose queued jobs can start while no reconciler is running.
 
-    The plug-in must set `Traits.lists_ends` and `Traits.shared_disk`.  Each machine must run the
-    program in `executors/node/batch` as its first process.
+    Such a plug-in must set `Traits.lists_ends` and `Traits.shared_disk`.  The main process of each
+    job must be the program in `executors/node/batch`.
     """
 
     def create_with_starter(
@@ -377,15 +381,17 @@ class StartsAlone(Protocol):
         hosts: Collection[str],
         starter: Starter,
     ) -> str:
-        """Create a machine that starts its job by itself with the script in `starter`, and return
-        the machine's id.  Avoid placing the machine on any of `hosts`.
+        """Create a machine that runs the script in `starter` when it comes up, so that its job
+        begins without a reconciler.  Return the machine's id.
+
+        `hosts` lists physical hosts to avoid.
         """
 
 
 class Resumes(Protocol):
-    """An optional plug-in method that switches a stopped machine on again.
+    """Optional: a cloud plug-in that can power a stopped machine on again.
 
-    The plug-in's `Machines` class must have `traits`.
+    This is used only if the plug-in's `Machines` class also has a `traits` attribute.
     """
 
     def resume(self, machine: str) -> None:
@@ -418,9 +424,10 @@ class Prepaid(Protocol):
 
 
 class HasAccountKeys(Protocol):
-    """An optional plug-in method that lists the cloud's API keys, to keep them out of uploads.
+    """Optional: a cloud plug-in that can list its API keys, so that they are blanked out of
+    uploaded files.
 
-    The plug-in's `Machines` class must have `traits`.
+    This is used only if the plug-in's `Machines` class also has a `traits` attribute.
     """
 
     def account_keys(self) -> Sequence[str]:

@@ -16,11 +16,11 @@ from cluster_reconciler.messages import BootSpec
 
 
 def excluded_from_copy(boot: BootSpec) -> list[str]:
-    """Return the paths to exclude when the user's code is copied to a node: its `inputs` and its
-    `.env` files.
+    """Return the paths to skip when copying the user's code to a node.
 
-    The inputs' destinations are excluded too.  On a local node they are links to the user's data,
-    which a copy must not overwrite.
+    These are the `.env` files, and both the source and the destination of each entry in `inputs`.
+    On a local node, the destination is a link to the user's original data, so copying over it would
+    damage that data.
     """
     inputs = boot.lifecycle.inputs if boot.lifecycle else {}
     return [*map(glob.escape, inputs), *inputs.values(), *boot.env_file]
@@ -60,7 +60,11 @@ def _stat_of_input(source: str) -> os.stat_result:
 
 
 def content_of(source: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield everything in a folder with its relative path, parents first; nothing for a file."""
+    """Walk the folder `source` recursively, and yield each item's relative path and directory
+    entry.  A folder comes before its contents.
+
+    If `source` is a file, yield nothing.
+    """
     waiting = [("", source)] if os.path.isdir(source) else []
     while waiting:
         prefix, folder = waiting.pop()
@@ -82,9 +86,11 @@ def links_outside(source: str, stop: Event) -> Iterator[str]:
 
 
 def in_the_way(workdir: str, name: str, source: str) -> str | None:
-    """Describe the file, folder or link that occupies an input's name in `workdir`, if any.
+    """Check whether something blocks the path `workdir/name`, where the input `source` should
+    appear.
 
-    Return None if the name is free, or already leads to the input's source.
+    Return a description for an error message, such as "the folder /home/me/data".  Return None if
+    the path does not exist, or already resolves to `source`.
     """
     destination = os.path.normpath(os.path.join(workdir, name))
     if not os.path.lexists(destination) or os.path.realpath(destination) == os.path.realpath(
@@ -97,9 +103,10 @@ def in_the_way(workdir: str, name: str, source: str) -> str | None:
 
 
 def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
-    """Create a symbolic link in `workdir` for each input.
+    """For each name and source path in `inputs`, make `workdir/name` a symbolic link to the source.
 
-    Nothing is replaced, because a parent folder may be a link to the user's data.
+    Raises OSError if something else is already at that path.  It is never overwritten, because it
+    could be the user's original data, reached through a linked parent folder.
     """
     for name, source in inputs.items():
         _stat_of_input(source)

@@ -101,11 +101,13 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
 
 
 def drop_file(folder: str, *, beside: str = "") -> None:
-    """Delete the file in `.origins/` that records which job produced this output folder, if there
-    is one.  This may raise OSError.
+    """Delete an output folder's label file in `.origins/`, if it has one.  The label says which job
+    produced the folder.  Raises OSError.
 
-    Call this before removing the folder: the file is named after the folder's inode, which may be
-    reused.
+    Call this before deleting the folder.  Labels are looked up by inode number, so a leftover one
+    could be applied to an unrelated new folder.
+
+    If `folder` is a temporary path, pass its final path as `beside`.
     """
     with suppress(FileNotFoundError):
         os.unlink(_file_of(folder, beside))
@@ -147,12 +149,12 @@ def versions_of(folder: str, listed: Listing = names_in) -> Iterator[str]:
 
 
 def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
-    """Return the current path of outputs that were fetched to `folder`, or None if they are gone.
-    A later run may have moved them.
+    """Locate outputs that were once downloaded to `folder`, and that a later run may have moved
+    aside.  Return their current path, or None if they are gone.
 
-    Output folders are labelled with the id of their fetch, and `fetch` is the id to search for.  As
-    a fallback, `folder` itself is returned if it has no label, because the user may have created or
-    copied it.
+    Each download labels its folder with an id, and `fetch` is the id to look for.  If nothing
+    matches but `folder` exists without a label, return `folder`: the user may have copied the
+    outputs there.
     """
     for candidate in versions_of(folder, listed):
         if (origin := read(candidate)) and fetch in origin.ids:
@@ -166,15 +168,19 @@ class Stamp:
     """
 
     def __init__(self, describe: Callable[[str], Origin]) -> None:
-        """Generate an id for one download of outputs.  `describe` is called later with that id, to
-        build the record of the job that produced them.
+        """Prepare to label the folders of one download of outputs, and give the download a random
+        id.
+
+        `describe(id)` must return the label, which says what job produced the outputs.  It is not
+        called until a label is needed.
         """
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
     def folders_of_this_job(self, folder: str) -> Iterator[str]:
-        """Yield the versions of this output folder, current or moved to `earlier/`, that were
-        produced by the job whose outputs are being downloaded.
+        """Yield the local folders that hold earlier fetches of this same job's outputs.
+
+        The candidates are `folder` itself and its older versions, which were moved to `earlier/`.
         """
         for candidate in versions_of(folder):
             if (origin := read(candidate)) and job_of(origin) == job_of(self._describe(self.id)):
@@ -182,10 +188,11 @@ class Stamp:
 
     @contextmanager
     def placing(self, staged: str, folder: str) -> Iterator[None]:
-        """Label the temporary output folder `staged` with the job that produced it.
+        """Record which job produced some fetched outputs, while the caller moves them into place.
 
-        The `with` body must sync `staged` and move it to `folder`.  Labelling first ensures that
-        the outputs never appear there without a label.
+        On entry, this labels the temporary folder `staged`.  In the `with` block, the caller must
+        flush `staged` to disk and rename it to `folder`.  That way `folder` never appears without a
+        label.
         """
         write(staged, self._describe(self.id), beside=folder)
         yield
@@ -195,10 +202,10 @@ class Stamp:
         self._placed.add(os.path.abspath(folder))
 
     def put(self, folder: str) -> None:
-        """Label the fetched output `folder` with a record of the job that produced it.
+        """Record in `folder` which job produced the outputs that were fetched there.
 
-        Do nothing if `Stamp.placing` has already written the label.  Another run may have replaced
-        the folder since, and a second write would mislabel that run's outputs.
+        Does nothing if this object has already labelled the folder through `Stamp.placing`.  By now
+        the folder might hold another run's outputs, which must not get our label.
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()
@@ -212,8 +219,10 @@ def job_of(origin: Origin) -> object:
 
 
 def placing(stamp: Stamp | None, staged: str, folder: str) -> AbstractContextManager[None]:
-    """Return a context manager that labels the output folder `staged` with the job that produced
-    it, before its move to `folder`.  It does nothing if `stamp` is None.
+    """Return a context manager to wrap around moving fetched outputs from `staged` to `folder`.
+
+    It uses `stamp` to label the outputs with the job that produced them.  Without a stamp, it does
+    nothing.
     """
     return stamp.placing(staged, folder) if stamp else nullcontext()
 

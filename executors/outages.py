@@ -66,8 +66,10 @@ class ReadsEnds(Protocol):
     def read_ends(
         self, leases: Mapping[AttemptIdentity, LeaseFacts]
     ) -> Mapping[AttemptIdentity, LifeEnd]:
-        """Return the cause and exit code of each command that has finished on these machines.  This
-        only reads, so the run need not be locked.
+        """Look up how the commands on the given machines ended.  Return the cause and exit code of
+        each one that has finished.
+
+        This must not change anything, because the caller may not hold the run's lock.
         """
 
 
@@ -89,8 +91,11 @@ class RescuesFiles(Protocol):
     """
 
     def limit_rescues(self, seconds: float) -> None:
-        """Set a deadline, `seconds` from now, for all current and future downloads of jobs'
-        undeclared files.  This may run concurrently with other calls.
+        """Limit the time spent on rescues, which download files that a job wrote but did not list
+        in `outputs`.
+
+        All current and future rescues must end within `seconds` from now.  This may be called
+        concurrently with other methods.
         """
 
 
@@ -101,7 +106,9 @@ class HasOutages(Protocol):
     """
 
     def silent_nodes(self) -> Mapping[AttemptIdentity, Silence]:
-        """Return the nodes that wait for an unreachable host, because they may still run there."""
+        """Return the nodes whose host has stopped answering.  They may still be running, so the
+        provider is waiting for the host to come back.
+        """
 
     def give_up(self, identity: AttemptIdentity) -> None:
         """Abandon this node if its host is still unreachable.
@@ -110,14 +117,17 @@ class HasOutages(Protocol):
         """
 
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
-        """Return, for each host, the folders in which it keeps unfetched outputs.
+        """Return the folders that still hold unfetched outputs, by host.
 
-        First remove the nodes that were abandoned while their host was unreachable.
+        Before listing them, the provider must clean up any nodes that it had to abandon while their
+        host was unreachable.
         """
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether this provider's user owns `directory`, which a node left on an unreachable
-        host.  If so, `HasOutages.unchecked` reports that node.
+        """Return whether an abandoned node directory on an unreachable host belongs to the user
+        that this provider acts for.
+
+        If it does, `HasOutages.unchecked` must report the directory's node.
         """
 
     def tries(self, login: Login) -> bool:

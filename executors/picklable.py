@@ -2,10 +2,10 @@
 
 
 class PicklableError(Exception):
-    """A base class that lets an exception be pickled although its constructor takes arguments other
-    than the message.
+    """A base class for exceptions that have a custom `__init__` and must survive pickling.
 
-    By default, unpickling calls the constructor with the message, which would fail or change it.
+    Python normally unpickles an exception by passing its message to `__init__`, which goes wrong if
+    that expects other arguments.  This class skips `__init__`.
     """
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -13,7 +13,10 @@ class PicklableError(Exception):
 
 
 def restored(kind: type[Exception], args: tuple[object, ...]) -> Exception:
-    """Rebuild an exception without calling its constructor.  Pickles hold this function's name."""
+    """Rebuild an exception during unpickling, without calling its `__init__`.
+
+    Do not rename this function: existing pickles refer to it by name.
+    """
     error = kind.__new__(kind)
     error.args = args
     return error

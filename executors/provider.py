@@ -60,21 +60,23 @@ from cluster_reconciler.messages.uncoded import Advised, split_advice
 
 
 class ProviderError(PicklableError):
-    """The exception that a provider raises for a failed call.  It states whether the call may have
-    created anything.
+    """The exception that a provider raises when a call fails.
 
-    `disposition` is one of:
+    `disposition` tells the reconciler how to recover:
 
-    - `DEFINITE`: nothing was made.  The call can be repeated.
-    - `AMBIGUOUS`: something may have been made.  The reconciler looks for it first.
-    - `ATTEMPT_ENDING`: the name of this attempt is refused for good.  The reconciler cleans up and
-      begins a new attempt, which has a new name.
+    - `DEFINITE`: the call created nothing, so it can be repeated.
+    - `AMBIGUOUS`: the call may have created something, so look for that before retrying.
+    - `ATTEMPT_ENDING`: the service will never accept this machine name, so clean up and start
+      over with a new name.
 
-    `retry_after` is the least time until the next call, as a timedelta or in seconds.  `needs_user`
-    says that no retry helps until somebody acts, as with a wrong key, no credit or no quota.
-    `is_away` says that a fetch or stop has failed because the provider is unreachable.  The machine
-    cannot be destroyed then either, so `fetch_timeout` and `cancel_timeout` are extended.  `advice`
-    tells the user what to do.  It is appended after a semicolon, and `doctor` shows it separately.
+    The other arguments are:
+
+    - `retry_after`: the minimum delay before the next call, as a timedelta or in seconds.
+    - `needs_user`: retrying is useless until the user fixes something, such as a key or a quota.
+    - `is_away`: a fetch or stop failed because the service is unreachable.  This extends
+      `fetch_timeout` and `cancel_timeout`, since the machine could not be destroyed anyway.
+    - `advice`: what the user should do.  It follows the message after a semicolon, and the
+      `doctor` command shows it separately.
     """
 
     _advised: Advised | None = None
@@ -107,25 +109,28 @@ class ProviderError(PicklableError):
 
 
 class MachineOff(ProviderError):
-    """Raised by `stop_command` if the machine is switched off, so that the command's result on its
-    disk cannot be read.
+    """Raised by a provider's `stop_command` when the machine is powered off.  The command has
+    stopped, but its exit status is on a disk that cannot be read now.
 
-    The reconciler repeats the call only if it needs that result.  The provider should then start
-    the machine.
+    If the reconciler needs that status, it calls `stop_command` again.  The provider should take
+    the second call as the cue to power the machine on.
     """
 
 
 class MachineSpoiled(ProviderError):
-    """Raised by `destroy_lease` if a task cannot be cleaned off a machine that tasks reuse.
+    """Raised by `destroy_lease` when a machine cannot be reset for the next task, because the last
+    task's leftovers cannot be removed.
 
-    The reconciler then destroys the whole machine, and repeats the call for the task.
+    The reconciler then destroys the machine instead of reusing it, and retries the failed call.
     """
 
 
 class SwarmTicket(Struct, frozen=True, gc=False):
-    """The address and token with which a node joins the swarm, the set of nodes known to be alive.
+    """The address and secret token that a node needs to connect to the heartbeat server (the
+    swarm), which tracks which nodes are alive.
 
-    The token is valid for one attempt.  Never put it on a command line, in a log or on disk.
+    A token works only for one node on one machine.  Never put it on a command line, in a log or on
+    disk.
     """
 
     address: str
@@ -219,12 +224,12 @@ class Provider(Protocol):
 
     @property
     def settle_time(self) -> timedelta:
-        """Return how long a newly created machine or session may take to show up in this provider's
-        searches.
+        """Return how long the provider's lookups may lag behind the creation of a machine or
+        session.
 
-        Until this time has passed since the end of a creation, the reconciler does not believe a
-        `find_lease`, `find_bootstrap` or `lookup_endpoint` that finds nothing.  It is read once,
-        when the run begins.
+        For this long after a creating call ends, an empty answer from `find_lease`,
+        `find_bootstrap` or `lookup_endpoint` is not taken as proof that nothing exists.  The
+        reconciler reads this value once, when the run begins.
         """
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
@@ -250,33 +255,37 @@ class Provider(Protocol):
         """
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node on its machine and return; do not wait until it has joined.
+        """Start the command in `session.boot` on the node's machine.  Return without waiting for
+        the node to become ready.
 
-        `session.boot` says what to run.  From now on report through `context`.  Raise only if the
-        node was not started; later failures are reports.
+        Raise only if the node was not started.  Everything that happens afterwards, including
+        failures, must be reported through `context`.
         """
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the session id of the latest `start_bootstrap` call for `identity`, even if that
-        session has ended.  Return None if there was none.
+        """Return the session id with which `start_bootstrap` last started the node `identity`, or
+        None if the node was never started.
 
-        If the session has ended, report its end again: the first report may have been lost.  You
-        need not repeat that the node joined.
+        If that session has since ended, still return its id.  Also report its end to the reconciler
+        once more, in case the first report was lost.  There is no need to resend the report that
+        the node joined the cluster.
         """
 
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Complete the node's startup, now that it has joined the cluster.  The provider may close
-        the startup session, but the node must keep running.
+        """Tell the provider that the node has started up and joined the cluster under the id
+        `swactor_id`.
 
-        Succeed also if the session has ended.
+        The provider may now close `session_id`, the session that started the node, but must leave
+        the node running.  It is not an error if that session has already ended.
         """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """Cancel the node's startup session, and end every process that it has started.
+        """Stop all processes that the `start_bootstrap` call with this `session_id` has started,
+        and wait for them to exit.
 
-        Return once they have ended.  Succeed also if there is no such session.
+        An unknown `session_id` is not an error.
         """
 
     def destroy_lease(self, identity: AttemptIdentity, handle: DestroyHandle) -> bool:
@@ -287,11 +296,11 @@ class Provider(Protocol):
         """
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """List every lease of this run, also those that another process made.
+        """List all machines of the run, including those that another process created.
 
-        It is called when a run begins, to find what an earlier process left, and from time to time
-        to notice machines that have disappeared.  Raise if you cannot tell: an empty list means
-        that there are none.
+        The reconciler calls this at startup to find existing machines, and then periodically to
+        notice lost ones.  If the lookup fails, raise an exception: an empty list would mean that
+        all machines are gone.
         """
 
     def close(self) -> None:
@@ -317,9 +326,10 @@ class KnowsExitCodes(Protocol):
     """
 
     def exit_code_of(self, identity: AttemptIdentity) -> int | None:
-        """Return the exit code of the node's command if it has exited by itself, or else None.
+        """Return the exit code of the node's command.  Return None if the command is still running,
+        or did not exit by itself.
 
-        Answer at once: this may run beside any other call.
+        This must not block, and may be called concurrently with any other method.
         """
 
 
@@ -330,15 +340,15 @@ class LimitsStopTime(Protocol):
     """
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
-        """Give stopping commands at most `limit` between SIGTERM and SIGKILL.
+        """Cap the grace period between SIGTERM and SIGKILL at `limit`, so that nodes stop within
+        one of the run's timeouts.  `setting` is that timeout's name, to be used in warnings.
 
-        This changes only the default: never shorten a custom `stop_time`.  For nodes that are
-        already stopping, count from now.
+        The provider must follow these rules:
 
-        `setting` names the timeout that the limit comes from, for use in warnings.  Remember the
-        latest limit for each setting, and apply the shortest.
-
-        Do not block: this may run concurrently with any other call.
+        - Do not cap nodes whose `stop_time` differs from the default.
+        - For nodes that are already stopping, count `limit` from now.
+        - Remember the latest limit for each `setting`, and apply the shortest of them.
+        - Do not block, and expect concurrent calls to other methods.
         """
 
 
@@ -356,18 +366,22 @@ class FinishesJobs(Protocol):
         """
 
     def finish_jobs(self, finishes: bool) -> None:
-        """Set whether jobs, including running ones, finish without a reconciler.  Do not block."""
+        """Choose whether jobs keep running to completion if the reconciler goes away.  This also
+        applies to jobs that have already started.  It must not block.
+        """
 
 
 @runtime_checkable
 class KeepsNodes(Protocol):
-    """Optional: a provider whose running nodes a new reconciler process can take over.
+    """Optional: a provider whose nodes keep running when the reconciler exits, so that a new
+    reconciler can take them over.
 
-    `list_leases` must return the digest of the spec that each machine was created for.
+    This adds requirements to two `Provider` methods:
 
-    `start_bootstrap` must attach to a command that is already running, and report the node's
-    progress and readiness again.  If that command was started with other `boot` settings, report
-    the node as lost instead.
+    - `list_leases` must report, for each machine, the hash of the spec it was created from.
+    - `start_bootstrap` may find the node's command already running.  It must then reconnect, and
+      report the node's progress and readiness again.  But if the command was started with
+      different `boot` settings, it must report the node as lost.
     """
 
     @property
@@ -377,73 +391,84 @@ class KeepsNodes(Protocol):
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Register a node that an earlier reconciler has created.  This is called before any other
-        method for that node, and must not block.
+        """Tell the provider about a node that was created before the reconciler restarted.
 
-        The node may still be running, so do not report its machine as absent just because it is
-        unreachable.  If `lease_id` is None, the node's command was never started.
+        This is the first call that the provider gets for that node, and it must not block.
+        `lease_id` identifies the node's machine.  If it is None, the node's command never started.
+
+        The node may still be running.  So later calls must not report its machine as gone just
+        because it is unreachable.
         """
 
 
 @runtime_checkable
 class RunsLives(Protocol):
-    """Optional: a provider that can run several commands in sequence on the same machine.  Each
-    numbered start is called a life.  Groups with a `Lifecycle`, such as jobs, need this.
+    """Optional: a provider that can run one command after another on the same machine.  Jobs need
+    this, as do all other groups with a `Lifecycle`.
 
-    Keep a record of the latest life on the machine: its number, its `life_digest` (a hash of its
-    settings) and how it ended.  The record must outlast the reconciler.  Write it before you start
-    the command, and again before you report the command's end.
+    Each start of a command is called a life, and lives are numbered.  The provider must store a
+    record of the latest life on the machine, where it survives a restart of the reconciler.  The
+    record has the life's number, the hash of its settings (`life_digest`) and its outcome.  Write
+    it before starting the command, and update it before reporting the outcome.
 
-    No life may run twice, so `start_bootstrap` must compare the requested life with the record:
+    To ensure that no life runs twice, `start_bootstrap` compares each request with the record:
 
-    - If the requested number is higher, end what is left of earlier lives, and start the command
-      in the same folder.
-    - Otherwise, if the digests match, attach to the command or report its recorded end.  If the
-      command began but has vanished without a result, report an end with the cause LOST.
-    - Otherwise, report an end with the cause OUTDATED.
+    - The request has a higher number: kill any leftover processes, and start the command in the
+      same folder.
+    - Otherwise, if the hash is the same: reconnect to the command, or report its stored outcome.
+      If it vanished without one, report that it ended with the cause LOST.
+    - Otherwise: report that it ended with the cause OUTDATED.
 
-    Report every end as `CommandEnded`.  Reporting a failed bootstrap or a lost node would make the
-    reconciler give up the machine.  When the command is ready, report `SwactorJoined` instead of
-    using the ticket.  List a machine that has a record as live, and remove it only in
-    `destroy_lease`.
+    The provider must also:
+
+    - Report `SwactorJoined` itself when the command is ready.  The node does not use its
+      `SwarmTicket` to join the cluster.
+    - Report every exit, even a failure, as `CommandEnded`.  A report of a failed startup or a lost
+      node would make the reconciler discard the machine.
+    - List a machine that has a record as live, and remove it only in `destroy_lease`.
     """
 
     def stop_command(
         self, identity: AttemptIdentity, lease: LeaseFacts, life: int
     ) -> LifeEnd | None:
-        """End every process of the node, wait until they are gone, and keep the node's files.  This
-        must also work for a command that another reconciler has started.
+        """Stop all of the node's processes and wait for them to exit, but keep its files.  This
+        must work even if an earlier reconciler started them.
 
-        Return how the latest command ended, or None if there was none or that is unknown.
+        Each start of the command on a machine has a sequence number, and `life` is the one being
+        stopped.  From now on, the provider must refuse delayed start requests with that number or a
+        lower one.
 
-        Starts on a machine are numbered, and `life` is the number of the one to stop.  If a request
-        to start that number or a lower one arrives later, it must not run.
+        Return how the latest command ended.  Return None if that is unknown, or if no command has
+        run.
         """
 
 
 @runtime_checkable
 class LendsMachines(Protocol):
-    """Optional: a provider that can run one task after another on the same machine.  The `reuse`
-    setting needs this.  The provider must also implement `RunsLives`.
+    """Optional: a provider that can run several tasks in turn on one machine, as the `reuse`
+    setting requires.  It must also implement `RunsLives`.
 
-    A placeholder node, the pool node, owns the machine and runs `setup` on it.  Tasks then borrow
-    the machine in turn.  During a task, the provider gets no calls for the pool node, unless the
-    machine must be destroyed.
+    A placeholder node, called the pool node, creates the machine and runs `setup`.  Each task then
+    borrows the machine.  While a task has it, the provider gets no calls for the pool node, unless
+    the machine must be destroyed.
 
-    Treat the task as if it owned the machine.  List the task's lease for as long as the machine's
-    lease is listed.  Run its commands in the folder where `setup` ran, but record their starts and
-    results separately.
+    The provider must:
 
-    For a task, `destroy_lease` only gives the machine back.  Restore the folder to its state after
-    `setup`, or raise `MachineSpoiled`.  Also return True if the machine is gone.  Until that call
-    succeeds, name the task in the machine's `ListedLease.turn`, even after a takeover.
+    - Report the task as having a machine of its own, as long as the borrowed one is listed.
+    - Run the task's commands in the folder where `setup` ran, but record starts and results
+      separately for each task.
+    - Keep the machine when `destroy_lease` is called for a task.  Reset the folder to how `setup`
+      left it and return True, or raise `MachineSpoiled`.  If the machine is gone, return True.
+    - Name the task in the machine's `ListedLease.turn` until that `destroy_lease` succeeds, even
+      if the reconciler restarts meanwhile.
     """
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Assign the existing machine that `place` names to the task `identity`.  Do not block.
+        """Let the task `identity` use an existing machine instead of creating its own.  `place`
+        says which machine.  This must not block.
 
-        A new reconciler that takes over the run registers the task by calling this again.  It does
-        not call `KeepsNodes.expect` for the task.
+        After a restart, the reconciler calls this again to tell the provider about the task.  That
+        replaces the `KeepsNodes.expect` call that other nodes get.
         """
 
 
@@ -468,14 +493,16 @@ class FetchesOutputs(Protocol):
     def fetch_outputs(
         self, identity: AttemptIdentity, lease: LeaseFacts, paths: Sequence[str], folder: str
     ) -> FetchAnswer:
-        """Copy what `paths` match in the node's working folder into `folder` on this machine.
+        """Download the files that match the patterns `paths` from the node's working folder to the
+        local `folder`.
 
-        Return within a few seconds.  Answer `Fetching` while the work goes on in the background,
-        and you are asked again.  Answer `Fetched` only when the files are synced to the disk.
-        Raise for a fault that may pass, such as a full disk; the next call begins again.
+        The reconciler polls this method, so each call must return within a few seconds.  Return
+        `Fetching` while the download continues in the background, and `Fetched` once the files are
+        flushed to disk.  On a temporary error, such as a full disk, raise; the next call then
+        starts over.
 
-        If `destroy_lease` comes without a complete fetch, keep the working folder where that costs
-        nothing, and say where it is.
+        `destroy_lease` may be called before the download is complete.  The provider should then
+        keep the working folder if that is free of charge, and tell the user where it is.
         """
 
 
@@ -544,8 +571,10 @@ class Wait(Struct, frozen=True, gc=False):
 
 
 def scheduler_wait(what: str, kind: WaitKind | None, *, unreachable: bool = False) -> Wait:
-    """Return the status of a node that waits for a scheduler, with `what` as the reason.  `kind` is
-    normally QUEUE or SCHEDULER.
+    """Build the status shown for a node that is waiting on a scheduler such as Slurm.  Its text is
+    "the scheduler: WHAT".
+
+    `kind` classifies the wait, usually as `WaitKind.QUEUE` or `WaitKind.SCHEDULER`.
     """
     return Wait(f"the scheduler: {what}", unreachable=unreachable, kind=kind)
 
@@ -569,8 +598,8 @@ class Notices(Protocol):
 
 @runtime_checkable
 class HearsLosses(Protocol):
-    """Optional: lets a provider report that a machine was lost before its node started.  The
-    `Notices` object that the provider is given may have this extra method.
+    """An optional extension of `Notices`, the object through which a provider reports to the
+    reconciler.  It adds a way to report a machine that was lost before its node started.
     """
 
     def lost(self, identity: AttemptIdentity, reason: str) -> None:

@@ -99,11 +99,12 @@ class CheckpointScan:
         return ""
 
     def has_save_since(self, folder: str, begun: float) -> bool:
-        """Return whether the command that started at time `begun` has saved a checkpoint.
+        """Return whether the node's command has saved a checkpoint since it started at time
+        `begun`.
 
-        If an earlier start has left checkpoint files, writes in the first `START_S` seconds do not
-        count.  The command may have written only configuration files beside an old, incomplete
-        checkpoint.
+        A restarted command often writes configuration files next to an old, incomplete checkpoint,
+        which would look like a new save.  So if there are checkpoint files from before the restart,
+        writes in the first `START_S` seconds are ignored.
         """
         with suppress(FileNotFoundError):
             first = _time_of(folder, BEGUN)
@@ -150,10 +151,14 @@ def runs(folder: str, number: int) -> bool:
 
 
 def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
-    """Return a fingerprint of the checkpoint files, and record whether any is open for writing.
+    """Return a fingerprint of the checkpoint files `paths`, which changes whenever the command
+    saves.
 
-    Return "" if the `number`-th start of the node's command is not running, or has not saved a
-    checkpoint yet.
+    `number` is the sequence number of the command's start.  The result is "" if that start is no
+    longer running, or has saved nothing yet.
+
+    This also notes in `folder` whether a save is in progress, so that a half-written checkpoint can
+    be recognized if the command dies.
     """
     if not runs(folder, number):
         return ""
@@ -174,13 +179,15 @@ def at_rest(
     check: Callable[[], None],
     folder: str = "",
 ) -> CheckpointScan:
-    """Wait until the checkpoint files are safe to copy, and return their listing.
+    """Wait until a running command has finished writing the checkpoint files `paths` in the
+    directory `work`.  Return a listing of them.
 
-    The files must be closed and unchanged for `quiet` seconds, or less if the command saves very
-    often.  Raises OSError after `patience + quiet` seconds.
+    Files count as finished once they have been closed and unchanged for `quiet` seconds.  A shorter
+    pause is accepted from a command that saves very often.  Raises OSError if that has not happened
+    after `patience + quiet` seconds.
 
-    `check` is called after each scan.  It must raise if the command has ended, because the partial
-    files of a killed command would look complete.
+    A killed command's files stop changing too.  So `check`, which is called after each scan, must
+    raise if the command has ended.
     """
     until, mark = time.monotonic() + patience, ""
     since = pause = longest = 0.0
@@ -208,11 +215,13 @@ def at_rest(
 
 
 def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
-    """Return whether a command that has ended may have left a half-written checkpoint.  Return None
-    if no checkpoint paths are recorded for it.
+    """Return whether the node's checkpoint may be half-written, now that its command has ended.
+    Return None if the node has no checkpoint paths on record.
 
-    If the command saved nothing, the result is True, because an earlier start may have been
-    interrupted while saving.
+    When in doubt, the answer is True.  For example, if the command saved nothing, the files on disk
+    may come from an earlier, interrupted save.
+
+    `stop_time` is the number of seconds that the command was given to shut down.
     """
     if not (record := read_record(folder, RECORD_FILE)):
         return None

@@ -90,10 +90,10 @@ class Processes:
 
 
 def _group_of(pid: int) -> int:
-    """Return the target for `kill` that covers the process: normally its negated process group id.
+    """Return the argument for `os.kill` that signals the whole process group of `pid`.  Signalling
+    the group also catches children that are just being forked.
 
-    A group signal also reaches a child that is being forked.  For a process in our own session,
-    only its pid is returned.
+    If `pid` is in our own session, return just `pid`, so that we do not signal ourselves.
     """
     with suppress(OSError):
         if os.getsid(pid) != os.getsid(0):

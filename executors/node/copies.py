@@ -110,13 +110,14 @@ def unpack(
     name: str | None = None,
     progress: Callable[[int], object] = int,
 ) -> tuple[int, int]:
-    """Extract the tar stream, and return the number of files and their total size in bytes.
+    """Extract a tar stream that holds one file or folder.  Return the number of files and their
+    total size in bytes.
 
-    The content is saved inside `target` if that is a folder, and otherwise as `target`.  Folders
-    are merged.
+    As with `cp -r`, the copy goes inside `target` if that is a folder, and is otherwise created as
+    `target`.  Existing folders are merged.
 
-    `name` overrides the top-level name in the stream.  With it, even an untrusted stream cannot
-    write outside the destination or through a link.
+    If the stream is untrusted, pass the copy's `name`, so that the stream cannot choose it.
+    Nothing can then be written outside the copy, even through a symbolic link.
     """
     stream = TarStream(pieces)
     try:

@@ -68,11 +68,11 @@ class NodeDirectories:
     """All node directories of this user on this machine.  Methods raise OSError."""
 
     def __init__(self, state_dir: str | None, alias: str = "", known: Collection[str] = ()) -> None:
-        """Set up access to the node directories under `state_dir`.
+        """Prepare to manage this host's node directories, which are in a subfolder of `state_dir`.
 
-        Several hosts may share `state_dir`, each with its own subfolder.  Two arguments help to
-        find this host's subfolder.  `alias` is the name by which the reconciler reached the host.
-        `known` lists node directories that are known to be on the host.
+        `state_dir` may be on a disk that several hosts share, so the right subfolder has to be
+        identified.  The hints for that are `alias`, the host name that the reconciler connected to,
+        and `known`, the names of node directories that the subfolder should contain.
         """
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
         self._held: dict[str, int] = {}
@@ -98,14 +98,17 @@ class NodeDirectories:
         return os.path.join(self.root, name, "work")
 
     def user_of(self, name: str) -> str:
-        """Return the directory name of the task that currently uses the machine `name`.  If the
-        machine has no task subdirectory, return `name` itself.
+        """Return the name of the directory that is currently active on the machine `name`.
+
+        That is "NAME/TASK" while a task is borrowing the machine, and otherwise just `name`.
         """
         task_directory = current_task_in(self.folder(name))
         return name if task_directory is None else f"{name}/{task_directory}"
 
     def has_lived(self, name: str) -> bool:
-        """Return whether the node directory has the record of a started command or setup script."""
+        """Return whether a command or setup script has been started in the node directory
+        `name`.
+        """
         return os.path.lexists(os.path.join(self.root, name, LIFE_FILE))
 
     def age(self, name: str) -> float:
@@ -116,10 +119,10 @@ class NodeDirectories:
         return 0.0
 
     def has_keeper(self, name: str) -> bool:
-        """Return whether a supervisor process (keeper) is running for the node directory.
+        """Return whether the node `name` has a running supervisor process.
 
-        This tests the keeper's lock, which it holds from before it listens on its socket until it
-        exits.
+        This checks the supervisor's lock file, so it also detects one that is still starting and
+        does not accept connections yet.
         """
         return is_locked(os.path.join(self.root, name, "lock"), even_shared=True)
 
@@ -145,14 +148,14 @@ class NodeDirectories:
     def claim(
         self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
     ) -> int | None:
-        """Create and lock a node's directory.  Return the number of the node's slot on this host,
-        or None if the host is full.
+        """Make room for a node on this host: give it a numbered slot, and create and lock its
+        directory `name`.  Return the slot's number, or None if all slots are taken.
 
-        `slots` is the maximum number of nodes on the host.  With None there is no limit, and the
-        node does not count against the limits of other runs.
+        `slots` is how many nodes the host may run.  With None there is no limit, and other runs do
+        not count this node either.
 
-        The argument `takes` names the node's previous directory, whose slot is reused.  If that
-        directory was only a placeholder, it is removed.
+        To inherit the slot of an earlier directory, pass that directory's name as `takes`.  If it
+        existed only to reserve the slot, it is deleted.
         """
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():
@@ -183,11 +186,12 @@ class NodeDirectories:
         return entry["slot"] if entry else None
 
     def _free_slot(self, slots: int | None, earlier: str) -> int | None:
-        """Choose a free slot number for a node, or return None if the host has reached its limit of
-        `slots` nodes.
+        """Pick a slot number for a new node on this host.  Return None if the host already runs
+        `slots` nodes, its limit.
 
-        `earlier` names the node's previous directory.  The node gets that directory's slot again if
-        possible, even if other runs with a higher limit have filled the host meanwhile.
+        For a restarting node, `earlier` names its previous directory, and it gets the same slot
+        again if possible.  A slot that is still reserved for the node is granted even if other runs
+        have pushed the host over the limit.
         """
         entries = self._listing()
         before = entries.pop(earlier, None)
@@ -219,8 +223,8 @@ class NodeDirectories:
             _remove_tree(self.folder(name))
 
     def leave(self, seconds: float) -> None:
-        """Reserve this process's node directories for the next `seconds`, so that they still count
-        as in use after it exits.
+        """Prepare for this process to exit: mark the node directories that it has locked as in use
+        for another `seconds` seconds.
         """
         if not seconds:
             return
@@ -272,12 +276,13 @@ class NodeDirectories:
             _end_marked(self.folder(name), kill_at, has_term=has_term)
 
     def remove(self, name: str, *, keep: bool = True) -> dict[str, Any]:
-        """Remove the directory of a stopped node.  If the node failed, its logs are kept.
+        """Delete the directory of the stopped node `name`.
 
-        With `keep`, a working folder with unfetched outputs is moved aside instead of deleted.
+        The logs of a failed node are saved first.  So is a working folder with unfetched outputs,
+        unless `keep` is false.
 
-        In the returned dict, `kept` is the new path of that folder, if it was moved.  `lost` lists
-        some of the files that the command had created and that are now deleted.
+        The result may have two keys.  "kept" is the path to which the working folder was moved.
+        "lost" names some of the deleted files that the command had created.
         """
         folder, user = self.folder(name), self.user_of(name)
         answer: dict[str, Any] = {}
@@ -295,9 +300,11 @@ class NodeDirectories:
         return answer
 
     def remove_task_directory(self, name: str, *, keep: bool) -> dict[str, Any]:
-        """Remove the directory of a stopped task on a reused machine.
+        """Clean up after the stopped task `name`, leaving its machine ready for the next task.
 
-        This works like `remove`, but deletes or keeps only the task's own files.
+        This removes the task's directory, and the files that the task added to the machine's
+        working folder.  With `keep`, they are moved aside instead if they may include unfetched
+        results.  The returned dict is the same as that of `remove`.
         """
         folder, work = self.folder(name), self.work(machine_of(name))
         answer: dict[str, Any] = {}
@@ -335,10 +342,11 @@ class NodeDirectories:
                 os.replace(os.path.join(folder, log), os.path.join(ended, log))
 
     def _keep(self, name: str, make: Callable[[str], None]) -> str:
-        """Create a uniquely named folder under `kept/` for a node's unfetched files by calling
-        `make`, and return its path.
+        """Preserve the unfetched files of the node `name` in a new folder under `kept/`, and return
+        its path.
 
-        The files cannot stay in the node's directory, because a later run may reuse its name.
+        This picks an unused path, and `make(path)` must move the files there.  They cannot stay in
+        the node's directory, because a later run may reuse that directory.
         """
         os.makedirs(self.folder(KEPT), 0o700, exist_ok=True)
         stem = os.path.join(self.root, KEPT, name.replace("/", "."))
@@ -440,17 +448,17 @@ def state_folder(state_dir: str | None) -> str:
 
 
 def next_of(name: str) -> str:
-    """Return the name of the placeholder directory that reserves room on the host while the node
-    restarts.
+    """Return the name of the placeholder directory that holds a node's slot on the host while the
+    node restarts.
 
-    The name is built from the hash at the end of `name`, which is the same after each restart.
+    `name` is the node's current directory.  It changes with each restart, but the result does not.
     """
     return NEXT + name.rpartition("-")[2]
 
 
 def awaits_takeover(folder: str) -> bool:
-    """Return whether the host still reserves a place for the node in `folder`, in case a new
-    reconciler continues the run.
+    """Return whether the node in `folder` is still reserved.  When a reconciler goes away, its
+    nodes stay reserved for a while, so that a new reconciler can continue the run.
     """
     root, name = os.path.split(folder)
     return _lingers(folder) or _lingers(os.path.join(root, next_of(name)))
@@ -486,10 +494,11 @@ def _lock(path: str, how: int) -> int:
 
 
 def _signal(keeper: socket.socket, number: int) -> None:
-    """Send signal `number` to the node's supervisor, the process at the other end of the socket
-    `keeper`.
+    """Send signal `number` to the process at the other end of the Unix socket `keeper`, which is a
+    node's supervisor.
 
-    The pid comes from the kernel's record of the peer, so it cannot be stale.
+    The kernel is asked for that process's pid, because a saved pid might have been reused.  This
+    does nothing except on Linux.
     """
     with suppress(AttributeError):  # Only Linux can.
         pid = struct.unpack("3i", keeper.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
@@ -498,10 +507,11 @@ def _signal(keeper: socket.socket, number: int) -> None:
 
 
 def _end_marked(folder: str, kill_at: float, *, has_term: bool) -> None:
-    """Stop all processes whose environment marks them as belonging to the node in `folder`.
-    SIGKILL is used from the time `kill_at` on.
+    """Stop a node's processes without the help of its supervisor, which may be dead or unreachable.
+    They are found by an environment variable that names the node's `folder`.
 
-    This is needed if the node's supervisor (keeper) was killed, or its socket was deleted.
+    They get SIGTERM, unless `has_term` says that it was already sent, and then SIGKILL at the
+    monotonic time `kill_at`.  Raises OSError if any survive.
     """
     deadline = max(kill_at, time.monotonic()) + KILL_S
     while pids := marked([folder]).get(folder):

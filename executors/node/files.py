@@ -75,9 +75,11 @@ def covers(pattern: str, path: str) -> bool:
 
 
 def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
-    """Return whether the glob components match the start of the path `names`.
+    """Return whether a glob matches a path or one of its parent folders.  Both come split at their
+    slashes, as `globs` and `names`.
 
-    With `is_open`, it is enough that they could match something below the path.
+    With `is_open`, also return True if the glob could match something inside the path, as
+    `logs/*.txt` could inside `logs`.
     """
     if not globs or not names:
         return is_open or not globs
@@ -101,9 +103,10 @@ def _fits(glob: str, name: str) -> bool:
 def _expand(
     work: str, path: str, globs: list[str], failed: Callable[[str, OSError], None] | None = None
 ) -> Iterator[str]:
-    """Yield the files and folders below `path` that match the glob components, relative to `work`.
+    """Yield the paths under `work/path` that match a glob, as paths relative to `work`.  `globs` is
+    the glob split at its slashes, such as ["logs", "*.txt"].
 
-    Errors of unreadable paths are passed to `failed`, or raised if that is None.
+    If a path cannot be read, call `failed(path, error)`.  Without that callback, raise the error.
     """
     full, names = os.path.join(work, path), globs[:1]
     try:
@@ -132,9 +135,11 @@ def _expand(
 
 
 def _is_closed(full: str, rest: list[str]) -> bool:
-    """Return whether a glob would have to enter an inaccessible folder of another user.
+    """Return whether glob matching should skip the folder `full`, because it belongs to another
+    user and cannot be entered.  For example, `*/model.pt` skips lost+found.
 
-    As in a shell, `*/model.pt` skips such folders, for example lost+found.
+    `rest` is the part of the pattern still to be matched.  If it is empty, the folder itself is the
+    match and is not skipped.
     """
     return bool(rest) and not os.access(full, os.X_OK) and not _is_ours(full)
 
@@ -151,7 +156,9 @@ def _is_folder(path: str) -> bool:
 
 
 class Outputs(NamedTuple):
-    """The files in `work` that match the output patterns, in the order in which they are sent."""
+    """The result of matching a node's output patterns against its working directory.  `entries`
+    lists the matching files in the order in which they will be sent.
+    """
 
     work: str
     entries: list[Entry]
@@ -188,10 +195,11 @@ class Outputs(NamedTuple):
 
 
 def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
-    """List the files in `work` that match the patterns, for use by provider plug-ins.
+    """List the files in the directory `work` that match the glob `patterns`.  Raises OSError if a
+    path cannot be read.
 
-    A plug-in may transfer each file on its own.  So unlike `list_outputs`, this lists a hard link
-    as a separate file.  It raises OSError for a path that cannot be listed.
+    This variant of `list_outputs` is for provider plug-ins, which may download files one by one.
+    It therefore lists hard links as independent files.
     """
     outputs = list_outputs(work, patterns)
     for path, why in outputs.unreadable.items():
@@ -206,10 +214,11 @@ def match_outputs(work: str, patterns: Sequence[str]) -> Outputs:
 def list_outputs(
     work: str, patterns: Sequence[str], left_out: Callable[[str], object] = lambda _path: False
 ) -> Outputs:
-    """List the files in `work` that match the patterns, except paths for which `left_out` is true.
+    """List the files under the directory `work` that match the glob `patterns`.  A path is skipped
+    if `left_out(path)` is true, as are sockets, pipes and devices.
 
-    A symbolic link into the outputs stays a link, and becomes relative.  Any other link is replaced
-    by its target, which would otherwise be lost.  Sockets, pipes and devices are skipped.
+    A symbolic link that points to another listed file is listed as a relative link.  Other links
+    would break after a download, so they are followed, and the data behind them is listed.
     """
     work = os.path.realpath(work)
     scan = _Scan(work, left_out)
@@ -269,8 +278,10 @@ class _Scan:
         return path in self._tops or (bool(path) and self._is_sent(_above(path)))
 
     def _add(self, path: str, full: str, above: tuple[str, ...]) -> None:
-        """Add the file or folder at `full` to the listing as `path`.  No parent of `full` may be a
-        link.
+        """Add a file, or a folder and its contents, to the list of outputs under the name `path`.
+
+        `full` is its location on disk, with all symbolic links in its parent folders resolved.
+        `above` holds the folders that the recursion is already inside.
         """
         try:
             if why := why_too_long(os.fsencode(path)):
@@ -308,8 +319,10 @@ class _Scan:
             self.large_links[path] = size
 
     def _link_within(self, path: str, full: str) -> str:
-        """Return the target that the symbolic link gets in the fetched copy, or "" if it points
-        outside the outputs.
+        """Work out where a symbolic link among the outputs should point once they are downloaded.
+        Return a relative target, or "" if the link leads outside the outputs.
+
+        `path` is the link's path within the outputs, and `full` is its path on this machine.
         """
         link = os.readlink(full)
         folder, name = os.path.split(os.path.join(os.path.dirname(full), link).rstrip("/") or "/")
@@ -338,10 +351,11 @@ def outputs_to_fetch(
     paths: Sequence[str],
     left_out: Callable[[str], object] = lambda _path: False,
 ) -> Outputs:
-    """List the node's output files for a fetch, and record that they are not fetched yet.
+    """List the files in `work` that match the output patterns `paths`, ready for download.  Also
+    note in the node's `folder` that they still need fetching.
 
-    If no command has started, nothing is listed.  Matching files could only come from an uploaded
-    checkpoint.  That upload may be incomplete, and fetching it would overwrite the original.
+    The list is empty if the node's command never started.  Any matching files would then be a
+    checkpoint that we uploaded, perhaps only in part, and must not replace the local original.
     """
     if not any(_is_there(os.path.join(folder, name)) for name in (BEGUN, LIFE_FILE)):
         return Outputs(
@@ -437,10 +451,11 @@ def tar_of(outputs: Outputs, skip: int = 0) -> Iterator[bytes]:
 def note_start(
     folder: str, outputs: Sequence[str], *, is_setup: bool = False, logs: Sequence[str] = ()
 ) -> None:
-    """Record that a command is about to start, and that its output files are not yet fetched.
+    """Record in the node's `folder` that a command is about to start, so its `outputs` will need
+    fetching.  Call this before each start, once the code has been uploaded.
 
-    Call this before each start, after the code is delivered.  `logs` lists log files whose lines
-    are forwarded anyway, so they are never reported as lost with the folder.
+    `logs` names files that are streamed to the user as they grow.  They are left out of warnings
+    about files that were never fetched.
     """
     has_begun = os.path.exists(os.path.join(folder, BEGUN))
     if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
@@ -489,10 +504,13 @@ def owes_outputs(folder: str) -> bool:
 
 
 def has_unfetched(folder: str, work: str) -> bool:
-    """Return whether removing `work` would lose unfetched outputs, or a result whose name was
-    probably mistyped in `outputs`.
+    """Return whether the node's working folder `work` holds results that the user does not have
+    yet.
 
-    If `work` cannot be read, unfetched outputs are assumed to exist.
+    That is so if files match `outputs` and have not been fetched.  It is also so if `outputs` seems
+    to have a typo: the job succeeded and wrote files, but a pattern matches none.
+
+    If `work` cannot be read, return True unless the outputs were already fetched.
     """
     record = _declared(folder)
     paths, is_owed = record["paths"], not record["fetched"]
@@ -507,11 +525,13 @@ def has_unfetched(folder: str, work: str) -> bool:
 
 
 def is_worth_keeping(folder: str, work: str, kept: str) -> bool:
-    """Return whether the working folder `work` may hold results, and so should be moved into the
-    folder `kept` instead of being deleted.
+    """Return whether a node's working folder `work` should be preserved when the node is removed.
 
-    Files that are not declared as outputs count too.  To decide whether a machine must keep
-    running, use the stricter `has_unfetched`.
+    It should if it has unfetched outputs.  It also should if a successful job declared no outputs
+    but created files, provided that there is room in `kept`, the place for preserved folders.
+
+    The second case does not justify keeping a machine running, so use `has_unfetched` for that
+    decision.
     """
     if has_unfetched(folder, work):
         return True
@@ -532,8 +552,10 @@ def has_room(kept: str) -> bool:
 
 @lru_cache(maxsize=KEPT_MAX)
 def _size_of(folder: str, _changed: int) -> int:
-    """Return the total size of the folder's first 100 000 files.  The result is cached, because
-    each task of a sweep needs it.
+    """Return the total size of the files under `folder`, counting at most 100 000 of them.
+
+    The result is cached, because many tasks ask about the same folder.  `_changed` is only part of
+    the cache key: a new value forces a recount.
     """
     size = 0
     paths = (os.path.join(above, name) for above, _, names in os.walk(folder) for name in names)
@@ -544,11 +566,11 @@ def _size_of(folder: str, _changed: int) -> int:
 
 
 def _declares_nothing(folder: str) -> bool:
-    """Return whether the node is a job that has succeeded and has no `outputs` setting.  Any of its
-    files may then be a result.
+    """Return whether the node in `folder` is a successful job with no `outputs` setting.  Any file
+    of such a job might be a result.
 
-    A job's summary file is fetched even without `outputs`.  So that file is ignored here, unless
-    `outputs` listed it when the job started.
+    The job's summary file is always fetched, so it counts as an output only if the user had listed
+    it in `outputs` when the job started.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):
@@ -569,8 +591,11 @@ def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
 
 
 def strays(folder: str, work: str) -> list[tuple[str, int]]:
-    """Return the path and size of each file that a successful command created and that the user may
-    have forgotten or mistyped in `outputs`.
+    """Return the path and size of files that a successful job wrote in `work`, but that its
+    `outputs` setting does not cover.
+
+    The list is empty unless this looks like a mistake: `outputs` is not set, or has a pattern that
+    matches nothing.
     """
     missing, files = _unmatched(work, _declared(folder)["paths"]), []
     is_suspect = (may_be_mistyped(missing) and _has_succeeded(folder)) or _declares_nothing(folder)
@@ -612,11 +637,11 @@ def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
 
 
 def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
-    """Return the output patterns `paths`, with the placeholder `ALL_MADE` replaced by file paths.
+    """Return the output patterns `paths` with the special entry `ALL_MADE` expanded.
 
-    The placeholder stands for the files that the command created but did not declare as outputs,
-    newest first.  Files restored from the job's previous machine count too, since they may be
-    checkpoints.
+    `ALL_MADE` means "every other file that the command created in `work`".  That includes files
+    carried over from the job's previous machine, since they may be checkpoints.  Their number and
+    total size are limited, and newer files come first.
     """
     outputs = [path for path in paths if not path.startswith(ALL_MADE)]
     others = []

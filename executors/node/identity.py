@@ -105,15 +105,20 @@ def _agreement(record: Facts, facts: Facts) -> int:
 
 
 def _runs_here(folder: str, facts: Facts) -> bool:
-    """Return whether a process on this host belongs to a node directory in the folder."""
+    """Return whether any of the nodes whose directories are under `folder` has a process running on
+    this host.  `facts` describes this host.
+    """
     paths = _started_in(os.path.realpath(folder), facts)
     return bool(paths and marked(paths))
 
 
 def _was_here(folder: str, named: str, facts: Facts, names: Collection[str]) -> bool:
-    """Return whether a state folder from an earlier release belongs to this host.
+    """Guess whether `folder` is this host's state folder, if it was made by an old release that did
+    not record the host's identity in it.
 
-    Those releases wrote no file that identifies the host, and only named the folder after it.
+    It is if it contains one of `names`, node directories known to be on this host.  It also is if a
+    node in it was started since this host booted and has ended, unless the folder `named`, which
+    bears this host's name, exists.
     """
     if any(os.path.isdir(os.path.join(folder, name)) for name in names):
         return True
@@ -123,7 +128,9 @@ def _was_here(folder: str, named: str, facts: Facts, names: Collection[str]) -> 
 
 
 def _started_in(folder: str, facts: Facts) -> list[str]:
-    """Return the node directories in the folder whose commands started since this kernel booted."""
+    """Return the paths of the node directories under `folder` whose command was started on this
+    host since its last reboot.  `facts` supplies the current boot id.
+    """
     paths = [os.path.join(folder, name) for name in names_in(folder)]
     return [
         path for path in paths if read_record(path, "start.json").get("boot") == facts["boot"] != ""

@@ -164,7 +164,9 @@ def send_signal(pid: int, number: int) -> None:
 
 
 def stat(pid: int) -> list[bytes]:
-    """Return the fields of /proc/PID/stat after the process name, which may contain spaces."""
+    """Return the fields of /proc/PID/stat, starting with the state.  The pid and the process name
+    are dropped, because spaces in the name would shift the other fields.
+    """
     return read(pid, "stat").rpartition(b")")[2].split()
 
 
@@ -231,11 +233,10 @@ def signal_name(number: int) -> str:
 
 
 def hardware_address() -> str:
-    """Return the MAC address of the interface with the default route, or else of the first
-    interface.
+    """Return a MAC address that identifies this host, preferring the interface with the default
+    route.  Return "" if there is none, or if it is an address that many hosts share.
 
-    Returns "" if the address does not identify the host.  Unlike /sys, the calls used here answer
-    for the current network namespace.
+    This asks through a socket, because /sys may describe another network namespace.
     """
     names = [route[0] for route in _table("route") if route[1:2] == ["00000000"]]
     with suppress(OSError), socket.socket() as probe:
@@ -248,11 +249,12 @@ def hardware_address() -> str:
 
 
 def interface_of(host: str) -> str | None:
-    """Return the name of the network interface that has the address `host`, or None if it is
-    unknown.
+    """Return the name of the local network interface, such as "eth0", through which this machine is
+    reached as `host`.  Return None if that cannot be determined.
 
-    If no interface has the address, as behind NAT, that of the default route is returned.  The same
-    goes for a host name that resolves to loopback, as a Debian machine's own name does.
+    The interface of the default route is the fallback in two cases.  One is that no interface has
+    the address, as behind NAT.  The other is that the machine's host name resolves to a loopback
+    address, as is usual on Debian.
     """
     with suppress(OSError, UnicodeError):
         addresses = [

@@ -81,10 +81,10 @@ class Setup(TypedDict):
 
 
 class GiveBack(TypedDict):
-    """The settings with which a Slurm job or pod exits by itself if its command has ended and no
-    reconciler is connected.
+    """Says how long a Slurm job or pod stays up after its command has ended, if no reconciler is
+    connected.
 
-    They apply only if the node's folder is on a shared disk, where the results outlast the machine.
+    This is used only if the node's folder is on a shared disk, so that exiting loses no results.
     See `keeper/presence.py`.
     """
 

@@ -110,11 +110,14 @@ def survey(directories: NodeDirectories) -> dict[str, dict[str, Any]]:
 
 
 def outcome(directories: NodeDirectories, name: str, outputs: Sequence[str]) -> dict[str, Any]:
-    """Report how the node's latest command ended.  This reads only files, so it works on any host
-    of the shared disk.
+    """Report how the latest command of the node `name` ended.  Only files are read, so this works
+    on any host that mounts the shared disk.
 
-    In the result, `is_quiet` means that the node's supervisor is not active, `is_expired` that the
-    command was stopped for the wall time, and `has_progress` that it has written some of `outputs`.
+    The result includes these flags:
+
+    - `is_quiet`: the node's supervisor process is not active.
+    - `is_expired`: the command was stopped because of the scheduler's time limit.
+    - `has_progress`: the command has written some of the paths in `outputs`.
     """
     folder = directories.folder(name)
     _refresh(directories, name, outputs)
@@ -157,10 +160,11 @@ def last_output(directories: NodeDirectories, name: str, position: int) -> dict[
 
 
 def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]]:
-    """Return the last lines of the node's log files as output messages.
+    """Read the last lines of the node's stdout and stderr logs, and return them as messages for the
+    reconciler.
 
-    This is the fallback if no unsent output was saved: the node's supervisor was killed, or sent
-    its last lines into a broken connection.
+    Normally the node's supervisor saves any output that it could not deliver.  The logs are the
+    fallback for when it was killed first, or did not notice that the connection was broken.
     """
     folder, reports = directories.folder(name), []
     has_ended = directories.read(name, STATE_FILE).get("stage") == "ended"

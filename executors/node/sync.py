@@ -112,10 +112,11 @@ def serve(
     pieces: Iterable[bytes],
     reply: Callable[[Iterable[bytes]], None],
 ) -> None:
-    """Run the node's side of a `cp`: receive files at `path`, or send them from there, as the
-    request `order` says.
+    """Run the node's side of a `cp`.  If `order["name"]` is set, receive files into `path`;
+    otherwise send the files at `path`.
 
-    Errors that affect only one file are not raised, because the client learns of them anyway.
+    `pieces` yields the bytes that come from the client, and `reply` sends bytes to it.  Raises
+    OSError only if the whole copy fails.  The client reports failures of individual files.
     """
     try:
         if order["name"]:
@@ -129,10 +130,11 @@ def serve(
 
 
 def listed(path: str, top: str) -> Tree:
-    """List the file or folder at `path` as a tree whose root is named `top`.
+    """List the file or folder `path` recursively, as the source of a `cp`.  In the result, paths
+    begin with `top` in place of `path`.
 
-    The list is completed before anything is sent, because the copy may be made inside this folder.
-    Sockets, pipes, devices and unfinished copies in a folder are skipped.
+    Sockets, pipes, devices and the temporary files of other copies are skipped.  The whole list is
+    built up front, so that copying a folder into itself does not go on for ever.
     """
     info = os.stat(path)
     if not (stat.S_ISDIR(info.st_mode) or stat.S_ISREG(info.st_mode)):
@@ -171,11 +173,12 @@ def to_its_end(file: IO[bytes]) -> bytes:
 
 
 class Sender:
-    """Lists and reads the files that a `cp` sends.  Reading fails for a file that has changed since
-    it was listed.
+    """The sending side of a `cp`, which first lists the source files and then reads them.
 
-    With `is_lenient`, a changed file is still sent, up to its listed size, unless it was replaced.
-    Small, recently changed files are then read into memory during the listing.
+    By default, reading a file fails if it changed after it was listed.  Pass `is_lenient` to copy
+    files that are still being written, such as logs.  They are then sent up to the size they had
+    when listed, and small ones are snapshotted in memory.  Reading still fails if the file was
+    replaced by another.
     """
 
     def __init__(self, path: str, *, is_lenient: bool) -> None:
@@ -237,10 +240,12 @@ class Sender:
 
 
 class Copy:
-    """Runs the sending or receiving side of a `cp`, and keeps its progress across retries.
+    """One end of a `cp`, either sending or receiving.  Reuse the object for a retry, because it
+    remembers which files are done.
 
-    `send` and `receive` write to the other side through the callback `reply`.  They raise OSError
-    or BadStream if the whole copy fails, and return the errors that affect only one file.
+    Its `send` and `receive` methods talk to the other end through their `reply` argument.  If
+    individual files fail, they return those errors as a list.  If the whole copy fails, they raise
+    OSError or BadStream.
     """
 
     def __init__(self, expect: Callable[[int], object] = int) -> None:
@@ -262,8 +267,10 @@ class Copy:
     def send(
         self, sender: Sender, pieces: Iterable[bytes], reply: Callable[[Iterable[bytes]], None]
     ) -> list[OSError]:
-        """Send the files, wait until the receiver has finished, and return the errors of single
-        files.
+        """Send the files of `sender`, and wait until the receiver has stored them.  Return an error
+        for each file that could not be read.
+
+        `pieces` yields the bytes that come from the receiver, and `reply` sends bytes to it.
         """
         reader, entries, self.is_sent = Reader(pieces), sender.tree.entries, False
         marked = (
@@ -290,10 +297,13 @@ class Copy:
         pieces: Iterable[bytes],
         reply: Callable[[Iterable[bytes]], None],
     ) -> list[OSError]:
-        """Receive the files, and return the errors of those that the sender could not read.
+        """Receive a file or folder.  Return an error for each file that the sender could not read.
 
-        The copy goes to `path/name` if `path` is a folder, and otherwise to `path`.  Folders are
-        merged.  Whatever the sender sends, nothing is written outside the copy or through a link.
+        `pieces` yields the bytes that come from the sender, and `reply` sends bytes to it.
+
+        The destination is `path/name` if `path` is a folder, and otherwise `path`.  Existing
+        folders are merged.  Even a malicious sender cannot write outside the destination, or
+        through a symbolic link.
         """
         reader = Reader(pieces)
         entries = unpacked(reader.section())
@@ -384,11 +394,12 @@ class _Target:
 
     @contextmanager
     def staging(self, equal: Equal) -> Iterator[list[Entry]]:
-        """Prepare to receive files: create their folders, and lock the staging folder for the
-        `with` block.
+        """Prepare the destination of a `cp`: create its folders, and lock a temporary folder for
+        incoming files during the `with` block.
 
-        Yield the sender's file list, in which each needed file has its temporary name.  A file is
-        not needed if the callback `equal` finds that the destination already has it.
+        Yield the list of files to receive, with their paths replaced by temporary names.  The
+        callback `equal` finds files that the destination already has.  Those stay in the list with
+        size 0, so they are not transferred.
         """
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):
@@ -446,10 +457,11 @@ class _Target:
             raise OSError(f"{full} is in the way of a folder; remove it, or copy elsewhere")
 
     def _is_like(self, entry: Entry) -> bool:
-        """Return whether the destination already has a file with the entry's size and mtime.
+        """Return whether the file `entry` may already be at the destination, judging by size and
+        mtime.
 
-        The contents must still be compared, because files that one script writes often agree in
-        both.
+        True is not proof: two files written by the same script often have the same size and mtime.
+        The caller must still compare the contents.
         """
         info = _replaceable(self._full(entry.path))
         if info is None or entry.link or not stat.S_ISREG(info.st_mode):
@@ -502,8 +514,9 @@ def _hashed(text: str) -> str:
 
 
 def _lock(stage: str) -> int:
-    """Create and lock the staging folder, waiting for other copies.  Return the lock's
-    descriptor."""
+    """Create the temporary folder `stage` and lock it.  If another `cp` is using the folder, wait
+    for it to finish.  Return the file descriptor that holds the lock.
+    """
     path = os.path.join(stage, _LOCK)
     while True:
         with suppress(FileExistsError):

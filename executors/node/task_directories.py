@@ -80,12 +80,14 @@ def forget_setup(machine: str) -> None:
 
 
 def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
-    """Clean up after a task on a reused machine, by restoring the working folder to the state in
-    which the setup script left it.
+    """Reset a machine's working folder to how the setup script left it, so that the next task can
+    reuse the machine.  `folder` is the finished task's directory.
 
-    `take` is called with the relative paths of the task's files and folders, and must remove them.
-    Code that the task changed is uploaded again for the next task.  If the folder cannot be
-    restored, OSError is raised before anything is removed.
+    This finds what the task added or changed, and passes the relative paths to `take`, which must
+    move or delete them.  Any project code among them is uploaded again for the next task.
+
+    Raises OSError, before removing anything, if a reset is impossible.  That happens, for example,
+    if the task changed a file that the setup script created.
     """
     machine = os.path.dirname(folder)
     work, code = f"{machine}/work", _code_in(folder)
@@ -130,10 +132,14 @@ def end_turn(folder: str, take: Callable[[list[str]], None]) -> None:
 
 
 def _left_by_setup(machine: str) -> dict[str, object]:
-    """Return the changes that the setup script has made to the machine's working folder.
+    """Take a snapshot of the working folder of `machine` after its setup script has run, so that
+    the folder can be reset to it between tasks.
 
-    In the result, `files` has each file's mode, size and mtime, or None for an uploaded file that
-    the script removed.  `modes` has the mode of each folder.
+    The result has two dicts, both keyed by path:
+
+    - "files": the mode, size and mtime of whatever the script created or changed.  An uploaded
+      file that the script deleted has None.
+    - "modes": the mode of each folder.
     """
     work, code = f"{machine}/work", _code_in(machine)
     listed: dict[str, list[int] | None] = dict.fromkeys(code)
@@ -150,11 +156,12 @@ def _left_by_setup(machine: str) -> dict[str, object]:
 def _walk(
     work: str, code: dict[str, Entry], enters: Callable[[str], bool], above: str = ""
 ) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the path and status of each entry in `work`, descending into folders that `enters`
-    accepts.
+    """Walk the working folder `work`, and yield each item's relative path and `lstat` result.  A
+    subfolder is entered only if `enters(path)` is true.
 
-    The bytecode of installed libraries is skipped.  It is not a task's result, and if it were
-    removed, each task would compile it again.
+    The `__pycache__` folders of installed libraries are left out, so that the cleanup between tasks
+    keeps them and the next task need not recompile.  Any subfolder that is not part of the uploaded
+    project `code` counts as a library.
     """
     for name in os.listdir(f"{work}/{above}"):
         if name == _BYTECODE and above and above[:-1] not in code:

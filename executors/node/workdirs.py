@@ -27,10 +27,10 @@ so that even the longest list of files fits into one request.
 
 
 def mark_of(path: str) -> str:
-    """Return a short hash of the path.
+    """Return a short hash of the path string.
 
-    When a job restarts on another machine, it gets a list of such hashes to identify the files that
-    it wrote before.
+    These hashes are a compact way to tell a job's new machine which files the job wrote on its
+    previous machine.
     """
     from hashlib import sha256  # noqa: PLC0415 - each agent would load it
 
@@ -38,9 +38,11 @@ def mark_of(path: str) -> str:
 
 
 def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
-    """Check the node's `workdir`, and on first use record which outputs already exist in it.
+    """Prepare a node to run in the user's existing directory `workdir`.  Call this before each
+    start.  Raises OSError if the directory is unusable.
 
-    Call this before each start.  Raises OSError.
+    The first call notes, in the node's own `folder`, which files already match the output patterns
+    in `in_place`.  They are then not mistaken for new results.
     """
     workdir = os.path.expanduser(workdir)
     check_workdir(workdir, in_place["inodes"])
@@ -63,8 +65,11 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
 
 
 def check_workdir(workdir: str, inodes: dict[str, int]) -> None:
-    """Raise OSError unless `workdir` is accessible and is the same folder that the reconciler sees,
-    as judged by the inode numbers in `inodes`.
+    """Check that this host can enter `workdir`, and that the path leads to the same folder here as
+    on the reconciler's host.  Raises OSError otherwise.
+
+    `inodes` maps paths relative to `workdir` to the inode numbers that the reconciler sees for
+    them.
     """
     if not (os.path.isdir(workdir) and os.access(workdir, os.X_OK)):
         cause = f"its workdir {os.path.normpath(workdir)} is no folder that it can enter there"

@@ -96,22 +96,26 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def create_lease(self, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Create the attempt's machine.
+        """Ask the provider to create a machine for this node, and validate the answer.
 
-        A `CallFailed` has the provider's exception as its cause.
+        If the provider raises, this raises `CallFailed` from that exception.
         """
         return self._call(
             "create_lease", LeaseCreated, lambda: self.provider.create_lease(self.identity, spec)
         )
 
     def lend(self, assignment: Place, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Assign an existing reusable machine to this task, and return the task's lease."""
+        """Let this task borrow the existing machine that `assignment` names.  The result looks as
+        if a machine had been created for the task.
+        """
         provider = cast("LendsMachines", self.provider)
         self._call("create_lease", NoneType, lambda: provider.lend(self.identity, assignment, spec))
         return LeaseCreated(assignment.lease_of(self.kind, self.identity.attempt))
 
     def find_lease(self) -> LeaseCreated | None:
-        """Return the attempt's machine, or None if the provider finds none."""
+        """Ask the provider whether a machine has already been created for this node.  Return it, or
+        None.
+        """
         return self._call(
             "find_lease", LeaseCreated | None, lambda: self.provider.find_lease(self.identity)
         )
@@ -147,7 +151,9 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def accept_convergence(self, session_id: BootstrapSessionId, swactor_id: SwactorId) -> None:
-        """Notify the provider that the node has joined the swarm."""
+        """Tell the provider that the node has started up and joined the cluster under the id
+        `swactor_id`.
+        """
         self._call(
             "accept_convergence",
             NoneType,
@@ -257,8 +263,11 @@ _decoder = cache(msgspec.msgpack.Decoder)
 
 
 def _lease_in(answer: object) -> str:
-    """Return a suffix for an error message with the machine id in a provider's invalid answer, so
-    that the user can find that machine.  Return "" if there is no id.
+    """Try to extract a machine id from a provider's malformed answer, so that the user can find the
+    machine.
+
+    Return text to append to the error message, such as "; it has lease_id 42", or "" if there is no
+    id.
     """
     with suppress(Exception):  # A foreign class may raise wherever it is used.
         lease_id = getattr(getattr(answer, "lease", answer), "lease_id", None)
@@ -292,8 +301,11 @@ def cause_of(error: BaseException) -> str:
 
 
 def _classified(error: Exception, where: str, otherwise: Disposition) -> EffectError:
-    """Convert an exception from a provider call to an `EffectError`.  Unless the exception says
-    whether the call had an effect, `otherwise` is assumed.
+    """Convert an exception from a provider call to an `EffectError`.  `where` names the call in the
+    message.
+
+    The result's disposition says whether the failed call may have changed anything.  A
+    `ProviderError` brings its own, and any other exception gets `otherwise`.
     """
     if not isinstance(error, ProviderError):
         return EffectError(f"{where}: {describe_error(error)}", otherwise)

@@ -121,12 +121,12 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Invalidate the node's cached machine if the driver has rejected it as belonging to
-        another node.  Call this just before making the provider call `effect`.
+        """Stop trusting the cached machine of this node if the driver seems to have rejected it.
+        Call this just before running the provider call `effect`.
 
-        A rejection is not announced, so it is inferred: the previous call returned a machine in
-        time, yet `effect` searches for a machine again.  That search must bypass the cache, because
-        the provider may have a different machine for this node.
+        The driver silently rejects a machine that belongs to another node.  The only sign is that
+        `effect` looks for a machine although the previous call has just delivered one.  The
+        provider must then be asked again, since the cache would return the same machine.
         """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:
@@ -148,8 +148,9 @@ class Attempt(Struct, eq=False):
 
 
 class Worker(Struct, eq=False):
-    """The message handler of the actor that makes the provider calls for one node's machine.  The
-    actor ends when no call is left.
+    """Makes the provider calls for one node's machine, one after another.
+
+    It runs as an actor that gets each call as a message, and stops when no calls are left.
     """
 
     executors: "Executors"
@@ -197,14 +198,17 @@ class Executors:
         output: Callable[[AttemptIdentity, Stream, int, str], None] = lambda *_line: None,
         dropped: Callable[[AttemptIdentity, str], None] = _log_dropped,
     ) -> None:
-        """Prepare to run provider calls for the run `run_id`.
+        """Prepare to run calls to `providers` for the run `run_id`.
 
-        `reply` puts a message into the driver's mailbox.  `ticket` makes the ticket with which a
-        node joins the swarm.  `output` gets each line that a node prints.  `dropped` is called when
-        a report of a session cannot be used, with the reason.
+        The callbacks are:
+
+        - `reply` receives the result of each call, and each report about a node.
+        - `ticket` issues the address and token with which a node joins the cluster.
+        - `output` receives each line that a node prints.
+        - `dropped` receives the reason whenever an invalid report from a provider is discarded.
 
         Raises:
-            ValueError: a provider has no usable kind or settle time, or two have the same kind.
+            ValueError: a provider's `kind` or `settle_time` is invalid, or a `kind` is repeated.
         """
         self._run_id = run_id
         self._routes = Routes(providers)
@@ -237,14 +241,14 @@ class Executors:
     # -- for the driver ---------------------------------------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> None:
-        """Start the provider call that `effect` describes.  Its result goes to the `reply`
-        callback, possibly before this method returns.
+        """Start the provider call `effect` in the background.
 
-        If the same effect was submitted before, it does not run again.  If it has a result, `reply`
-        gets that again.
+        The result is passed to the `reply` callback given to the constructor, possibly before this
+        method returns.  Submitting the same call again does not rerun it, but resends its result if
+        it has finished.
 
         Raises:
-            SubmissionRefused: the effect will not run; the text says why.
+            SubmissionRefused: the call will not run, for the reason in the message.
         """
         check_effect(effect, self._run_id)
         with self._changed:
@@ -289,9 +293,10 @@ class Executors:
             return False
 
     def retire(self, attempt_id: NodeAttemptId) -> None:
-        """Forget an attempt whose machine is destroyed, as soon as none of its provider calls runs.
+        """Stop serving a node attempt, because its machine has been destroyed.
 
-        A waiting call is cancelled, later calls are refused, and the node's reports are ignored.
+        This cancels its queued provider call, refuses new calls, and ignores further reports from
+        the node.  If a call is still running, the attempt's record is kept until that call returns.
         """
         with self._changed:
             self._retired.add(attempt_id)
@@ -318,10 +323,11 @@ class Executors:
             return self._running()
 
     def masked(self, attempt_id: NodeAttemptId, text: str) -> str:
-        """Return `text` with the secrets that this attempt's node was given replaced by `***`.
+        """Redact a node's secrets in `text`, replacing each with `***`.  `attempt_id` identifies
+        the node.
 
-        Use this for text that a node sends directly, such as its reason for leaving the cluster.
-        Text from its provider is masked already.
+        This is needed for text that comes straight from the node, such as its reason for leaving
+        the cluster.  Text that comes through the provider has already been redacted.
         """
         with self._changed:
             attempt = self._attempts.get(attempt_id)
@@ -349,10 +355,11 @@ class Executors:
     # -- under the lock ---------------------------------------------------------------------------
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
-        """Return the record of the attempt (a node's time on one machine) for the provider call
-        `effect`.  Create the record if there is none.
+        """Check that the provider call `effect` can be accepted.  Return the `Attempt` that tracks
+        the calls for its machine, creating that on the first call.
 
-        Raise SubmissionRefused after `close`, or if the attempt is over or belongs to another node.
+        Raises SubmissionRefused if this object is closed, if the machine has already been
+        destroyed, or if the call's attempt id belongs to a different node.
         """
         identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:
@@ -399,8 +406,9 @@ class Executors:
         )
 
     def _let_go(self, worker: Worker) -> bool:
-        """Release the worker if it has no provider call running or waiting.  Return True if it was
-        released, in which case the caller must stop it.
+        """Detach the worker from its node if the node has no provider call running or queued.
+
+        Return whether it was detached.  If so, the caller must stop the worker.
         """
         attempt = worker.attempt
         if attempt.worker is not worker or attempt.running or attempt.waiting:

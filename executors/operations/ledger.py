@@ -39,8 +39,8 @@ class SubmissionRefused(Exception):
 
     @classmethod
     def of(cls, effect: PlannedEffect, why: str) -> "SubmissionRefused":
-        """Build the error for a rejected provider call, with its operation id and node before
-        `why`.
+        """Build the error that refuses the provider call `effect`.  Its message is "OPERATION of
+        NODE: WHY".
         """
         return cls(f"{effect.operation} of {effect.node}: {why}")
 
@@ -111,10 +111,11 @@ class OperationLedger:
         return self._records.get(operation.sequence)
 
     def repeated(self, effect: PlannedEffect) -> RecordedOperation | None:
-        """Return the record of this provider call if it was submitted before, or else None.
+        """Detect a duplicate submission: return the existing record with the same operation id as
+        `effect`, or None if the id is new.
 
-        Raise SubmissionRefused if the call's operation id belongs to a different call, or is too
-        old to be checked.
+        Raises SubmissionRefused if the id was used for a different call, or is so old that its
+        record may have been discarded.
         """
         if (record := self.get(effect.operation)) is None:
             if effect.operation.sequence <= self._forgotten_up_to:
@@ -149,9 +150,11 @@ class OperationLedger:
 
 
 class RetiredAttempts:
-    """The set of the ids of all finished attempts, stored as ranges to save memory.
+    """A compact set of the ids of finished node attempts.  An attempt is a node's stay on one
+    machine.
 
-    Ids are given out in order, so there are at most as many ranges as live attempts, plus one.
+    The ids are stored as ranges, such as 1-7 and 9-500.  Only attempts that are still active leave
+    gaps, so the set stays small however long the run lasts.
     """
 
     def __init__(self) -> None:

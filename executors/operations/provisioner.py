@@ -94,41 +94,50 @@ class Holding(Struct, Generic[T], frozen=True):
     """Whether the tracked machine or startup session once existed, and is now known to be gone."""
 
     def making(self) -> "Holding[T]":
-        """Return the state during a create call, in which the resource may or may not exist."""
+        """Return a new state which says that a call to create the machine or session is under way,
+        so it may already exist.
+        """
         return Holding(unresolved=True)
 
     def refused(self) -> "Holding[T]":
-        """Return the state after a create call that has certainly created nothing."""
+        """Return a new state which says that the machine or session was never created, because the
+        provider rejected the request.
+        """
         return Holding()
 
     def interrupted(self, at: datetime) -> "Holding[T]":
-        """Return the state after a call that may or may not have created the resource.  `at` is the
-        time at which the call ended.
+        """Return a new state which records that the call to create the machine or session ended at
+        the time `at`, and that we do not know whether it worked.
         """
         if not self.unresolved or self.call_ended_at is not None:
             return self
         return replace(self, call_ended_at=at)
 
     def made(self, thing: T, at: datetime) -> "Holding[T]":
-        """Return the state after a call has created the resource."""
+        """Return a new state which records that the provider has created `thing`, a machine or
+        startup session, in a call that ended at the time `at`.
+        """
         return Holding(known=thing, call_ended_at=at)
 
     def found(self, thing: T) -> "Holding[T]":
-        """Return the state after a search has found the resource."""
+        """Return a new state which records that a lookup at the provider found `thing`, a machine
+        or startup session.
+        """
         return Holding(known=thing, call_ended_at=self.call_ended_at)
 
     def as_unresolved(self) -> "Holding[T]":
-        """Return the state in which it is again unknown whether the resource exists, because the
-        provider's earlier answer has proved wrong.
+        """Return a new state which says that the tracked machine or session may or may not exist.
+        Use it when the provider's earlier answer turns out to be wrong.
         """
         return Holding(unresolved=True, call_ended_at=self.call_ended_at)
 
     def not_seen(self, asked_at: datetime, settle_time: timedelta) -> tuple["Holding[T]", bool]:
-        """Record that a search has not found the resource.  Return the new state, and whether the
-        resource is certainly absent.
+        """Account for a lookup at the time `asked_at` in which the provider did not find the
+        machine or session.  Return the new state, and whether we can now be sure that it does not
+        exist.
 
-        A new resource may stay invisible for `settle_time` after its create call, so a search in
-        that period proves nothing.
+        We cannot be sure within `settle_time` of the call that may have created it, because a
+        provider's lookups can lag that long.
         """
         if not self.unresolved and self.known is None:
             return self, True  # No call can have made it.
@@ -138,7 +147,9 @@ class Holding(Struct, Generic[T], frozen=True):
         return Holding(gone=self.known is not None), True
 
     def ended(self) -> "Holding[T]":
-        """Return the state in which the machine or startup session is known to be gone."""
+        """Return a new state which says that the tracked resource, such as a machine, no longer
+        exists.
+        """
         return Holding(gone=True)
 
 
@@ -180,14 +191,11 @@ class Provisioner(Struct, eq=False):
         self.lease = Holding(unresolved=True) if lease is None else Holding(LeaseCreated(lease))
 
     def carry_out(self, command: NodeManagerCommand) -> OperationOutcome:
-        """Make the provider calls for `command`, such as creating a machine, and return the
-        outcome.
+        """Execute `command`, such as creating a machine, by calling the provider.  Return the
+        outcome, or raise CallFailed, which says whether the calls may have changed anything.
 
-        The reconciler repeats a command that has timed out.  If the first try has succeeded
-        meanwhile, its cached outcome is returned.  Without the cache, a provider that is always too
-        slow would be called for ever.
-
-        A failure raises CallFailed, which says whether any of the calls may have had an effect.
+        Successful outcomes are cached.  So if a slow command succeeds after its timeout, the
+        reconciler's retry gets that outcome at once, instead of timing out again.
         """
         if (done := self._done.get(type(command))) and done[0] == command:
             return done[1]
@@ -410,11 +418,11 @@ class Provisioner(Struct, eq=False):
             return NotFetched("its machine is gone")
 
     def _is_hopeless(self, failed: CallFailed) -> bool:
-        """Return whether a failed call to stop a command or fetch outputs is not worth retrying,
-        because the machine is gone.
+        """Return True if a failed stop or fetch should not be retried, since the node's machine no
+        longer exists.
 
-        An error that sets `retry_after` is always worth a retry, because the provider may be able
-        to read the files without the machine.
+        If the provider asked for a retry by setting `retry_after`, the answer is always False.  It
+        may have a way to reach the files without the machine.
         """
         return failed.error.retry_after is None and self._lease_is_gone()
 
@@ -432,11 +440,11 @@ def _is_final(outcome: OperationOutcome) -> bool:
 
 
 def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
-    """Make a provider call that cannot create anything, and mark any failure as DEFINITE (nothing
-    was created).
+    """Run a provider call that never creates anything, such as a lookup.  If it fails, re-raise the
+    error as DEFINITE, which means that it is safe to retry.
 
-    With `may_end_attempt`, an error that asks to give up the machine (ATTEMPT_ENDING) is passed on
-    unchanged.
+    A provider can also fail with ATTEMPT_ENDING, to say that the machine should be given up.  That
+    verdict is kept only if `may_end_attempt` is true.
     """
     try:
         return call()
@@ -447,10 +455,12 @@ def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
 
 
 def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Holding[T]:
-    """Return what is known about a machine or session after the call to create it has failed.
+    """Update `holding`, our knowledge of whether a machine or session exists, after the call to
+    create it has failed.  Return the new value.
 
-    Only a DEFINITE failure proves that nothing was created.  An ATTEMPT_ENDING failure does not,
-    because an earlier call may have created the machine.
+    If the provider says that it created nothing (DEFINITE), the resource does not exist.  After any
+    other failure it may exist.  That includes a permanent refusal (ATTEMPT_ENDING), since an
+    earlier call may have succeeded.
     """
     if failed.error.disposition is Disposition.DEFINITE:
         return holding.refused()
@@ -458,10 +468,13 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 
 
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
-    """Return the error to report after a failed search for a machine or a startup session.
+    """Classify the error of a provider call that looked for an existing machine or startup session.
 
-    The error normally says that the resource may exist (AMBIGUOUS).  Saying that nothing was
-    created (DEFINITE) could make the reconciler abandon a healthy node.
+    A failed lookup does not show that nothing exists, so the result is normally AMBIGUOUS.
+    DEFINITE could make the reconciler abandon a healthy node.
+
+    It is DEFINITE in two cases: the command was only meant to look and never to create
+    (`adopt_only`), or the provider has refused this attempt for good.
     """
     definite = adopt_only or failed.error.disposition is Disposition.ATTEMPT_ENDING
     return failed.meaning(Disposition.DEFINITE if definite else Disposition.AMBIGUOUS)

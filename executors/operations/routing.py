@@ -30,8 +30,8 @@ from cluster_reconciler.messages import (
 
 
 class Route(Struct, frozen=True):
-    """A provider to which the run can send calls.  Its `kind` and `settle_time` are cached here
-    when the run starts.
+    """One of the run's providers, together with its `kind` and `settle_time` properties, which are
+    read only once, when the run starts.
     """
 
     provider: Provider
@@ -54,10 +54,11 @@ class Routes:
             self._routes[route.kind] = route
 
     def of(self, effect: PlannedEffect) -> Route:
-        """Return the provider that must carry out `effect`, such as a request to create a machine.
+        """Return the provider that the call `effect` is addressed to.  If the call names none and
+        the run has only one provider, return that one.
 
-        Only an attempt's first request is looked up here; later ones use the same provider.  Raises
-        SubmissionRefused if the provider is unknown, or if none is named and there are several.
+        This is needed only for the first call about a machine, since the caller remembers the
+        answer.  Raises SubmissionRefused if the provider is unknown or cannot be determined.
         """
         kind = _named_in(effect.command)
         if kind is None and len(self._routes) == 1:
@@ -73,7 +74,9 @@ class Routes:
 
 
 def check_effect(effect: PlannedEffect, run_id: RunId) -> None:
-    """Raise SubmissionRefused if the effect's command is for another run or node."""
+    """Check that the provider call `effect` is consistent: its command must name the run `run_id`
+    and the node `effect.node`.  Raises SubmissionRefused otherwise.
+    """
     if not isinstance(effect, PlannedEffect):
         raise SubmissionRefused(f"expected a PlannedEffect, found a {type(effect).__name__}")
     match effect.command:

@@ -52,9 +52,10 @@ _SESSION_ID_END = 1 << 53
 class SessionIds:
     """Generates a unique id for each start of a node's command.  It is thread-safe.
 
-    The ids increase within one attempt (a node's time on one machine) ‡.  They are computed from
-    the attempt's id, which a run never reuses.  So they stay unique when a new reconciler takes
-    over.
+    A later start of the node on the same machine gets a higher id ‡.
+
+    The ids are derived from the `NodeAttemptId`, which is never reused within a run.  They are
+    therefore unique even across restarts of the reconciler.
     """
 
     def __init__(self) -> None:
@@ -74,8 +75,11 @@ class SessionIds:
 
 
 def other_attempt(session_id: BootstrapSessionId, attempt: NodeAttemptId) -> NodeAttemptId | None:
-    """Return the id of the attempt that owns this session if it differs from `attempt`.  Return
-    None if it is the same, or cannot be told from the session id.
+    """Check whether `session_id` was issued for a different node attempt than `attempt`, and if so
+    return that attempt's id.
+
+    Session ids normally encode their attempt.  Return None if this one encodes `attempt`, or no
+    attempt at all.
     """
     owner = NodeAttemptId(session_id // _SESSIONS_AN_ATTEMPT)
     return owner if owner not in {0, attempt} else None
@@ -144,8 +148,10 @@ def _own_token(join: SwarmJoinSpec) -> str | None:
 def _ticket(
     identity: AttemptIdentity, join: SwarmJoinSpec, token: str | None, listener: Listener
 ) -> SwarmTicket:
-    """Return the address and token with which the node joins the cluster.  Values that the user has
-    configured override those that `listener` issues.
+    """Return the address and token that a node needs to join the cluster.
+
+    Both normally come from the server `listener`.  The user can override the address in `join`, and
+    the token with `token`.
     """
     try:
         checked(issued := listener.ticket(identity), SwarmTicket)
@@ -191,7 +197,9 @@ class _SessionReports(Struct):
     __repr__ = object.__repr__  # The repr of a context shows it, and must not show the secrets.
 
     def report(self, observation: SessionObservation) -> None:
-        """Check a session's report, mask its secrets, and pass it to the driver."""
+        """Forward a provider's report about a started node to the reconciler, with secrets
+        redacted.  A report that is malformed, or is about another start of the node, is dropped.
+        """
         if self.listener.is_over():
             return
         try:

@@ -36,11 +36,11 @@ def digest_of(description: Struct) -> str:
 
 
 def life_digest(session: BootstrapSessionSpec) -> str:
-    """Return a hash of a node's command and its settings, by which a reconciler recognises a
-    command that is already running.
+    """Hash a node's command and settings.  A restarted reconciler compares this hash to see whether
+    a running command is the one it wants.
 
-    This must work even if the state file is lost.  So values known only from that file, such as
-    other nodes' addresses, are left out.
+    The hash must be reproducible even if the run's state file is lost.  So it omits values that
+    only that file has, such as other nodes' addresses.
     """
     boot = session.boot_without_addresses
     env = {name: value for name, value in boot.env.items() if not named_node(value)}

@@ -112,11 +112,12 @@ def main() -> NoReturn:
 
 
 class Agent:
-    """Serves the reconciler's requests on one machine.  The method `on_X` handles the request `X`.
+    """Serves the reconciler's requests on one machine.  A request of type X goes to the method
+    `on_X`.
 
-    Most slow requests run in a new child process.  The frequent ones, which every task needs, run
-    as `do_X` in a reusable worker process instead.  For those, a fork and its imports would cost
-    several times as much as the work itself.
+    Slow work is done in another process, usually one forked for that request.  Forking is too
+    costly for the requests that come with every task.  Those are passed to a long-lived worker
+    process, which calls `do_X`.
     """
 
     def __init__(self) -> None:
@@ -304,17 +305,23 @@ class Agent:
         return {}
 
     def on_let_go_gpus(self, request: Message) -> Message:
-        """Release this agent's locks on a GPU claim or reservation.  See `Ledger.let_go`."""
+        """Release the locks with which this agent reserves GPUs under `request["key"]`.  See
+        `Ledger.let_go`.
+        """
         self._gpus.let_go(request["key"])
         return {}
 
     def on_attach(self, request: Message) -> Message | None:
-        """Connect to the node's supervisor (keeper) if one runs, and report the node's stored
-        state.
+        """Connect the reconciler to a node's supervisor process, if there is one, and reply with
+        the node's saved state.
 
-        If the request has the key `life`, it also asks whether to start the command.  The reply's
-        `verdict` answers that: "start", "attach" (it already runs), "wait" (a keeper is starting or
-        exiting), or a record of how the command ended.  See `life.decide`.
+        The reconciler may describe a command that it wants to start, in `request["life"]`.  The
+        reply's "verdict" (see `life.decide`) is then one of:
+
+        - "start": go ahead.
+        - "attach": the command is already running.
+        - "wait": ask again, because a supervisor is just starting or exiting.
+        - A dict: the command has already ended, and this says how.
         """
         name = request["name"]
         directories = self._directories
@@ -401,8 +408,8 @@ class Agent:
         self._in_worker(request)
 
     def do_store_start(self, request: Message) -> Message:
-        """Store a start request on the login host's shared disk, for a machine that is still
-        queued.
+        """Save a node's start request on the cluster's shared disk, where its queued job will find
+        it when the scheduler runs the job.
         """
         start = encoded({**request["request"], "root": self._directories.root})
         store(self._directories.folder(request["name"]), a2b_base64(request["program"]) + start)
@@ -417,10 +424,11 @@ class Agent:
         self._in_child(request, lambda: withdraw(folder, request["life"]))
 
     def on_bypass(self, request: Message) -> None:
-        """Delete the file that lets a queued node start by itself, because the reconciler has
-        reached the node's machine directly.  Reply whether the file still existed.
+        """Withdraw the start request that was saved on the shared disk while a node was queued.
+        The reply's "was_stored" says whether it was still there.
 
-        This runs on the cluster's login host.
+        The reconciler sends this to the cluster's login host once it can reach the node's machine
+        directly.
         """
         folder = self._directories.folder(request["name"])
         self._in_child(request, lambda: {"was_stored": bypass(folder)})
@@ -494,7 +502,9 @@ class Agent:
         self._in_child(request, partial(share, self._directories.root, request["run"]))
 
     def on_drop_code(self, request: Message) -> None:
-        """Remove shared code that is no longer needed from the login host's disk."""
+        """Delete uploaded project code that no run needs any more from the cluster's shared
+        disk.
+        """
 
         def in_child() -> None:
             runs = {run_of(directory["tags"]) for directory in survey(self._directories).values()}
@@ -520,9 +530,11 @@ class Agent:
     def on_stop(self, request: Message) -> None:
         """Stop all processes of the node.
 
-        The request's optional `fence` keeps a delayed start request from reviving the node.  With a
-        `fence` of 3, the starts numbered up to 3 are refused from now on.  The reply then also says
-        how the command last ended.  If the fence cannot be saved, the reply's `fault` says why.
+        A start request that arrives late could undo the stop.  To prevent that, start requests are
+        numbered, and the optional `request["fence"]` is the highest number to refuse from now on.
+
+        If that number is given, the reply also says how the command ended.  If it cannot be saved
+        to disk, the reply has the error under "fault".
         """
         folder = self._directories.folder(request["name"])
         if "fence" in request:
@@ -572,12 +584,11 @@ class Agent:
         return {}
 
     def on_amend(self, request: Message) -> Message:
-        """Apply edited `outputs` and `fetch_timeout` settings to a node whose command has already
+        """Apply the user's new `outputs` and `fetch_timeout` settings to a node that has already
         started.
 
-        If the command may leave outputs, the machine postpones shutting itself down so that they
-        can be downloaded.  If there turn out to be none, the node's supervisor (keeper) cancels
-        that delay when it exits.
+        If the node has outputs to fetch, or may still produce some, its Slurm job or pod is told to
+        stay up for an extra `fetch_timeout`.  That is undone if the command ends without any.
         """
         name = request["name"]
         outputs = request["outputs"]
@@ -633,8 +644,8 @@ class Agent:
         serve_bulk(request, partial(send_outputs, folder, work, request))
 
     def on_small_outputs(self, request: Message) -> None:
-        """Send the node's output files inside the answer if they are small, from a worker
-        process.
+        """Reply with the contents of the node's output files, if they are small enough to need no
+        separate download.  A worker process does the work.
         """
         self._in_worker(request)
 
@@ -661,10 +672,10 @@ class Agent:
         serve_bulk(request, partial(send_checkpoints, folder, work, request, goes_on))
 
     def on_sync(self, request: Message) -> NoReturn:
-        """Use this connection for one `cp` to or from the node, then exit.
+        """Serve one `cp` to or from the node over this connection, then exit the process.
 
-        A copy to the node has a short idle timeout: if the connection breaks, a retry is blocked
-        until this process has exited.
+        Uploads time out sooner than downloads when the connection goes silent, because an upload
+        cannot be retried until this process has exited.
         """
 
         def work(peer: Peer) -> None:
@@ -677,10 +688,11 @@ class Agent:
     # -- helpers ----------------------------------------------------------------------------------
 
     def _answer_behind_unread(self, request: Message, heard: int, answer: Message) -> None:
-        """Send the node's unread output, and then the answer to the request.
+        """Reply to `request` with `answer`, but first send the lines of the node's output that the
+        reconciler has missed.
 
-        `heard` is the number of lines that the reconciler already has.  The rest may be long, so it
-        is sent in pieces, as fast as the connection accepts them.
+        The reconciler already has the first `heard` lines.  This returns at once, and the event
+        loop sends the rest piece by piece.
         """
         reports = unread_output(self._directories.folder(request["name"]), heard)
 
@@ -716,11 +728,11 @@ class Agent:
             return {"left": f"{directories.folder(name)} cannot be removed: {cause}"}
 
     def _begin_stop(self, request: Message) -> Message:
-        """Ask the node's supervisor (keeper) to stop the node, without waiting.  Return `request`,
-        extended by the details that `_finish_stop` needs.
+        """Send a stop message to the node's supervisor process, without waiting for the node to
+        stop.  The message goes over an open connection, so it arrives even if the node's folder was
+        deleted.
 
-        The message uses the keeper's open connection, which works even if the node's folder is
-        gone.
+        To wait for the stop, pass the result to `_finish_stop`.
         """
         name, seconds = self._directories.user_of(request["name"]), request.get("stop_time", 0)
         if (keeper := self._keepers.get(name)) is not None:

@@ -56,9 +56,10 @@ def send_outputs(folder: str, work: str, request: dict[str, Any], peer: Peer) ->
 
 
 def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, str]:
-    """Return the node's outputs as a base64 `stream`, or an empty dict if they are too large.
+    """Pack the node's output files into a single reply, if they are small enough.
 
-    The stream is what `send_outputs` would send to a receiver that has no files.  Raises OSError.
+    Return {"stream": ...} with the data in base64, in the format of `send_outputs`.  Return {} if
+    the files are too large or too many.  Raises OSError.
     """
     listed_at, paths = time.time(), iter(range(SMALL_PATHS_MAX))
 
@@ -82,7 +83,10 @@ def small_outputs(folder: str, work: str, request: dict[str, Any]) -> dict[str, 
 
 
 def all_of(entries: Iterable[Entry]) -> dict[int, int]:
-    """Return a request for all non-empty files: each file's index, mapped to the start offset 0."""
+    """Select all non-empty files in `entries` to be sent in full.
+
+    The result has the form {index in `entries`: offset to start from}, with every offset 0.
+    """
     return {index: 0 for index, entry in enumerate(entries) if entry.size}
 
 
@@ -116,10 +120,15 @@ def send_tree(
     prepare: Callable[[Iterable[int]], object] = list,
     go_on: Callable[[], object] = list,
 ) -> None:
-    """Send the list of outputs to `peer`, and then the content of the files that it asks for.
+    """Serve a download: send `peer` the file list `outputs`, and then the contents of the files
+    that it asks for.
 
-    The files are read from the sources in `tree`.  `prepare` is first called with the indexes of
-    the requested files.  `go_on` is called before each block, and may raise to abort the transfer.
+    Args:
+        about: extra fields to send along with the list.
+        listed_at: the time at which the list was made.
+        tree: says from where on disk each file is read.
+        prepare: called with the indexes of the requested files, before they are sent.
+        go_on: called before each block is sent.  It may raise to cancel the download.
     """
 
     def write(blocks: Iterable[bytes]) -> None:
@@ -137,8 +146,11 @@ def send_tree(
 
 
 def _recent(tree: Tree, listed_ns: int) -> Iterator[int]:
-    """Yield the indexes of the files that changed just before the tree was listed.  Timestamps are
-    coarse, so a further write to such a file might go unnoticed.
+    """Yield the index of each file in `tree` that was modified shortly before `listed_ns`, the time
+    at which the files were listed.
+
+    File timestamps are coarse, so such a file could be written again without its timestamp
+    changing.
     """
     for index, entry in enumerate(tree.entries):
         if entry.size and tree.sources[entry.key].version[-1] > listed_ns - COARSE_NS:

@@ -32,9 +32,12 @@ SPARE_DESCRIPTORS, ROOM_S = 64, 0.5
 def send_checkpoints(
     folder: str, work: str, request: dict[str, Any], runs: Callable[[], bool], peer: Peer
 ) -> None:
-    """Wait until the command's checkpoints are completely written, and send them to `peer`.
+    """Wait until the node's command has finished writing its checkpoint files, then send them to
+    `peer`.
 
-    Raises OSError and BadStream.
+    `folder` is the node's directory and `work` is the command's working directory.  `runs()` says
+    whether the command is still running.  If it has ended, the files may be incomplete, so this
+    raises OSError.  A failed transfer raises OSError or BadStream.
     """
 
     def check() -> None:
@@ -71,9 +74,10 @@ def send_checkpoints(
 
 
 class _OpenCheckpoints:
-    """Keeps checkpoint files open during a transfer, so that the command may rename or delete them.
+    """Holds checkpoint files open while they are being sent, so that the transfer survives if the
+    running command renames or deletes them.
 
-    Files beyond the limit on open files are read by path.
+    If there are more files than this process may have open, the rest go without that protection.
     """
 
     def __init__(self, folder: str, outputs: Outputs) -> None:

@@ -68,10 +68,11 @@ from the shared disk.  After that, the start counts as failed.
 
 
 def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spec:
-    """Write the files that must exist before a node's supervisor (keeper) starts, and return the
-    keeper's configuration.
+    """Prepare a node's directory for the start described by `request`.  Return the configuration
+    for the supervisor process that will run the command.
 
-    The request may come from the reconciler directly, or from a file on a shared disk.
+    This serves both live requests from the reconciler and requests that were saved on a shared disk
+    for a queued job.
     """
     name = request["name"]
     spec = request["spec"]
@@ -101,10 +102,10 @@ def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> No
 
 
 def store(folder: str, data: bytes) -> None:
-    """Save a queued node's start request, `data`, in its folder, so that the node can start without
-    a reconciler.
+    """Save the start request `data` in the folder of a node whose scheduler job is still queued.
+    The job can then start the node even if no reconciler is running.
 
-    Do nothing if the node's machine has already started.  Raises OSError.
+    Does nothing if the job has already started.  Raises OSError.
     """
     if not has_begun(folder):
         write_atomically(os.path.join(folder, SHARED_FILE), b"")
@@ -112,7 +113,9 @@ def store(folder: str, data: bytes) -> None:
 
 
 def has_begun(folder: str) -> bool:
-    """Return whether a queued node's machine may have started to use the node's `folder`."""
+    """Return whether the node's `folder` shows any sign that its scheduler job has left the queue
+    and started.
+    """
     return any(os.path.lexists(os.path.join(folder, name)) for name in (TAKEN, BYPASSED, LIFE_FILE))
 
 
@@ -124,12 +127,14 @@ def _unlink(folder: str) -> bool:
 
 
 def withdraw(folder: str, life: int) -> dict[str, Any]:
-    """Keep a queued node from starting by itself, by deleting its stored start request.  Later
-    requests are refused too if their sequence number is `life` or lower.
+    """Cancel the start of a queued node by deleting the start request saved in its `folder`.  From
+    now on, start requests with a sequence number up to `life` are refused.
 
-    In the returned dict, `fault` describes a disk error, if one occurred.  `is_unused` is true if
-    no machine has used the folder.  If the command has ever started, the keys `life` and `digest`
-    have the sequence number and the settings' hash of the latest start.
+    The result has these keys:
+
+    - "fault": an error message if the folder could not be written, or "".
+    - "is_unused": True if the node's job never got as far as using the folder.
+    - "life" and "digest": if a command has started, its sequence number and a hash of its settings.
     """
     fault = ""
     try:
@@ -144,25 +149,25 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """Delete the file that lets a queued node start by itself, and return whether the file existed.
+    """Withdraw the start request that was saved in `folder` for a queued node, because the
+    reconciler has now reached the node's machine directly.  Call this on the cluster's login host.
 
-    Call this on the cluster's login host, once the reconciler has reached the node's machine
-    directly.  A marker file records that.
-
-    The machine would have consumed the file at startup.  So if the file still existed, the machine
-    cannot see `folder`.
+    Return whether the request was still there.  A machine consumes its request when it starts, so
+    True means that the machine cannot see `folder`.  A marker file is left to record this call.
     """
     replace_file(os.path.join(folder, BYPASSED), b"")
     return _unlink(folder)
 
 
 def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
-    """Correct a report from `shared_directories.outcome` for a node that was queued to start by
-    itself.
+    """Adjust `outcome`, a node's status as read from its `folder` by `shared_directories.outcome`,
+    and return the adjusted copy.
 
-    Such a node's folder is created in advance.  If its machine turned out to use another disk, the
-    returned report says that the folder does not exist.  If the machine has only just picked up its
-    start request, the report says that the node is active.
+    A queued node's folder is created before its job runs, which can mislead in two ways:
+
+    - The job may have run on a host that cannot see the folder.  "exists" is then set to False.
+    - The job may have just started, and not yet saved any state.  "is_quiet" (the node is not
+      active) is then set to False.
     """
 
     def has(name: str) -> bool:
@@ -178,11 +183,11 @@ def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_starting(folder: str) -> bool:
-    """Return whether this machine is already launching the node's command from the start request
-    stored in `folder`.
+    """Return whether the node in `folder` is already starting by itself, from a request that was
+    saved while its job was queued.
 
-    Call this when a reconciler is about to start the command itself.  A request that has not been
-    picked up yet is deleted, so that the command does not start twice.
+    Call this before starting the node for a reconciler.  As a side effect, it deletes a saved
+    request that has not been used yet, so that the node cannot start twice.
     """
     if _unlink(folder):
         _begin_allocation(folder)
@@ -194,19 +199,22 @@ def is_starting(folder: str) -> bool:
 
 
 def _begin_allocation(folder: str) -> None:
-    """Reset the file timestamp from which the machine's age is computed, so that the age excludes
-    the time in the scheduler's queue.
+    """Start counting the machine's age from now, so that time in the scheduler's queue is left out.
+    The age is measured from the mtime of a file in `folder`, which this touches.
     """
     with suppress(OSError):
         os.utime(os.path.join(folder, RECORD_FILE))
 
 
 def main() -> NoReturn:
-    """Start a node's command from a request that was stored while the node was queued, and
-    supervise the command.
+    """Start and supervise a node's command without a reconciler.  A queued job runs this when the
+    scheduler starts it.
 
-    Standard input has three lines: the request, its `env` and `secrets`, and the end of the
-    machine's wall time in seconds since 1970.
+    Standard input has three lines:
+
+    - The start request that the reconciler saved earlier, as JSON.
+    - A JSON object with the node's "env" and "secrets".
+    - The Unix time at which the scheduler will end the job.
     """
     request, private, ends = sys.stdin.buffer.read().split(b"\n")[:3]
     request, private = json.loads(request), json.loads(private)

@@ -43,9 +43,14 @@ class Upload:
     """Receives a node's code or input files from the reconciler, and puts them in the node's
     working folder.  Methods raise OSError.
 
-    In the request, `name` is the node.  `kind` and `version` identify the set of files, and `cache`
-    is the file cache to use.  The optional `shared_code` names a run whose nodes share their code
-    on this disk.  `may_defer` means that the node is still queued.
+    The constructor's `request` has these keys:
+
+    - "name": the node's directory.
+    - "kind": whether the files are code or inputs.
+    - "version": an id for this exact set of files.
+    - "cache": the name of a file cache to share with other nodes, or "" for none.
+    - "shared_code" (optional): the run's name, if its nodes share one copy of the code.
+    - "may_defer": the node is still queued, so copying the shared code can wait until it starts.
     """
 
     def __init__(self, directories: NodeDirectories, request: dict[str, Any]) -> None:
@@ -55,10 +60,11 @@ class Upload:
         self._is_receiving = False
 
     def take_inline(self) -> dict[str, str]:
-        """Receive an upload whose data is embedded in the request, under the key `stream`.
+        """Receive a small upload that came inside the request itself, as base64 in its "stream"
+        field.
 
-        Return {} on success.  If file content is missing, return {"wanted": ...}, whose value tells
-        the sender what else to send.
+        Return {} if the upload is complete.  Otherwise return {"wanted": ...} with an encoded list
+        of the files that still have to be sent.
         """
         answer: list[bytes] = []
         try:
@@ -119,9 +125,10 @@ class Upload:
             raise error
 
     def _report_progress(self, peer: Peer) -> None:
-        """Send a block to `peer` whenever the upload has made progress.
+        """Keep telling the uploader, `peer`, that the upload is advancing.  This loops until the
+        connection fails, and sends a "." after each interval in which data was received or written.
 
-        Heartbeats cannot show progress, because they continue while a disk hangs.
+        Heartbeats would not do, because they continue even if the disk hangs.
         """
         reported: object = None
         with suppress(OSError):
@@ -142,10 +149,10 @@ def cache_of(directories: NodeDirectories, run: str) -> str:
 
 
 class Caches:
-    """Tracks the caches of uploaded files that this process uses.  Each run has one on a host.
+    """Locks and cleans up this host's caches of uploaded files.  There is one cache per run.
 
-    A cache is kept while a process locks it or its run has a node on this host.  It therefore
-    survives the pause between two tasks, and a restart of the reconciler.
+    A cache is deleted only when no process has it locked and its run has no node left on the host.
+    So files need not be uploaded again between two tasks, or after the reconciler restarts.
     """
 
     def __init__(self) -> None:

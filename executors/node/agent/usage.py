@@ -48,14 +48,15 @@ class _Process(NamedTuple):
 
 
 def measure(keepers: Mapping[str, int | None], gpu_seconds: float, *, is_alone: bool) -> Message:
-    """Measure the CPU, memory and GPU usage of the given nodes.
+    """Measure the CPU, memory and GPU usage of nodes on this host.
 
-    `keepers` maps each node's folder to the last known pid of its supervisor.  `is_alone` means
-    that the node owns all GPUs that this process may use.  `gpu_seconds` is the timeout for
-    `nvidia-smi`, and 0 skips it.
+    Args:
+        keepers: maps each node's folder to the last known pid of its supervisor process.
+        gpu_seconds: the timeout for `nvidia-smi`.  With 0, GPUs are not measured.
+        is_alone: whether a single node owns all the GPUs that this process may use.
 
-    In the result, `loads` has the usage of each GPU, and is omitted if that cannot be queried.
-    Each node's `uuids` names its GPUs, or is None if it has all of them.
+    The result has CPU and memory per node under "nodes", and usage per GPU under "loads" if that
+    could be measured.  A node's "uuids" lists which GPUs it owns, where None means all.
     """
     answer: Message = {"at": time.monotonic(), "nodes": _of_processes(keepers)}
     # Slurm may show a job the devices of other jobs, but names only its own.
@@ -167,10 +168,12 @@ def _with_descendants(pids: Iterable[int], children: Mapping[int, list[int]]) ->
 
 
 def _memory(resident: Mapping[int, int]) -> int:
-    """Return the total memory of the processes in bytes, counting shared pages once.
+    """Estimate the total memory of some processes in bytes, counting shared pages only once.
+    `resident` maps each pid to its resident size.
 
-    Only about `WALKED_BYTES_MAX` bytes are examined.  The remaining processes are usually identical
-    workers, so they are assumed to have the same fraction of shared pages as the last one examined.
+    Measuring how much is shared is slow, so it is done only for the largest processes, up to about
+    `WALKED_BYTES_MAX` in total.  The rest are usually identical workers, and are assumed to share
+    as much as the last one measured.
     """
     if len(resident) < 2 or sum(resident.values()) < SMALL_BYTES:
         return sum(resident.values())

@@ -109,9 +109,10 @@ class FirstProcess:
         self.is_ending = True
 
     def time_left(self) -> float:
-        """Return the seconds until this process should exit.
+        """Return the seconds until this process may exit, which ends its Slurm job or pod.  While
+        other processes still need the job, return the time until the next check.
 
-        If the job or pod is shutting down, first notify the connected processes that keep it alive.
+        As a side effect, this tells those processes if the job is being shut down.
         """
         if self.is_ending:
             for peer in self.roles.keys() - self.notified:
@@ -169,10 +170,11 @@ class FirstProcess:
                 os.close(stream)
 
     def note_wait(self) -> None:
-        """Save to a file how long this process waits for a reconciler, so that the timeout survives
-        a restart of the container.
+        """Save this process's timeout for hearing from a reconciler, so that the same timeout
+        applies if the container restarts.
 
-        The file is overwritten in place, so that neither a kill nor a full disk leaves it empty.
+        The file is overwritten without truncating it, so a crash or a full disk cannot leave it
+        empty.
         """
         try:
             with open(os.open(self.note, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:

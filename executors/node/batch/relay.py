@@ -69,12 +69,18 @@ class Frame(IntEnum):
 
 
 def framed(number: int, kind: Frame, data: bytes = b"") -> bytes:
-    """Encode one frame for the program with this number."""
+    """Encode one message for a connection that several child programs share.  `number` says which
+    program the message is to or from.
+    """
     return HEADER.pack(number, kind, len(data)) + data
 
 
 def take_frames(unread: bytearray) -> Iterator[tuple[int, int, bytes]]:
-    """Remove each complete frame from the buffer, and yield its program number, type and data."""
+    """Decode and remove the complete messages at the start of the buffer `unread`.
+
+    Yield (number, kind, data) for each.  Several child programs share the connection, and the
+    number says which one the message belongs to.
+    """
     while len(unread) >= HEADER.size:
         number, kind, size = HEADER.unpack_from(unread)
         if len(unread) < (end := HEADER.size + size):
@@ -204,8 +210,10 @@ class _Program:
 
 
 class Relay:
-    """Runs programs for the reconciler and forwards their streams.  It stops the event loop when
-    the connection closes or times out.
+    """Lets the reconciler run many programs on this host over a single connection, and forwards
+    their stdin, stdout and stderr.
+
+    When the connection closes or goes silent, the relay stops its event loop.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -221,8 +229,9 @@ class Relay:
         self._up.write(GREETING)
 
     def end_all(self) -> None:
-        """Close the input of all programs, give them `END_S` seconds to finish, and then
-        kill them."""
+        """Stop all child processes of this relay.  Their stdin is closed first, and any that still
+        run after `END_S` seconds are killed.
+        """
         for program in self._programs.values():
             program.input.close(at_once=True)
         until = time.monotonic() + END_S

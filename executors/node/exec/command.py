@@ -149,10 +149,11 @@ def _pass_on_output(client: Client, outputs: dict[int, Kind], reaper: socket.soc
 
 
 def _enter_namespaces(keeper: int) -> None:
-    """Join the user, pid and mount namespaces of the node's supervisor, whose pid is `keeper`.
+    """Move this process into a node's user, pid and mount namespaces, so that an `exec` command
+    runs inside the node.  `keeper` is the pid of the node's supervisor.
 
-    This is skipped unless the supervisor has its own /proc, which is needed to find the command's
-    processes later.  If the supervisor has just exited, the command runs outside the namespaces.
+    Does nothing if the supervisor has exited.  Also does nothing if the node has no /proc mount of
+    its own, because the command's processes could not be found later.
     """
     with suppress(OSError, ImportError):
         namespaces = {
@@ -172,7 +173,12 @@ class _Reaper:
     def __init__(
         self, order: Order, streams: list[int], pipes: list[int], exec_process: socket.socket
     ) -> None:
-        """Start the command with these streams.  `pipes` are the read ends of its output pipes."""
+        """Start the `exec` command that `order` describes, with `streams` as its stdin, stdout and
+        stderr.
+
+        `pipes` are the read ends of its output pipes.  `exec_process` is a socket to the process
+        that talks to the user's client.
+        """
         self._loop, self._lock = Loop(), ExecLock(order["folder"])
         self._processes = Processes("")  # The node's marker would match all its processes.
         self._pipes, self._exec_process, self._runs = pipes, exec_process, True

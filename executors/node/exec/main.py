@@ -71,8 +71,9 @@ class Ended(BaseException):
 
 
 class Client:
-    """The node's connection to the client of an `exec`, `cp` or `port-forward` session.  One thread
-    reads `frames`, and only the main thread sends.
+    """The connection from a node back to the user's `exec`, `cp` or `port-forward` command.
+
+    Only one thread may read incoming messages from `frames`, and only the main thread may send.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -103,10 +104,9 @@ class Client:
             raise Ended
 
     def end(self, number: int, _frame: object) -> None:
-        """Handle SIGTERM by raising Ended.
+        """Abort the session by raising `Ended`.  This is the SIGTERM handler.
 
-        If a frame is just being sent, the exception is delayed until the frame is complete or
-        `FRAME_S` has passed, so that the client does not get half a frame.
+        If a message to the client is half sent, it first gets up to `FRAME_S` seconds to finish.
         """
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The clean-up must not be cut short.
         if self._is_between_frames or number == signal.SIGALRM:

@@ -37,11 +37,11 @@ PIECE_BYTES = 48 * 1024
 
 
 def _become_exec_process() -> None:
-    """Read the Python code that serves an `exec` session from standard input, and run it in this
-    newly forked process.
+    """Turn this newly forked process into the server for one `exec` session, by running the Python
+    program that arrives on standard input.
 
-    The code is sent for each session.  If the parent held it, every process that it forks would
-    carry it in memory.
+    The program is not loaded in the parent, because that would add to the memory of every process
+    that the parent forks.
     """
     close_inherited()
     with open(0, "rb", 0, closefd=False) as stdin:
@@ -49,8 +49,10 @@ def _become_exec_process() -> None:
 
 
 def await_ends(pids: list[int]) -> None:
-    """Wait up to `END_S` for the processes to exit.  This blocks, so call it in a child of the
-    agent.
+    """Wait up to `END_S` seconds for the processes to exit.
+
+    Call this from a forked child, so that it does not block the event loop that serves the
+    reconciler.
     """
     deadline = time.monotonic() + END_S
     for pid in pids:
@@ -61,7 +63,9 @@ def await_ends(pids: list[int]) -> None:
 
 
 class Tunnels:
-    """Forwards data between the reconciler and the agent's exec processes, without blocking."""
+    """Carries the data of `exec`, `cp` and `port-forward` sessions between the reconciler and the
+    processes that serve them on this machine.  It never blocks.
+    """
 
     def __init__(
         self, loop: Loop, reconciler: Connection, answer: Callable[[Message, Message], None]
@@ -73,7 +77,11 @@ class Tunnels:
         loop.ticks.append(self._tick)
 
     def take(self, request: Message) -> None:
-        """Handle a request to open, read, write or close a tunnel.  Raises OSError."""
+        """Open, read from, write to or close a tunnel, as `request["do"]` says.  A tunnel is the
+        byte stream of one `exec`, `cp` or `port-forward` session.
+
+        Reads and writes are queued and answered later.  Raises OSError.
+        """
         key, tunnel = request["key"], self._open.get(request["key"])
         if request["do"] == "open":
             pid, descriptor = fork(_become_exec_process)

@@ -60,10 +60,11 @@ class Ledger:
         self._held: dict[str, list[int]] = {}
 
     def survey(self, ask: Ask | None = None) -> Survey:
-        """Return the machine's GPUs with their holders and reservations.  This may block for a
-        minute.
+        """List the machine's GPUs, and for each one who is using it and who has reserved it next.
+        This may block for a minute.
 
-        Pass `ask` to query the devices of another machine.
+        By default, `nvidia-smi` is run locally.  To list another machine's GPUs, pass a function
+        `ask` that runs it there.
         """
         survey = read(ask or ask_here)
         ledger = _ledger()
@@ -95,9 +96,11 @@ class Ledger:
         return True
 
     def queue(self, reservation: Reservation, uuids: Sequence[str]) -> None:
-        """Make a waiting group the next in line for exactly these GPUs, until `let_go` is called.
+        """Reserve the GPUs `uuids` for a group of nodes that is waiting for them, so that it gets
+        them when they become free.
 
-        An older reservation of another group is not replaced.
+        The reservation replaces the group's previous one, and lasts until `let_go`.  A GPU is
+        skipped if another group reserved it earlier.
         """
         ledger = _ledger()
         with _locked(ledger, uuids):
@@ -128,8 +131,8 @@ class Ledger:
         self._held[entry["key"]] = locks
 
     def lend(self, key: str, uuids: Sequence[str]) -> None:
-        """Free these GPUs of the idle node `key` for other nodes.  The node must claim them again
-        before it runs.
+        """Let other nodes use the GPUs `uuids` while their owner, the node identified by `key`, is
+        idle.  The owner must acquire them again before it next runs.
         """
         self.let_go(key)
         ledger = _ledger()
@@ -146,20 +149,20 @@ class Ledger:
         self.lend(key, [uuid for uuid, claim in claims.items() if claim and claim["key"] == key])
 
     def let_go(self, key: str) -> None:
-        """Release this process's locks on the GPU records with the id `key`.
+        """Release this process's locks on the GPUs that it took or reserved under `key`.
 
-        GPUs that were only reserved for a waiting group lose that reservation.  GPUs that a node
-        has claimed stay claimed as long as the node exists.
+        A reservation (a place in line for a GPU) ends with its lock.  But a GPU that was assigned
+        to a node stays assigned for as long as that node exists.
         """
         for descriptor in self._held.pop(key, ()):
             os.close(descriptor)
 
 
 def is_open_to(holder: Holder | None, claim: Claim) -> bool:
-    """Return whether `claim` may take a GPU that has this `holder`.
+    """Return whether a GPU is available to the node that requests it with `claim`.
 
-    It may if the GPU is free, if the holder is the claimant itself, or if the holder is an earlier
-    instance of the same node that no longer exists.
+    `holder` is the GPU's current owner, or None if it is free.  A GPU with an owner is available
+    only if that owner is the same node, or an earlier instance of it that is now gone.
     """
     if holder is None:
         return True
@@ -183,10 +186,10 @@ def uuids_in(folder: str) -> list[str]:
 
 
 def uuids_of(labels: dict[str, str], *, runs: bool) -> list[str]:
-    """Return the UUIDs of the GPUs that are assigned to a container, from its labels.
+    """Return the UUIDs of the GPUs that a container occupies, according to its `labels`.
 
-    `runs` says whether the container is running.  A stopped container keeps its GPUs only if it is
-    reused when its command restarts.
+    If the container is stopped (`runs` is false), the list is normally empty.  The exception is a
+    container that is labelled as reusable, since its command may start in it again.
     """
     holds = runs or "cluster-reconciler-lives" in labels
     return [*filter(_is_name, labels.get(LABEL, "").split(","))] if holds else []
@@ -228,8 +231,11 @@ def _reservation(ledger: str, uuid: str) -> Reservation | None:
 
 
 def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | None:
-    """Return the node that currently holds the GPU.  Return None if the GPU is free, or if its
-    holder is the node that makes the claim `asking`.
+    """Look up which node is using the GPU `uuid` in the folder of GPU records, `ledger`.  Return
+    None if the GPU is free.
+
+    A node that wants the GPU can pass its request as `asking`.  The GPU then also counts as free if
+    that same node has it.
     """
     path = os.path.join(ledger, uuid)
     # Check the lock first: its holder releases it only once the node exists, or never will.
@@ -264,10 +270,11 @@ def _holder(ledger: str, uuid: str, asking: Claim | None = None) -> Holder | Non
 
 
 def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
-    """Return whether the node that claimed the GPU still exists.
+    """Return whether the node that took the GPU `uuid`, as recorded in `claim`, still exists.
+    `is_held` says that some process has that record locked.
 
-    Return None (unknown) if the node's container engine is unreachable, because containers can keep
-    running while their engine is down.
+    Return None if the node is a container and its engine, such as Docker, does not answer.  The
+    container may well be running in that case.
     """
     if (engine := claim["engine"]) is not None:
         is_there = _is_in_engine(engine, claim["home"], uuid)

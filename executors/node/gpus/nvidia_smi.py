@@ -154,5 +154,7 @@ def _device(*row: str) -> Device:
 
 
 def failed(fault: str, *, lasts: bool = True) -> Survey:
-    """Return the result of a failed GPU query: no devices, and `fault` as the error message."""
+    """Build the result of a GPU query that failed with the message `fault`.  It lists no devices.
+    Pass `lasts=False` if the problem may be temporary.
+    """
     return {"devices": [], "fault": fault, "lasts": lasts, "limit": None, "is_plain": False}

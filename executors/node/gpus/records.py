@@ -31,8 +31,8 @@ class _ClaimOptions(TypedDict, total=False):
 
 
 class Claim(_ClaimOptions):
-    """A node's claim on GPUs, with the details that others need to check that the node still
-    exists.
+    """The record that a node is using certain GPUs.  It also says where the node is, so that other
+    processes can tell when the node is gone and the GPUs are free.
     """
 
     key: str

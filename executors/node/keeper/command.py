@@ -156,9 +156,10 @@ class Command:
         return exited(self.code, self.ran(), self.last_words())
 
     def last_words(self) -> str:
-        """Return the last line of standard error, or else of standard output, for an error message.
+        """Return a line of the command's output to quote in an error message, normally the last
+        line of stderr, or else of stdout.
 
-        Paths inside the node's folder are made relative, as they are in the command.
+        Absolute paths under the working folder are shortened to relative ones.
         """
         self.drain()
         lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]

@@ -173,11 +173,11 @@ class Connection:
 
 
 class Attachment:
-    """Sends a node's state and output to the connected reconciler, and handles the reconciler's
-    requests.
+    """The node supervisor's side of its connection to the reconciler.  It sends the node's state
+    and printed output, and handles requests.
 
-    The reconciler stops reading once it learns that a job has ended, so all output is sent first.
-    If this process exits before that, the reconciler reads the output and the result from the
+    A job's end is announced only after all its output has been sent, because the reconciler stops
+    reading at that announcement.  If the supervisor exits sooner, the reconciler finds both in the
     node's folder.
     """
 
@@ -257,9 +257,10 @@ class Attachment:
         return False
 
     def send_state(self) -> None:
-        """Send the node's state to the reconciler, after the output that preceded it.
+        """Send the node's current state to the reconciler, if one is connected.
 
-        If a running command floods the connection, the state is sent ahead of the pending output.
+        Output that was printed earlier is normally sent first.  But if the command prints faster
+        than the connection can carry, the state jumps the queue.
         """
         if (attached := self._attached) is not None:
             state = self._state()
@@ -296,8 +297,10 @@ class Attachment:
             self._loop.run_until(lambda: not attached.unsent, FLUSH_S)
 
     def unread(self) -> bytes:
-        """Return the node's latest output as JSON messages, to be saved for a later reconciler.
-        Return b"" if a connected reconciler already has that output.
+        """Return the node's recent output as JSON lines, so that the caller can save it until a
+        reconciler connects.
+
+        If a reconciler is connected and up to date, nothing needs saving, and the result is empty.
         """
         if self._attached is not None and self._attached.is_open and not self._owes_state:
             return b""

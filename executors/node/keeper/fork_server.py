@@ -57,11 +57,11 @@ _CAPABILITIES_V3 = 0x20080522
 
 
 def main() -> NoReturn:
-    """Fork a node supervisor (keeper) for each request on standard input, until the input closes or
-    the reconciler exits.
+    """Run a server that forks one node supervisor process for each request on standard input.  It
+    exits when the input closes or the reconciler exits.
 
-    The command-line arguments are the `clone` flags for new namespaces, and a pidfd of the
-    reconciler or -1.
+    `sys.argv[1]` holds the `clone` flags that select each supervisor's new namespaces.
+    `sys.argv[2]` is a pidfd for watching the reconciler, or -1.
     """
     namespaces, owner = map(int, sys.argv[1:3])
     requests, poller = socket.socket(fileno=0), select.poll()
@@ -117,11 +117,14 @@ class _Forks:
         self._before_folder = ("keeper".ljust(len(NAME) + 1, "\0") + f"{LEASE_VARIABLE}=").encode()
 
     def start(self, folder: bytes, connection: int, log: int) -> int:
-        """Fork the supervisor (keeper) of the node in `folder`.  Return 0, or the `errno` on
-        failure.
+        """Fork a supervisor process for the node in `folder`.  Return 0 on success, or else an
+        `errno`.
 
-        The hooks of `os.register_at_fork` are not run.  Only threads and `random` need them, and
-        this process uses neither.
+        `connection` is the descriptor over which it talks to the reconciler, and `log` receives its
+        error output.
+
+        This calls `clone` directly, which skips Python's fork hooks.  That is safe only because
+        this process uses neither threads nor `random`.
         """
         pid = self._syscall(self._clone, _SAME_PARENT | self._namespaces, 0, 0, 0, 0)
         if pid != 0:

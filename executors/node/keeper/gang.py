@@ -31,9 +31,11 @@ _ADDRESS, _PEERS = "CLUSTER_RECONCILER_ADDRESS", "CLUSTER_RECONCILER_PEERS"
 
 
 def add_gang_hosts(spec: Spec) -> None:
-    """Add to the spec's environment the host addresses of the nodes that run together (a gang).
+    """Fill in the environment variables, such as MASTER_ADDR, through which the nodes of a
+    distributed job find each other.  This modifies `spec`.
 
-    Slurm assigns the hosts only when the job starts, so the reconciler has left them empty.
+    The reconciler leaves those variables empty, because Slurm picks the hosts only when the job
+    starts.
     """
     env = spec["env"]
     folders, hosts = env.pop(FOLDERS, "").split(), env.pop(HOSTS, "").split()
@@ -69,8 +71,10 @@ class Gang:
         return self._look_at - now
 
     def may_start(self) -> bool:
-        """Announce that this node has finished its setup, and return whether all nodes that start
-        together with it have too.
+        """Return whether the command may start, which is once all nodes that must start together
+        have finished their setup.
+
+        Calling this also tells the other nodes that this node's setup is done.
         """
         mark = f"{AT_START}.{self._life}"
         self._has_announced = self._has_announced or replace_file(

@@ -37,9 +37,10 @@ FAULT_MAX = 200
 
 
 def fault_of(url: str, connect: Connect) -> str | None:
-    """Request the URL, and return why the check failed, or None if it passed.
+    """Run an HTTP health check on `url`, using `connect` to open the socket.  Return None for a 2xx
+    or 3xx status, and otherwise an error message.
 
-    This blocks until the server answers or the socket is shut down.
+    There is no timeout: this blocks until the server answers, or someone shuts the socket down.
     """
     from urllib.parse import urljoin, urlsplit  # noqa: PLC0415 - see `fault_in_child`
 
@@ -122,10 +123,11 @@ def connect_here(host: str, port: int) -> socket.socket:
 
 
 def _get(url: SplitResult, first: SplitResult, connect: Connect) -> tuple[int, str, str]:
-    """Send a GET request to `url`, and return the status code, reason phrase and Location header.
+    """Send one GET request to `url`.  Return the status code, the reason phrase and the Location
+    header.
 
-    `first` is the URL before any redirects.  Its credentials are sent only if the port is still the
-    same.
+    When following a redirect, pass the original URL as `first`.  A user name and password in
+    `first` are sent along, unless the redirect leads to a different port.
     """
     host = url.hostname or ""
     port = url.port or PORTS[url.scheme]

@@ -192,8 +192,10 @@ class Keeper:
             self._stop(over)
 
     def was_brief(self) -> bool:
-        """Return whether the command exited so quickly that this process is worth reusing for the
-        next task.
+        """Return whether the command exited by itself in less than `SHORT_LIFE_S` seconds.
+
+        For tasks that short, it pays to reuse this supervisor process instead of starting a new
+        one.
         """
         end = self._end
         return end is not None and end["cause"] == "exit" and (end["ran"] or 0.0) < SHORT_LIFE_S
@@ -269,10 +271,11 @@ class Keeper:
             self._of_verify = self._processes.living()
 
     def _verify_folder(self, line: str, limit: float) -> None:
-        """Check that all hosts of the Slurm job have the working folder, and end the node if not.
+        """Check that the working folder exists on every host of a multi-host Slurm job.  If it does
+        not, raise `Over`, which ends the node.
 
-        `line` is the `srun` command that checks this.  If it fails for another reason, the node
-        goes on, because its own command may not need `srun`.
+        The check runs the `srun` command `line` for up to `limit` seconds.  A timeout or any other
+        failure is ignored, because the user's command may not need `srun` at all.
         """
         check = self._run(line, self._logs.source)
         if not self._wait(check.has_ended, limit):
@@ -343,9 +346,11 @@ class Keeper:
             self._complain(left_running(commands, min(GRACE_S, round(time.monotonic() - began, 1))))
 
     def _stop(self, over: Over) -> None:
-        """Stop the node: run `before_stop`, send SIGTERM, and send SIGKILL after the stop time.
+        """Stop the node for the reason in `over`.  Run the `before_stop` hook, send the stop
+        signal, and kill whatever is left when the grace period (`stop_time`) runs out.
 
-        The reason is reported first, so that a failed node does not show as running meanwhile.
+        The reconciler is told the reason before that wait, so that it does not show a failed node
+        as running.
         """
         processes, seconds = self._processes, self._spec["stop_time"]
         self._reason = over.reason and self._shell.mask.text(over.reason)
@@ -396,11 +401,13 @@ class Keeper:
             self._complain(TOO_SLOW)
 
     def _end_life(self, number: int, over: Over) -> None:
-        """Begin to stop the command, and save to disk how it ended.  `number` is the sequence
-        number of this start of the command.
+        """Start shutting down the node's command, and write its outcome to disk.
 
-        An exit code is saved only if the command exited by itself.  Do nothing slow between reading
-        the exit code and stopping the command: an exit in that gap would be missed.
+        `number` counts how often the command has been started, and `over` says why it must end.
+        The outcome has an exit code only if the command had already exited by itself.
+
+        Add nothing slow between the check for an exit and the stop, or an exit in that gap will be
+        missed.
         """
         self._processes.collect()
         command = self._command
@@ -435,10 +442,10 @@ class Keeper:
         return command.with_details(command.cause())
 
     def _begin_stop(self) -> None:
-        """Begin to stop the node by starting its `before_stop` hook.
+        """Take the first step of stopping the node: either run the user's `before_stop` hook, or
+        send the stop signal.
 
-        Send the stop signal instead if there is no hook, the command is not running, or the node
-        must end at once.
+        The hook is used only if the command is still running and there is time for a graceful stop.
         """
         before_stop, command = self._spec.get("before_stop"), self._command
         if before_stop and command and not command.has_ended() and not self._must_hurry():

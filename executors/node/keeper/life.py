@@ -71,14 +71,17 @@ def read_life(folder: str) -> LifeRecord | None:
 def decide(
     folder: str, number: int, digest: str, *, runs: bool
 ) -> Literal["start", "attach"] | End:
-    """Decide whether a start request should really start the node's command.
+    """Decide how to answer a request to start the node in `folder`, given that requests can be
+    repeated or arrive late.
 
-    Return "start" if the request is new, or "attach" if its command already runs.  Otherwise return
-    an `End` that says why the command is over or must not run.
+    `number` is the request's sequence number, and `digest` is a hash of its settings.  `runs` says
+    whether the node has a running supervisor process.  Raises OSError.
 
-    `number` is the request's sequence number.  `runs` says whether the node's supervisor (keeper)
-    was already listening.  On "start", the caller must first stop any leftover processes.  Raises
-    OSError.
+    The result is one of:
+
+    - "start": the request is new.  The caller must stop any leftover processes first.
+    - "attach": the requested command is already running.
+    - An `End`: the command has already ended or must not run, and this says why.
     """
     record, fenced = read_life(folder), fenced_up_to(folder)
     latest = record["number"] if record else 0
@@ -129,9 +132,9 @@ def _last_pieces(folder: str) -> Iterator[Piece]:
 
 
 def fence(folder: str, number: int) -> None:
-    """Forbid all starts of the node's command whose start number is `number` or lower, so that a
-    delayed request cannot undo a stop.
+    """Prevent a delayed start request from restarting the node in `folder` after a stop.
 
+    Start requests are numbered.  From now on, all numbers up to and including `number` are refused.
     Does nothing if the folder is gone.  Raises OSError.
     """
     record = read_life(folder)
@@ -147,11 +150,11 @@ def fence(folder: str, number: int) -> None:
 
 
 def fenced_up_to(folder: str) -> int:
-    """Return the highest number among the cancelled starts of the node's command, or 0 if none is
-    cancelled.
+    """Return the number up to which requests to start the node in `folder` must be refused, or 0 to
+    refuse none.
 
-    Starts are numbered.  A result of 3 means that a late request for start 1, 2 or 3 must be
-    refused.  See `fence`.
+    Start requests are numbered.  Stopping a node sets this limit (see `fence`), so that a delayed
+    request cannot start the node again.
     """
     with suppress(OSError, ValueError):
         return int(os.readlink(os.path.join(folder, FENCE_FILE)))
@@ -176,15 +179,18 @@ def new_end(
 
 
 def aged(end: End) -> End:
-    """Return a copy of `end` in which `ago` is the number of seconds since it happened."""
+    """Copy the record of a command's exit, and set its "ago" field to the seconds that have passed
+    since the exit.
+    """
     return {**end, "ago": max(0.0, time.time() - end["at"])}
 
 
 def begin(folder: str, life: Life) -> End | None:
-    """Record a new start of the node's command, and return None.  If the command must not run,
-    return an `End` that says why.
+    """Check that the node's command may start, and if so record the start in `folder`.  `life`
+    gives the start's sequence number and settings.
 
-    Only the node's supervisor (keeper) may call this.
+    Return None to go ahead.  Otherwise return the outcome to report instead, for example because
+    this start has already happened.  Only the node's supervisor process may call this.
     """
     number = life["number"]
     try:
@@ -218,10 +224,11 @@ def _fitting(paths: list[str]) -> list[str]:
 
 
 def finish(folder: str, end: End) -> bool:
-    """Record in the node's folder how its command ended.  Return False if the write fails.
+    """Save `end`, the outcome of the node's command, in the node's `folder`.  Return False if the
+    write fails.
 
-    Call this only from the node's supervisor (keeper), or with an `end` that the keeper has
-    reported.
+    Only the node's supervisor process decides the outcome.  Other callers may only pass on an `end`
+    that the supervisor has reported.
     """
     for reason in (end["reason"], end["reason"][:SHORT_REASON]):
         with suppress(OSError):

@@ -97,11 +97,11 @@ class Logs:
             self._spool.add(piece)
 
     def _save_counts(self) -> None:
-        """Save the number of lines of each stream.  This writes in place, which works on a full
-        disk.
+        """Save to a file how many lines the node has printed to stdout and to stderr.
 
-        Call it before the lines are sent, so that no line number is reused if this process is
-        killed.
+        Call this before sending new lines to the reconciler.  Otherwise, after a crash, their line
+        numbers could be given to other lines.  The file is overwritten in place, so this works on a
+        full disk.
         """
         if self._counts is not None:
             with suppress(OSError):
@@ -138,7 +138,11 @@ class LogFile:
         """The number of bytes lost to write errors since the last successful write."""
 
     def write(self, data: bytes) -> None:
-        """Append the data.  Warns once if that fails, and later marks the gap in the file."""
+        """Append `data` to the log, or drop it if the write fails.
+
+        The first of a series of failures causes a warning.  Once writing works again, a line in the
+        log says how many bytes are missing.
+        """
         gap = b"\n[keeper] %d bytes are missing here\n" % self._missing if self._missing else b""
         try:
             self._append(gap + data)

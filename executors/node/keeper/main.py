@@ -53,10 +53,11 @@ def main() -> NoReturn:
 def keep(spec: Spec, rest: bytes) -> int | None:
     """Run and supervise the node that `spec` describes, until the node has ended.
 
-    `rest` holds the bytes that were read from the reconciler's connection after `spec`.
+    The caller has read `spec` from its connection to the reconciler, and passes any bytes that it
+    read too far as `rest`.
 
-    Return that connection's descriptor if this process can be reused for another node, and
-    otherwise None.
+    If this process can go on to run another node, return the connection's file descriptor.
+    Otherwise return None.
     """
     close_inherited(spec["owner_pidfd"])
     for number in _IGNORED:

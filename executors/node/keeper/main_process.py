@@ -34,11 +34,12 @@ after the main program has exited.
 
 
 def stop_main_first(loop: Loop, command: int, name: str, then: Callable[[], None]) -> None:
-    """Send the signal `name`, such as "QUIT", to the main program of a shell command.  Call `then`
-    once that program has exited.
+    """Signal only the program that a shell is currently running, and call `then` once that program
+    has exited.
 
-    `command` is the shell's pid.  The program's parent shells are suspended, so that they do not go
-    on to their next command.
+    `command` is the shell's pid, and `name` is a signal name such as "QUIT".  The shell itself is
+    suspended.  For example, in `serve; cleanup`, only `serve` gets the signal, and `cleanup` does
+    not start.
     """
     number = getattr(signal, f"SIG{name}", signal.SIGTERM)  # Only Linux has PWR.
     main = command
@@ -74,10 +75,12 @@ def _is_shell(pid: int) -> bool:
 
 
 def _traps(shell: int, name: str, number: int) -> bool:
-    """Return whether the shell process has a `trap` for the signal.
+    """Return whether the shell with pid `shell` has set a `trap` for the signal with this `name`
+    and `number`.
 
-    A signal handler usually proves that.  But shells always handle INT, and bash handles every
-    fatal signal if EXIT has a trap.  In those cases the script's text is searched.
+    Usually it is enough to see in /proc that the shell catches the signal.  But shells always catch
+    SIGINT, and bash with an EXIT trap catches all fatal signals.  In those two cases, this searches
+    the script's source for the `trap` command.
     """
     status = re.search(rb"SigCgt:\s*(\w+)", read(shell, "status"))
     caught = int(status[1], 16) << 1 if status else 0

@@ -67,9 +67,10 @@ class Presence:
     def announce_reconciler(
         self, loop: Loop, timeout: float, on_shutdown: Callable[[], object]
     ) -> None:
-        """Tell the job's or pod's main process that a reconciler is connected, so that it stays up.
+        """Tell the main process of the Slurm job or pod that a reconciler has connected.  The job
+        then stays up while this process runs, and for `timeout` seconds afterwards.
 
-        `on_shutdown` is called when the machine begins to shut down.
+        If the job is shut down anyway, `loop` calls `on_shutdown`.
         """
         # Commands must not inherit it: a reconciler among them has other machines.
         Presence.address = os.environ.pop(VARIABLE, self.address)
@@ -77,12 +78,15 @@ class Presence:
         self._on_end(loop, on_shutdown)
 
     def wait_for_next(self, timeout: float) -> None:
-        """Make the machine wait `timeout` seconds for another reconciler after this agent exits."""
+        """Tell the Slurm job or pod to stay up for `timeout` seconds after this process exits, so
+        that a reconciler can connect again.
+        """
         self._send(b"r%f" % timeout)
 
     def keeper_runs(self, loop: Loop) -> None:
-        """Keep the job or pod up until this process exits.  If it is shut down anyway, `loop` is
-        told to stop, as on SIGTERM.
+        """Tell the main process of the Slurm job or pod not to exit while this supervisor runs.
+
+        If the main process exits anyway, `loop` stops as if it had received SIGTERM.
         """
         self._send(b"k")
         self._on_end(loop, lambda: setattr(loop, "stop_signal", loop.stop_signal or signal.SIGTERM))
@@ -96,12 +100,15 @@ class Presence:
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Tell the main process of the Slurm job or pod how the node's command ended, and when to
-        exit.
+        """Tell the main process of the Slurm job or pod that the node's command has ended, and how
+        much longer to stay up.
 
-        Without a reconciler, the machine stays up only to preserve data.  For example, it stays up
-        indefinitely if the job has `unattended = "finish"` and no shared disk.  Exiting would lose
-        the last log lines, and break up the set of nodes that must run together (the gang).
+        Unless a reconciler needs it, the job stays up only to preserve data, such as unfetched
+        outputs.  `was_asked` means that the stop was requested, so another command may follow.
+
+        `hold` is `FOREVER` if the user set `unattended = "finish"`.  Without a shared disk, the job
+        then waits indefinitely for a reconciler.  Exiting would lose the last log lines, and stop
+        the nodes that must run together with this one.
         """
         if not self.address:
             return
@@ -128,10 +135,10 @@ class Presence:
             self._give_back(spec["folder"], spec["give_back"], end)
 
     def _give_back(self, folder: str, terms: GiveBack, end: End | None) -> None:
-        """Let the Slurm job or pod exit, now that its command has ended.
+        """Allow the Slurm job or pod to exit, now that the node's command has ended with `end`.
 
-        If the command succeeded, the exit waits for the nodes that run together with this one (its
-        gang).  Without that wait, a reconciler might find this machine gone and stop those nodes.
+        A gang is a set of nodes that are all stopped if one loses its machine.  So if this node
+        succeeded and is in a gang, the exit is delayed for the other members to finish.
         """
         paths = []
         if end is not None and terms["gang"]:
@@ -144,10 +151,10 @@ class Presence:
         self.give_back(terms["seconds"], 0 if is_task else machine_code(end), paths)
 
     def give_back(self, seconds: float, code: int, awaited: Sequence[str] = ()) -> None:
-        """Make the job or pod exit with `code` after a delay of `seconds`.
+        """Tell the Slurm job or pod to exit with `code` once it has been idle for `seconds`.
 
-        The delay begins once all `awaited` paths exist and no reconciler is connected.  The job
-        never exits while a command is being supervised.
+        It counts as idle when no reconciler is connected and all the files in `awaited` exist.  It
+        never exits while a node's command is running.
         """
         self._send(b"z%d" % code)  # Send the code first: the next packet may end the job.
         self._send(b"\0".join([b"i%f" % seconds, *map(os.fsencode, awaited)]))

@@ -57,10 +57,11 @@ def accepts(port: int) -> bool:
 
 
 def _post_name(sign: str, node: str) -> None:
-    """Record that `node` uses a port: write its name to the file `sign`, and lock that file until
-    this process exits.
+    """Publish that the node named `node` is using a port, so that another node that finds the port
+    busy can say who has it.
 
-    Other nodes cannot see this node's processes, so they read the file to explain a port conflict.
+    The name goes into the port's marker file, at the path `sign`.  That file stays locked until
+    this process exits.
     """
     with suppress(OSError):
         descriptor = os.open(sign, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -124,7 +125,9 @@ class Readiness:
         return f"port {port} is taken by node {node} on the same machine; {advice}"
 
     def read(self, lines: Lines) -> None:
-        """Watch this output for the text that `ready.output` waits for."""
+        """Start watching the output stream `lines` for the text that signals that the node is
+        ready.  That text is the user's `ready.output` setting.
+        """
         wanted, before = self._ready["output"].encode(), b""
 
         def look(data: bytes) -> None:
@@ -137,11 +140,11 @@ class Readiness:
             lines.raw.append(look)
 
     def until_ready(self, note: Callable[[str], None], warn: Callable[[str], None]) -> str | None:
-        """Repeat the node's readiness check until it passes, and return None.  On a timeout, return
-        an error message.
+        """Poll the node's readiness check.  Return None as soon as it passes, or an error message
+        if time runs out.
 
-        A check that keeps failing is logged once: through `warn` if the shell cannot run its
-        command, and otherwise through `note`.
+        At most one "not ready yet" message is logged meanwhile.  It goes to `warn` if the check's
+        command cannot be run at all, or to `note` if the wait is merely long.
         """
         timeout, begun = self._ready["timeout"], time.monotonic()
         fault, is_reported = None, False

@@ -60,8 +60,10 @@ def _traits() -> list[object]:
 
 
 def _is_alone() -> bool:
-    """Return whether no other process is in this pid namespace, including any that entered from
-    outside and so are not children.
+    """Return whether this is the only process in its pid namespace.
+
+    Checking for children would not be enough, because a process can join the namespace from
+    outside.
     """
     try:
         os.kill(-1, 0)

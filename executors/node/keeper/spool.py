@@ -39,8 +39,10 @@ def _path(folder: str, part: int) -> str:
 
 
 def remove_spool(folder: str) -> None:
-    """Delete the stored output of the node's previous command, because the next command's line
-    positions begin at 0 again.
+    """Delete the stdout and stderr that a node's previous command saved in `folder`.
+
+    The next command numbers its lines from 0 again, so the old lines would be confused with its
+    own.
     """
     for part in _parts(folder):
         with suppress(OSError):
@@ -96,7 +98,10 @@ class SpoolReader:
         self._pieces: deque[Piece] = deque()
 
     def next_piece(self, position: int) -> Piece | None:
-        """Return the oldest spooled lines at or after `position`, or None if there are none."""
+        """Read the next batch of the job's saved output, starting at line number `position`.  If
+        that line has been dropped, start at the next one available.  Return None if there are no
+        more lines.
+        """
         while self._pieces or self._read_on(position):
             if self._pieces[0].end > position:
                 return self._pieces[0].after(position)

@@ -34,10 +34,11 @@ def is_in_job() -> bool:
 
 
 def folder_check(folder: str) -> str:
-    """Return a command line that checks for `folder` on all hosts of the Slurm job, or "" if there
-    are no other hosts.
+    """Return an `srun` command that fails unless `folder` exists on every host of the current Slurm
+    job.  Return "" if this is not a multi-host job.
 
-    On a host that lacks the working folder, Slurm runs the tasks in /tmp, and their files are lost.
+    The check matters because Slurm falls back to /tmp when a working folder is missing, and files
+    written there would be lost.
     """
     if not is_in_job() or (hosts := os.getenv("SLURM_JOB_NUM_NODES", "1")) == "1":
         return ""
@@ -67,8 +68,11 @@ def signal_tasks(sruns: Collection[int], number: int) -> None:
 
 
 def signal_process(pid: int, number: int) -> None:
-    """Send a signal to the process, or to its tasks if it is an `srun` that would not
-    forward it."""
+    """Send signal `number` to the process `pid`.
+
+    Slurm's `srun` does not pass some signals on to the programs that it runs.  If `pid` is an
+    `srun`, such a signal is sent to those programs instead.
+    """
     if number in NOT_PASSED_ON and is_srun(pid):
         signal_tasks([pid], number)
     else:

@@ -85,7 +85,9 @@ class Mask:
 
 
 class Lines:
-    """Splits the output of one pipe or file into masked lines, and passes them to callbacks."""
+    """Splits the output of one pipe or file into lines, redacts secrets, and passes the lines to
+    callbacks.
+    """
 
     def __init__(self, mask: Mask) -> None:
         self.raw: list[Callable[[bytes], None]] = []
@@ -122,8 +124,11 @@ class Lines:
         return self._show_at - now
 
     def show_unfinished(self, *, may_change: bool = False) -> None:
-        """Show the output line that still lacks its newline, if it has changed since it was last
-        shown.
+        """Pass on the current line of output without waiting for its newline.  Do nothing if the
+        same text was already passed on.
+
+        `may_change` means that more output may follow.  A line with a carriage return is then
+        flagged as a progress bar that will be redrawn.
         """
         if self._unfinished != self._shown:
             self._emit(self._unfinished, is_redrawn=may_change and b"\r" in self._unfinished)
@@ -146,8 +151,11 @@ class Lines:
             self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
 
     def _shortened(self, data: bytes) -> bytes:
-        """Shorten an overlong line by dropping text that was overwritten after a carriage return.
-        If that saves too little, emit the line's start separately, and return the rest.
+        """Return a shorter form of buffered output whose first line exceeds the length limit.
+
+        Such a line is often a progress bar, so first try dropping the text that carriage returns
+        have overwritten.  If that does not halve it, emit the first `LINE_BYTES_MAX` bytes as a
+        line of their own, and return the remainder.
         """
         if (end := data.rfind(b"\r", 0, LINE_BYTES_MAX)) > 0:
             shown = self._as_shown(data[:end].decode("utf-8", "replace")).encode()
@@ -165,11 +173,13 @@ class Lines:
             call(text)
 
     def _as_shown(self, line: str) -> str:
-        """Return the text to display for an output line that contains control characters.
+        """Prepare an output line with control characters for display.
 
-        Normally the line is unchanged, and keeps its colours.  It is converted to masked plain text
-        if it contains a carriage return or a backspace.  The same happens if colour codes, such as
-        those of `grep`, split a secret and so kept it from being masked.
+        A line that only has colours is returned as is.  A line with carriage returns or backspaces
+        is reduced to the plain text that a terminal would show, with secrets redacted.
+
+        That is also done if colour codes fall inside a secret, as when `grep` highlights part of
+        it, because the usual redaction misses such a secret.
         """
         plain = as_terminal_shows(line)
         masked = self._mask.text(plain)
@@ -256,8 +266,10 @@ class Tail:
             self._older_ns = os.stat(path).st_mtime_ns
 
     def drain(self) -> None:
-        """Read the file's new data.  If there is too much, read only the end, which shows why a
-        node failed.
+        """Catch up with the followed file now, passing on all the lines not yet read.
+
+        If the backlog is too large, skip to its last part, since that is where an error message
+        would be.
         """
         with suppress(OSError):
             descriptor = self._follow()
@@ -272,15 +284,21 @@ class Tail:
         self._lines.show_unfinished()
 
     def _tick(self, _now: float) -> float:
-        """Read at most one chunk, so that a fast-growing file does not delay heartbeats."""
+        """Read new data from the followed file, and return the seconds until the next read.
+
+        Each call reads only one chunk, so that a fast-growing file cannot delay heartbeats.
+        """
         with suppress(OSError):  # Missing or not readable now; the next tick tries again.
             if self._read(self._follow()):
                 return 0.0
         return TAIL_EVERY_S
 
     def _follow(self) -> int:
-        """Return the descriptor to read next.  A file that was replaced is first read to
-        its end."""
+        """Return an open descriptor for the followed file, handling rotation like `tail -F`.
+
+        If a new file has taken over the path, keep returning the old one until it has been read to
+        its end.
+        """
         if (old := self._descriptor) is not None:
             known = os.fstat(old)
             if stat.S_ISREG(known.st_mode) and self._is_written_anew(old, known):
@@ -294,8 +312,11 @@ class Tail:
         return self._descriptor
 
     def _is_written_anew(self, descriptor: int, known: os.stat_result) -> bool:
-        """Return whether the file was rewritten, even with identical text, as a restarted node may
-        do.
+        """Return whether the followed file was overwritten rather than appended to, and so must be
+        read from the start.  `known` is its current `stat`.
+
+        This also notices a file that was overwritten with the same text, as can happen when a node
+        restarts.
         """
         if known.st_size == self._position and self._older_ns not in (None, known.st_mtime_ns):
             # An append sets the time before the size.  This seek waits for a write in progress.

@@ -54,10 +54,14 @@ def find_timer(last: int | None) -> int | None:
 
 
 def renew(seconds: float, limit: float | None, spare: float) -> None:
-    """Set the rented machine to destroy itself in `seconds`, on behalf of the reconciler.
+    """Reset the rented machine's self-destruct timer as the reconciler has requested.  Raises
+    OSError.
 
-    A running job may postpone that to at most `limit` seconds from now.  `spare` is the minimum
-    time that the machine stays up after a reboot.  Raises OSError.
+    Args:
+        seconds: how long from now the machine destroys itself.
+        limit: the hard deadline, in seconds from now, up to which a running job may extend the
+            timer.  None means no deadline.
+        spare: how many seconds the machine stays up at least, if it reboots.
     """
     with _orders() as orders:
         now = _uptime()
@@ -66,13 +70,13 @@ def renew(seconds: float, limit: float | None, spare: float) -> None:
 
 
 def extend(seconds: float, *, needs_limit: bool = False) -> float:
-    """Postpone the machine's self-destruction to `seconds` from now, but not beyond the final
-    deadline that the reconciler has set.
+    """Reset the rented machine's self-destruct timer to fire `seconds` from now.
 
-    Return the seconds until the final deadline, or infinity if the timer was not changed.
+    The reconciler may have set a hard deadline, which the timer never passes.  If there is none and
+    `needs_limit` is true, the timer is left alone, so that the machine cannot keep itself rented
+    for ever.
 
-    With `needs_limit`, postpone only if there is a final deadline, so that the machine cannot be
-    billed for ever.
+    Return the seconds until the hard deadline, or infinity if the timer was left alone.
     """
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()
@@ -86,8 +90,8 @@ def extend(seconds: float, *, needs_limit: bool = False) -> float:
 
 
 def note_job(seconds: float) -> None:
-    """Tell the machine's self-destruct timer that the job which this process supervises may run for
-    another `seconds`.
+    """Tell the rented machine's self-destruct timer that this process is running a job, which may
+    take up to `seconds` more.
     """
     if 0 < seconds < math.inf:
         with suppress(OSError), opened(JOB, os.O_WRONLY | os.O_NOFOLLOW) as job:
@@ -95,13 +99,12 @@ def note_job(seconds: float) -> None:
 
 
 def hold_result(seconds: float | None) -> None:
-    """Record that this rented machine has unfetched results, or clear that record if `seconds` is
-    None.
+    """Keep this rented machine from destroying itself while it has unfetched results.
 
-    A machine with such results does not destroy itself when its timer expires.  It waits `seconds`
-    for a reconciler and then powers off, which preserves the disk.
+    When its self-destruct timer expires, the machine will instead wait `seconds` for a reconciler
+    and then power off, keeping its disk.  Pass None to allow self-destruction again.
 
-    This does nothing on a machine that cannot power itself off.  Raises OSError.
+    This has no effect on a machine that cannot power itself off.  Raises OSError.
     """
     with suppress(FileNotFoundError), opened(OWED, os.O_WRONLY | os.O_NOFOLLOW) as mark:
         if seconds is None:

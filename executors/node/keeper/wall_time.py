@@ -37,7 +37,9 @@ A check that is late by more than this time is taken as a sign of a suspension.
 
 
 class WallTime:
-    """Watches for the end of the machine's wall time and for a spot interruption notice."""
+    """Detects that the node's machine is about to be taken away, either because the scheduler's
+    time limit is near or because the cloud is reclaiming a spot instance.
+    """
 
     def __init__(self, folder: str) -> None:
         self.is_near = self.has_notice = False
@@ -65,10 +67,11 @@ class WallTime:
 
 
 def last_stop(length: float, stop_time: float) -> float:
-    """Return the seconds for which a command may run on a machine whose wall time is `length`.
+    """Return how many seconds a command may run if the scheduler will end its machine in `length`
+    seconds.
 
-    The time for stopping the command and fetching its outputs is subtracted, but never more than
-    half of `length`.
+    This leaves `stop_time` seconds for the command to shut down, and some more to fetch its
+    outputs.  The result is always at least half of `length`.
     """
     fetch = min(max(FETCH_SHARE * length, FETCH_MIN_S), FETCH_MAX_S)
     return length - min(stop_time + fetch, length / 2)

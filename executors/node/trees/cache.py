@@ -51,8 +51,9 @@ class _Sources(dict):  # type: ignore[type-arg]
 
 
 class Cache:
-    """Gives one upload access to a machine's file cache.  Use it only inside `with
-    locked(folder)`.
+    """A machine's cache of uploaded files, opened for the duration of one upload.
+
+    The caller must hold the cache folder's lock, with `locked(folder)`, while it uses this object.
     """
 
     def __init__(
@@ -90,11 +91,11 @@ class Cache:
         return receiver
 
     def _others(self) -> tuple[list[tuple[float, int, str]], int]:
-        """Return the files that may be evicted from the cache, and the bytes of the cached files
-        that this upload needs.
+        """Split the cached files into those that the current upload needs and the others, which may
+        be evicted.
 
-        Each evictable file is a tuple (time of last use, size, path).  The most recently used comes
-        first.
+        Return a pair.  The first item lists the others as (time of last use, size, path), most
+        recent first.  The second is the total size of the needed files.
         """
         others, cached_bytes = [], 0
         for file in os.scandir(self._files):
@@ -106,8 +107,8 @@ class Cache:
         return sorted(others, reverse=True), cached_bytes
 
     def make(self, entry: Entry, source: Source, full: str) -> None:
-        """Create the file `full` from the cache: by a copy, or by a move if the cache no longer
-        needs it.
+        """Copy the cached file `source` to the path `full`.  If the cached file will not be needed
+        again, move it instead.
         """
         if self._keeps or self._uses[entry.key] > 1:
             copy_file(entry, source, full)
@@ -139,7 +140,11 @@ def _stored(entry: Entry) -> Entry:
 
 @lru_cache(maxsize=None)
 def _boot_without_proc() -> str:
-    """Return the boot id on macOS, or else a random id, so that each process assumes a new boot."""
+    """Return an id for the current boot, on a system without /proc.
+
+    macOS provides such an id.  Elsewhere the result is random, so files cached by other processes
+    are distrusted, as they would be after a reboot.
+    """
     with suppress(OSError, subprocess.SubprocessError):
         result = subprocess.run(
             _BOOT_OF_MACOS, input=b"", capture_output=True, check=True, timeout=5

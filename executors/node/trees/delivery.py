@@ -128,11 +128,12 @@ def deliver(
     *,
     make: Callable[[Entry, Source, str], None] = copy_file,
 ) -> None:
-    """Create the files of `tree` in the working folder `work`, and remove those that only the
-    previous upload had.
+    """Update the node's working folder `work` to match the upload `tree`: write new and changed
+    files, and delete files of the previous upload that `tree` no longer has.
 
-    It is safe to call this again after a crash or an error.  Files that are unchanged since the
-    previous upload are not read from their sources.
+    `kind` says whether the upload is code or inputs, and `name` identifies its version.  The record
+    of what was delivered is kept in `folder`.  Unchanged files are not read.  It is safe to call
+    this again after a crash or an error.
     """
     os.makedirs(work, 0o700, exist_ok=True)
     work, record = os.path.realpath(work), os.path.join(folder, kind)
@@ -164,10 +165,11 @@ def deliver(
 
 
 def _folders_of_others(folders: list[Entry], work: str, earlier: set[str]) -> set[str]:
-    """Return the paths of those `folders` that already exist in `work` but did not come from an
-    earlier upload.
+    """Find which of an upload's `folders` someone else, such as the node's command, has already
+    created in `work`.  Return their paths, so that the upload can leave those folders as they are.
 
-    The upload leaves them unchanged, even if they are links to folders.
+    `earlier` holds the paths that the previous upload created.  A symbolic link to a folder counts
+    as a folder.
     """
     others, staying = set(), {""}
     for path in (entry.path for entry in folders):
@@ -188,9 +190,11 @@ def _make(tree: Tree, entry: Entry, work: str, make: Callable[[Entry, Source, st
 
 
 def make_bare(entry: Entry, full: str, first: str) -> None:
-    """Create the link or empty file `full`.  For a hard link, `first` is the file to link to.
+    """Create an entry that has no data of its own at the path `full`: a symbolic link, a hard link
+    or an empty file.
 
-    Raises FileExistsError if the path exists.
+    `first` is the existing file that a hard link refers to.  Raises FileExistsError if `full`
+    exists.
     """
     if stat.S_ISLNK(entry.mode):
         os.symlink(entry.link, full)
@@ -223,8 +227,11 @@ def _make_folder(full: str) -> None:
 
 
 def _take_back(work: str, paths: set[str]) -> None:
-    """Delete these paths from `work`, except non-empty folders and anything behind a
-    symbolic link."""
+    """Delete the relative `paths` from the directory `work`, ignoring errors.
+
+    A folder is deleted only if it is empty.  A path is skipped if one of its parents is a symbolic
+    link.
+    """
     for path in sorted(paths, reverse=True):
         full = os.path.join(work, path)
         above = os.path.dirname(full)

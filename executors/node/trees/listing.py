@@ -73,7 +73,9 @@ class Entry(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The path and expected version of a local file whose content is to be transferred."""
+    """A local file to read for a transfer: its path, and the `stat` values that show whether it has
+    changed since it was listed.
+    """
 
     path: str
     version: tuple[int, ...] = ()
@@ -109,7 +111,9 @@ class Changed(OSError):
 
 @lru_cache(maxsize=256)
 def _shared(mode: int) -> int:
-    """Intern the integer `mode`, which saves a twelfth of a listing's memory."""
+    """Return a cached int equal to `mode`, so that files with the same mode share one object.  This
+    cuts the memory of a file list by about 8%.
+    """
     return mode
 
 
@@ -157,10 +161,11 @@ class Lister:
 
 
 def content_of(entry: Entry, source: Source, start: int = 0) -> Iterator[tuple[int, bytes]]:
-    """Yield the file's content as pairs of offset and data, skipping long runs of zeros.
+    """Read the file `source` from offset `start`, and yield (offset, bytes) pairs.  Long runs of
+    zeros are left out.
 
-    The file's version is checked after each read, so no piece comes from changed content.  Raises
-    OSError.
+    If the file has been modified since it was listed, this raises `Changed` instead of yielding the
+    new data.  It may also raise other OSErrors.
     """
     descriptor, skipped = os.open(source.path, os.O_RDONLY | os.O_NONBLOCK), 0
     try:
@@ -211,8 +216,11 @@ def name_of(entries: Iterable[Entry]) -> str:
 
 
 def unpacked(blocks: Iterable[bytes]) -> list[Entry]:
-    """Decode and validate an untrusted listing, from blocks of complete records.  Raises
-    BadStream."""
+    """Decode a list of files received from an untrusted sender.  No entry may be split across two
+    blocks.
+
+    Raises BadStream if the list is malformed or unsafe to unpack.
+    """
     entries, checker = [], Checker()
     for block in blocks:
         at = 0

@@ -62,7 +62,7 @@ class SharedCode:
             self.is_used = room_for(lacking) + room_for(entries) <= free_bytes(self.folder) // 2
 
     def path_of(self, entry: Entry) -> str:
-        """Return the path of the entry's content in the shared folder."""
+        """Return the path at which the uploaded file `entry` is stored on the shared disk."""
         return f"{self.folder}/{entry.key}"
 
     def take(self, entry: Entry, received: str) -> None:
@@ -76,10 +76,11 @@ class SharedCode:
         self._keys.add(entry.key)
 
     def defer(self, tree: Tree, folder: str, version: str) -> None:
-        """Store the code on the shared disk, and write only a list of its files to the node's
-        `folder`.
+        """Make the code `tree` available to a queued node, without giving the node its own copy
+        yet.
 
-        The node copies the files when it starts, so queued jobs do not each occupy disk space.
+        The files go to the run's shared folder, and the node's `folder` gets only a list of them.
+        The node copies them when it starts.  This saves disk space when many jobs are queued.
         """
         for entry in (entry for entry in tree.entries if entry.size):
             self.take(entry, tree.sources[entry.key].path)
@@ -115,10 +116,10 @@ def share(root: str, run: str) -> None:
 
 
 def drop(root: str, ended: str, runs_with_nodes: Container[str]) -> None:
-    """Delete a finished run's code from the shared disk.  `ended` is the name of that run.
+    """Delete the uploaded code of the finished run named `ended` from the shared disk at `root`.
 
-    Old code that killed reconcilers have left is deleted too.  Runs that still have nodes keep
-    their code.
+    Also delete the code of any run that has not touched it for `FORGOTTEN_S` seconds, as happens
+    when a reconciler is killed.  Nothing is deleted for the runs in `runs_with_nodes`.
     """
     above = os.path.join(root, FOLDER)
     for run in names_in(above):

@@ -63,10 +63,10 @@ def plain(data: bytes) -> bytes:
 
 
 def section(records: Iterable[bytes]) -> Iterator[bytes]:
-    """Group the records into blocks for sending, and yield the blocks and then an end marker.
+    """Batch the records into blocks for sending.  Yield each block, and finally an end marker.
 
-    Send each block before asking for the next.  The time in between is taken as the connection's
-    speed, which decides whether to compress.
+    The caller must send each block before taking the next.  This generator times those pauses to
+    estimate the connection's speed, and so to decide whether compression is worthwhile.
     """
     compressor, batch, size = _Compressor(), [], 0
     for record in records:
@@ -118,7 +118,9 @@ class Reader:
         self._pieces, self._rest = iter(pieces), memoryview(b"")
 
     def section(self) -> Iterator[bytes]:
-        """Yield the decompressed blocks of the next section."""
+        """Read the stream up to the next end marker, and yield the data of each block,
+        decompressed.
+        """
         while True:
             kind, size = _BLOCK.unpack(self._take(_BLOCK.size))
             if kind not in {_PLAIN, _COMPRESSED, _END} or size > BLOCK_BYTES_MAX:
@@ -223,11 +225,10 @@ class Progress:
         self.files = self.files_total = self.size = self.size_total = 0
 
     def begin(self, entries: Sequence[Entry], wanted: dict[int, int]) -> None:
-        """Set the counters at the start of a transfer.  A resumed transfer keeps its earlier
-        totals.
+        """Initialize the file and byte counters for a transfer.
 
-        `wanted` maps the index in `entries` of each file to transfer to the offset at which to
-        start.
+        `wanted` says what is left to send, as {index in `entries`: start offset}.  If the transfer
+        is being resumed, the totals stay the same, and whatever is no longer wanted counts as done.
         """
         size = sum(entries[index].size - offset for index, offset in wanted.items())
         self.files_total = max(self.files_total, len(wanted))
@@ -268,15 +269,17 @@ def _records_of(
 
 
 class Receiver:
-    """Writes the non-empty files of a transfer into a folder, and resumes partly received files.
+    """Writes the contents of incoming files into a folder, and can resume an interrupted transfer.
 
-    The caller creates the subfolders beforehand, and the links afterwards.
+    It handles only files that have data.  The caller must create subfolders beforehand, and links
+    afterwards.
 
-    An existing file is assumed to be partly received, and is continued without a check.  So the
-    caller must first remove files that have other content or predate a reboot.
+    A file that already exists is taken for a partial download, and is appended to unchecked.  So
+    the caller must first delete unrelated files, and files written before a reboot, which may be
+    corrupt.
 
-    A file gets its mtime once it is complete.  Two receivers may write the same file, because they
-    write the same bytes.  Methods raise OSError and BadStream.
+    A file's mtime is set when it is complete.  Two receivers can safely write the same file at
+    once.  Methods raise OSError and BadStream.
     """
 
     def __init__(
@@ -286,8 +289,11 @@ class Receiver:
         progress: Progress,
         stored: Callable[[Entry], Entry] = lambda entry: entry,
     ) -> None:
-        """Work out which files are missing.  `stored` maps an entry to the path, mode and mtime
-        with which its file is saved.
+        """Prepare to receive the files `entries` into `folder`, and work out which of them are
+        still missing or incomplete.
+
+        To save files under another path, mode or mtime than the sender's, pass `stored`, a function
+        that returns the changed entry.
         """
         self._stored = stored
         self._folder, self._entries, self._progress = os.path.join(folder, ""), entries, progress
@@ -456,8 +462,8 @@ class Room:
         self._bytes = self._files = 0
 
     def take(self, path: str, size: int) -> None:
-        """Account for a file or folder that is about to be created.  Raises OSError if it does not
-        fit.
+        """Check that the disk has room to create `size` bytes at `path`, and subtract them from the
+        running estimate of free space.  Raises OSError if there is no room.
         """
         size = max(size, 4096)
         if size > self._bytes or not self._files:

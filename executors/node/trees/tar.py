@@ -119,10 +119,12 @@ def _nanoseconds(text: str) -> int:
 
 
 class TarStream:
-    """Reads an untrusted tar stream.  Methods raise BadStream, and pass on the errors of `pieces`.
+    """Reads a tar stream from an untrusted source.
 
-    `tarfile` keeps every member in memory, reads headers of any size, and takes a stream that is
-    cut between two members for a complete one.  This reader does none of that.
+    The standard `tarfile` is unsafe for that: its memory use is unbounded, and it does not notice
+    if a stream is cut off between two files.
+
+    Methods raise BadStream for invalid data.  Exceptions from the input iterator propagate.
     """
 
     def __init__(self, pieces: Iterable[bytes]) -> None:

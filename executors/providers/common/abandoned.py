@@ -24,10 +24,11 @@ from cluster_reconciler.executors.text import some
 
 
 class Abandoned(set[str]):
-    """The names of the node directories that were left on one host because it was unreachable, and
-    that must be removed when it returns.
+    """The names of node directories that could not be deleted because their host was unreachable.
+    They must be deleted once it is back.  Each host has its own set.
 
-    Each name is also saved in a local file.  If the disk is full, only this process knows it.
+    The names are also saved on the local disk, if it has room, so that a later process can do the
+    cleanup.
     """
 
     def __init__(self, login: Login) -> None:
@@ -37,20 +38,24 @@ class Abandoned(set[str]):
         self.reload({})
 
     def reload(self, machine: Mapping[str, Any]) -> None:
-        """Reload the list of node directories that must still be removed from this host.
+        """Read from disk again which abandoned node directories are waiting to be deleted on this
+        host.
 
-        The old list may be unsafe: another process may have removed a directory, and a new node may
-        have reused its name.  `machine` identifies the host by its aliases and root folder, and is
-        empty until the host has reported them.
+        A stale list is dangerous: another process may have deleted a directory already, and a new
+        node may now use the same name.
+
+        `machine` holds the host's aliases and root folder.  It is empty until the host has reported
+        them.
         """
         self.difference_update(directory.name for directory in self._stored)
         self._stored = [directory for directory in given_up() if self._is_here(directory, machine)]
         self.update(directory.name for directory in self._stored)
 
     def _is_here(self, directory: GivenUp, machine: Mapping[str, Any]) -> bool:
-        """Return whether the abandoned directory is on this host.
+        """Return whether `directory`, which a node once left behind, is on this host.
 
-        The host may have been renamed since, or its name may now lead to another machine.
+        Comparing host names is not enough, because they can change or be reassigned.  So this also
+        uses the aliases and root folder that the host has reported in `machine`.
         """
         old, current = directory.login, self._login
         if old.host != current.host and old.host not in machine.get("aliases", ()):

@@ -47,16 +47,20 @@ class Sender(Protocol):
     """The interface through which a file transfer's receiver asks the sender for content hashes."""
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
-        """Return the content hash of each of these entries.  This is called once for each
-        transfer."""
+        """Return the content hashes of the remote files at these positions in the transfer's file
+        list.  A transfer calls this only once.
+        """
 
     def keep_waiting(self) -> None:
         """Keep the sender from timing out.  This is called often while the receiver works."""
 
 
 def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
-    """Note the versions of the files `entries` that have just arrived in `folder`, so that the next
-    transfer can reuse those files.  `links` allows reuse by hard links.
+    """Describe a finished download of `entries` into `folder`, so that the next download can reuse
+    its files.
+
+    The result records each file's `stat` data, to detect later edits.  `links` says whether files
+    may be hard-linked instead of copied.
     """
     known = {}
     for entry in (entry for entry in entries if entry.size):
@@ -78,10 +82,12 @@ class FileReuse:
         self._linked: set[int] = set()
 
     def take(self, sender: Sender, count: Callable[[int], None]) -> None:
-        """Link or copy each local file that equals the sender's into the staging folder.
+        """Find the files of this download that already exist locally, and link or copy them into
+        the download's temporary folder.
 
-        `count` is called with the size of each piece that is read, and may raise to abort.  Raises
-        BadStream, and the sender's errors.
+        Files are compared by hash, and `sender` supplies the remote hashes.  `count(size)` is
+        called as local data is read, and may raise to cancel.  Raises BadStream if the sender's
+        answer is invalid, and lets the sender's own exceptions through.
         """
 
         def go_on(size: int) -> None:
@@ -113,11 +119,11 @@ class FileReuse:
                 os.unlink(new)
 
     def _candidates(self, go_on: Callable[[int], None]) -> Iterator[tuple[int, os.stat_result]]:
-        """Yield the index and `stat` result of each listed file that exists locally with the same
-        size and nearly the same mtime.
+        """Find remote files that may not need downloading, because a local file has the same path,
+        the same size and nearly the same mtime.
 
-        A file with another mtime was probably rewritten, so comparing its content is not worth the
-        time.
+        Yield each one's index in the remote file list, and the local file's `stat`.  `go_on` is
+        called for each file, and may raise to cancel.
         """
         is_direct = cache(lambda folder: os.path.realpath(folder) == folder)
         staged = set(os.listdir(self._content))
@@ -139,11 +145,12 @@ class FileReuse:
         theirs: bytes | None,
         go_on: Callable[[int], None],
     ) -> bool:
-        """Link or copy the local file for `entry` to the path `new`.  Return whether its content
-        equals that of the sender's file.
+        """Try to use a local file in place of downloading `entry`: link or copy it to the path
+        `new`, and return whether it proved identical to the remote file.
 
-        `theirs` is the hash of the sender's file, or None if an earlier transfer has already shown
-        the files to be equal.
+        `info` is the local file's `stat`.  `theirs` is the remote file's hash, or None if an
+        earlier download has already shown that they match.  `go_on(size)` is called as data is
+        read, and may raise to cancel.
         """
         path, ours = f"{self._top}/{entry.path}", Digest()
 

@@ -11,11 +11,11 @@ DOUBLES_S = 300.0
 
 
 class EmptyListingGuard:
-    """Keeps a run from replacing all its machines at once when the provider's machine list is
-    empty, which may be a fault of the service.
+    """Limits the damage when a provider suddenly lists none of a run's machines.
 
-    At first only one machine is treated as lost.  That number doubles at intervals while the list
-    stays empty.  This class is not thread-safe.
+    An empty list may be a glitch in the provider's API, so replacing every machine would be rash.
+    At first, only one machine is treated as lost.  The number doubles at intervals for as long as
+    the list stays empty.  This class is not thread-safe.
     """
 
     def __init__(self) -> None:
@@ -27,8 +27,8 @@ class EmptyListingGuard:
 
     @property
     def is_on(self) -> bool:
-        """Return whether any machine has been treated as lost since the provider's machine list
-        became empty.
+        """Return whether the guard is active: the provider's list of machines has turned up empty,
+        and at least one machine has been treated as lost as a result.
         """
         return bool(self.tried)
 

@@ -34,8 +34,11 @@ class Setting(Struct, frozen=True):
 
     @classmethod
     def of(cls, spec: Spec | None) -> "Setting":
-        """Take the environment and shell for `exec` from the node's spec.  If this reconciler has
-        no spec for the node yet, return defaults with a warning.
+        """Return the environment variables and shell that `exec` should use on the node with this
+        `spec`.
+
+        `spec` is None if this reconciler has not started the node's command.  The result then holds
+        defaults, and a warning for the user.
         """
         if spec is None:
             return cls(
@@ -80,11 +83,12 @@ def check(request: Request | Sync) -> None:
 def first_bytes(
     request: Request | Sync, setting: Setting, where: Order, *, compiled: bool
 ) -> bytes:
-    """Return the bytes that start an exec session on a node: the Python program that serves it,
-    followed by the encoded request.
+    """Build the input that makes a Python interpreter on a node carry out `request`, such as
+    running a command or reading a file.  The input is a helper program followed by the encoded
+    request.
 
-    `where` adds the request fields that only the provider knows, such as the node's folder.  Raises
-    OSError or ProviderError.
+    `setting` gives the node's shell and environment.  `where` has extra fields from the provider,
+    such as the node's folder.  Raises OSError or ProviderError.
     """
     check(request)
     order: Order

@@ -26,26 +26,32 @@ _FOR_READERS = re.compile(r'(?ms)^ *""".*?"""\n|  # [^\n]*|^\n')
 
 
 def first_command(python: str, name: str, timeout: float) -> tuple[str, ...]:
-    """Return the command line of the main process of a pod or Slurm job.
+    """Return the command line for the main process of the pod or Slurm job `name`.
 
-    The process exits if no reconciler connects within `timeout` seconds.  A reconciler replaces
-    that timeout when it starts a command.  `python` is expanded by a shell.
+    That process keeps the job alive, but exits if no reconciler connects within `timeout` seconds.
+    The reconciler sets a new timeout when it starts a command there.
+
+    `python` is the interpreter to use, and may contain shell variables.
     """
     return *_run(python, "batch.first_process"), _key(name), f"{timeout:.1f}"
 
 
 def unused_timeout(unattended: float, poll_interval: float) -> float:
-    """Return the seconds that a new Slurm job or pod waits for a reconciler before it exits.
+    """Return how many seconds a newly started Slurm job or pod should wait for a reconciler to
+    connect, before it gives up and exits.
 
-    That includes two poll intervals, because the reconciler learns that the job has started only by
-    polling the scheduler.
+    This is `unattended`, the time that nodes may run without a reconciler, kept within bounds.  It
+    always exceeds two `poll_interval`s, because the reconciler notices the job only by polling the
+    scheduler.
     """
     return max(min(unattended, UNUSED_MAX_S), UNUSED_MIN_S + 2 * poll_interval)
 
 
 def handover_words(python: str, name: str) -> tuple[str, ...]:
-    """Return a prefix for a command line, which makes the command run as a child of the main
-    process of the job or pod `name`.
+    """Return the arguments to put before a command, so that the main process of the Slurm job or
+    pod `name` runs that command as its own child.
+
+    `python` is the interpreter to use there.
     """
     return *_run(python, "batch.handover"), _key(name)
 
@@ -72,7 +78,9 @@ def end_in(last_words: str, folder: str | None = None) -> tuple[LifeEnd, bool] |
 
 
 def for_people(last_words: str) -> str:
-    """Return a machine's termination message without its machine-readable line."""
+    """Prepare the final message of a scheduler job or pod for display, by removing the status line
+    that is only meant to be parsed.
+    """
     return re.sub(f"{LAST_WORDS}.*\n?", "", last_words)
 
 

@@ -126,7 +126,9 @@ buffer, because `srun` delivers input in pieces of 1 kB.
 
 
 def python_line(python: str) -> str:
-    """Return the shell command that starts `python` to run a packed program from standard input."""
+    """Return a shell command that starts the interpreter `python`, and makes it run a program sent
+    to its standard input, such as the result of `agent_program`.
+    """
     return f"exec {python} {shlex.join(ARGUMENTS)}"
 
 
@@ -151,11 +153,11 @@ def fork_server_program(*, compiled: bool) -> bytes:
 
 @cache
 def agent_program() -> bytes:
-    """Return the code of the agent that manages a remote machine's nodes, packed for Python to run
-    from standard input.
+    """Build the agent program, which manages the nodes on a remote machine.  Python runs it from
+    standard input.
 
-    It has both source and bytecode, which is used if the machine has this version of Python.
-    Compressed, the two are about as large as the plain source.
+    The code is included twice: as bytecode for a machine with our Python version, and as source for
+    any other.  Compression keeps the total at about the size of the plain source.
     """
     forms = {
         key: zlib.compress(_marshalled((*MODULES, *_AGENTS), compiled=key is not None), 1)
@@ -176,11 +178,12 @@ def stored_start_program() -> bytes:
 
 @cache
 def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
-    """Return the code that serves `exec`, `cp` or `port-forward` on a node's machine, in a form
-    that Python can run from standard input.
+    """Build the helper program that carries out an `exec`, `cp` or `port-forward` on a node's
+    machine.  Python runs it from standard input.
 
-    `order` is the request's type, such as "run".  For a remote node, modules that the machine's
-    agent has already loaded are left out.
+    It includes only the modules needed for the request type `order`, such as "run".  Unless
+    `is_local`, it also omits the modules that are already loaded on the remote machine.  With
+    `compiled`, it is bytecode instead of source.
     """
     shared, extra = _EXEC_NEEDS.get(order, ((), ()))
     return _packed(

@@ -48,8 +48,9 @@ OF_DOCKER = (
 
 
 def ignored(options: Mapping[str, str], opt_in: tuple[str, ...]) -> set[str]:
-    """Return the names in `opt_in` that are set in `options` but have no effect, because the option
-    `enable` does not list them.
+    """Return the options that the user has set but forgotten to enable.
+
+    `opt_in` names the options that take effect only if they are also listed in `options["enable"]`.
     """
     return {*opt_in} & options.keys() - {*options.get(ENABLE, "").split()}
 

@@ -159,21 +159,20 @@ class Transfer:
         return self._staging.staged_path(path) if self._staging else path
 
     def own_base(self) -> Base | None:
-        """Return the folder of this job's previous fetch, or None.  Files that are already there
-        need not be transferred again.
+        """Return the local folder to which this job's outputs were last fetched, or None.
 
-        Those files are copied and not hard-linked, because a user may edit them.
+        Unchanged files can be copied from there instead of being downloaded again.  They are not
+        hard-linked, because the user may edit them.
         """
         previous = next(self._stamp.folders_of_this_job(self.folder), None) if self._stamp else None
         return Base(previous) if previous else None
 
     def as_base(self, *, links: bool) -> Base:
-        """Describe the files that this completed transfer has received, so that the next transfer
-        from the same sender can reuse them.  `links` allows reuse by hard links.
+        """Describe this finished download, so that the next one from the same node can reuse
+        unchanged files.  `links` says whether it may hard-link them instead of copying.
 
-        Delete older copies of the folder before calling this.  They may share files with it through
-        hard links.  Deleting them later would change those files' ctimes, and force a new
-        comparison of their content.
+        If older downloads are to be deleted, do that first.  Deleting a hard link changes a file's
+        ctime, so the files described here would look modified and have to be compared again.
         """
         steady = (entry for index, entry in enumerate(self._listed) if index not in self.recent)
         return base_of(self.folder, steady, links=links)
@@ -181,12 +180,16 @@ class Transfer:
     def receive(
         self, pieces: Iterable[bytes], rename: Callable[[tarfile.TarInfo], str | None] | None = None
     ) -> None:
-        """Unpack a tar stream into the staging folder.  Paths that an earlier call has received are
-        skipped.
+        """Extract the tar stream `pieces` into this download's temporary folder.
 
-        `rename` returns a member's path in the folder, or None to skip the member.  It is also
-        applied to the targets of hard links.  Devices, and paths that lead out of the folder, are
-        skipped with a warning.  Raises ProviderError, and passes on the errors of `pieces`.
+        `rename(member)` can choose another path for each member, or return None to skip it.  It is
+        applied to the targets of hard links too.
+
+        Paths that were already received are skipped silently.  Device files and paths that would
+        escape the folder are skipped with a warning.
+
+        Raises ProviderError if the stream cannot be extracted.  Exceptions from iterating over
+        `pieces` propagate unchanged.
         """
         stream = TarStream(self._from_sender(pieces))
         try:
@@ -215,18 +218,18 @@ class Transfer:
         at_hand: Mapping[str, str] | None = None,
         sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
-        """Begin to fetch the files in `entries`.  The files of any earlier call are no longer
-        expected.
+        """Download the files in `entries`, replacing the file list of any earlier call.
 
-        Yield a `Receiver`, to which the `with` block must pass the data.  Yield None if there are
-        no entries.
+        This yields a `Receiver`, and the caller's `with` block feeds it the data.  If `entries` is
+        empty, it yields None.
 
-        `unreadable` has the error for each path that the node could not list.  `large` maps
-        symbolic links to the sizes of their large targets, for a warning.
-
-        Two arguments let local files be reused.  `at_hand` maps content ids to local files, which
-        are hard-linked if possible.  `sender` is asked for hashes, to find identical files in the
-        folder `self.base`.
+        Args:
+            entries: the node's list of output files.
+            unreadable: an error message for each path that the node could not list.
+            large: symbolic links that pull in much data, with its size.  They cause a warning.
+            at_hand: local files to hard-link instead of downloading, by `Entry.key`.
+            sender: supplies hashes of the remote files, so that identical files from an earlier
+                download (`self.base`) can be reused.
         """
         self._listed, self._receiver = entries, None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -256,12 +259,13 @@ class Transfer:
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
-        """Fetch the outputs with the callback `bring`, a second time if files changed meanwhile.
-        Return the output patterns that matched nothing.
+        """Fetch the outputs by calling `bring(False)`.  Return its result, the output patterns that
+        matched no file.
 
-        The argument of `bring` says whether to accept files that are still being written.  It is
-        False in the first call and True in the second.  `bring` must receive its files through
-        `Transfer.listed`.
+        If files changed during the fetch, retry once with `bring(True)`, which must accept files
+        that are still being written.  Raises ProviderError if that does not help either.
+
+        Changes are detected only if `bring` downloads through `Transfer.listed`.
         """
         missing = bring(False)
         if changed := self._changed():
@@ -292,13 +296,14 @@ class Transfer:
             raise ProviderError("the fetch of the outputs was cancelled")
 
     def run(self, bring: Callable[["Transfer"], Sequence[str]]) -> Fetched | NotFetched:
-        """Fetch a node's outputs on this thread, and move them to the destination folder.
+        """Download a node's outputs and move them to the destination folder.  This blocks until
+        done.
 
-        The callback `bring` passes the data to this transfer, and returns the output patterns that
-        matched nothing.
+        `bring(self)` must do the actual download, and return the output patterns that matched no
+        file.
 
-        After an error, the next fetch can reuse the data that arrived through `Transfer.listed`.  A
-        call of `Transfer.discard` prevents that.
+        If a download through `Transfer.listed` fails, its partial data stays on disk so that the
+        next fetch can resume, unless `Transfer.discard` was called.
         """
         with self._stack:
             try:
@@ -320,11 +325,11 @@ class Transfer:
         self.cancelled.set()
 
     def cut_short(self, *, is_given_up: bool = False) -> None:
-        """End the fetch early, and treat the files that have fully arrived as its result.  Any
-        thread may call this.
+        """Stop the download early, and keep the files that have fully arrived.  Any thread may call
+        this.
 
-        With `is_given_up`, the fetch counts as abandoned, and those files are saved in the folder
-        `incomplete`.
+        By default, those files become the result of the fetch.  With `is_given_up`, the outputs
+        count as not fetched, and the files go to a separate folder named `incomplete`.
         """
         self._is_given_up, self._is_cut_short = is_given_up, True
         self.cancelled.set()
@@ -355,8 +360,10 @@ class Transfer:
         return self._staging
 
     def _stage(self, entry: Entry, stream: TarStream) -> None:
-        """Stage one tar member.  Missing parents are created, because a stream may omit or postpone
-        them.
+        """Extract `entry`, the current member of the tar `stream`, into the download's temporary
+        folder.
+
+        Parent folders are created as needed, because an archive may list them later or not at all.
         """
         if self._staging is None:
             self._stage_in().keep_only(())
@@ -424,11 +431,11 @@ class Transfer:
         return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
 
     def _incomplete(self, folder: str) -> NotFetched:
-        """Decide whether to retry a fetch that lacks some files.  `folder` has the files that did
-        arrive.
+        """Report that some outputs could not be fetched.  `folder` holds the ones that could.
 
-        Normally raise ProviderError, which causes a retry.  Return `NotFetched` instead if the
-        fetch was abandoned, or if the node's host keeps the missing files.
+        Usually this raises ProviderError, so that the fetch is retried.  It returns `NotFetched`
+        when no retry is needed: either the fetch was abandoned, or the missing files will stay
+        available on the node's host.
         """
         if self._is_given_up:
             cause = f"the fetch was given up without {_some([*self.failed])}"
@@ -495,7 +502,11 @@ class _Fetch(threading.Thread):
 
 
 class Fetches:
-    """Runs a provider's fetches, each in its own thread.  Calls for one key must not overlap."""
+    """Downloads nodes' outputs in the background, with one thread per download.
+
+    The caller identifies each download by a key of its choice, and must not make concurrent calls
+    with the same key.
+    """
 
     def __init__(self) -> None:
         self._running: dict[Hashable, _Fetch] = {}
@@ -505,14 +516,15 @@ class Fetches:
     def poll(
         self, key: Hashable, folder: str, bring: Callable[[Transfer], Sequence[str]]
     ) -> FetchAnswer:
-        """Return the progress or result of a download into `folder`, starting it if necessary.
+        """Start a background download into `folder`, or check on the one that is running under
+        `key`.  Return its progress, or its result once it is done.
 
-        `key` identifies the download, for example by the node's attempt.  After a result or an
-        error, the next call starts a new download.
+        `bring(transfer)` runs in a thread and does the download, for example by passing tar streams
+        to `transfer.receive`.  It must return the output patterns that matched no file.  If it
+        raises, this method re-raises the exception, turning OSError into ProviderError.
 
-        The callback `bring` does the work in a thread.  It passes tar streams to
-        `Transfer.receive`, and returns the output patterns that matched nothing.  Its exceptions
-        are raised here, with OSError converted to ProviderError.
+        Once a call has delivered the result or that exception, the next call with `key` starts
+        afresh.
         """
         if (fetch := self._running.get(key)) is None:
             fetch = _Fetch(folder, bring)
@@ -604,11 +616,14 @@ class LostFiles:
 
 
 def fetched_in(workdir: str, folder: str) -> str:
-    """Return a regular expression for the folders inside `workdir` that hold downloaded results, so
-    that an output glob does not download them again.
+    """Return a regular expression that matches the paths in `workdir` that hold already fetched
+    outputs.
 
-    `folder` is the node's download folder.  Other files beside it do not match, because the command
-    may have written them.  To test a path, put a slash at both ends and use `re.search`.
+    A node that runs in the user's `workdir` can see those copies, and its output patterns must not
+    pick them up again.
+
+    `folder` is where this node's outputs are fetched to.  Only the reconciler's own folders match,
+    not other files next to them.  Test a relative path with `re.search(result, f"/{path}/")`.
     """
     above, name = os.path.split(folder)
     top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))
@@ -686,10 +701,11 @@ def _move_to_earlier(folder: str, above: str, name: str) -> str:
 
 
 def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
-    """Delete a job's incomplete downloads, now that the folder `result` has a complete download.
+    """Clean up earlier partial downloads of a job's outputs, now that the folder `result` has a
+    complete one.  `stamp` identifies the job.
 
-    Files that `result` lacks may be the only copy of some work, so they move to
-    `earlier/incomplete-...`.  No job resumes from a folder with that name.
+    Files that are also in `result` are deleted.  Any others may be the only copy of some work, so
+    they are moved to `earlier/incomplete-...`, where they are kept but never used to resume a job.
     """
     above, name = os.path.split(result)
     parts = os.path.join(above, INCOMPLETE)

@@ -46,8 +46,11 @@ class End(Struct, frozen=True):
 
 
 class Reporter:
-    """Reports to the reconciler how one start of a node's command progresses, when the node is up,
-    and how it ends.  Any thread may call `repeat`.
+    """Keeps the reconciler informed about a node's command: its startup progress, its readiness and
+    its exit.
+
+    Each start of the command has its own reporter.  The `repeat` method is safe to call from any
+    thread.
     """
 
     joins_when_ready = True
@@ -129,8 +132,8 @@ class Reporter:
         return cause + where + details
 
     def report_to(self, context: BootstrapContext) -> None:
-        """Send future reports to `context`.  Report the command's current stage again, and its end
-        if it has ended.
+        """Make `context` the receiver of this node's reports, and bring it up to date.  It is told
+        how far the startup has got and, if the command has ended, how.
         """
         self.context, self.has_joined, self.asked_to_end = context, False, False
         if (seen := self._stage) is not None:
@@ -147,10 +150,10 @@ class Reporter:
         self._report_end()
 
     def _report_end(self) -> None:
-        """Report the node's end, if it has ended.
+        """Tell the reconciler that the node has finished or failed, if it has.
 
-        A failure is reported both as a failed startup and as a lost node.  The reconciler heeds the
-        first while the node is starting, and the second afterwards.
+        A failure is sent as two reports, "startup failed" and "node lost".  The reconciler acts on
+        only one of them, depending on whether it thinks that the node is still starting.
         """
         if self.life_end is not None:
             if not self.asked_to_end or self.life_end.cause is EndCause.EXIT:

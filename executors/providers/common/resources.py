@@ -41,10 +41,11 @@ def cpus(text: str) -> float:
 
 
 def least(read: Callable[[str], float], text: str) -> float:
-    """Parse the minimum `cpus` or `memory` for a cloud machine, using the parser `read`.  Return 0
-    if `text` is invalid.
+    """Parse the value `text` of a cloud machine's `cpus` or `memory` option with the function
+    `read`.
 
-    Earlier releases ignored both options on clouds, so an invalid value must not be an error.
+    An invalid value gives 0, meaning no minimum.  It cannot be an error, because earlier releases
+    ignored these options on clouds, and existing configurations must keep working.
     """
     try:
         return read(text)

@@ -45,8 +45,10 @@ _STAGING = threading.Lock()
 
 
 class Staging:
-    """The temporary folder in which one fetch builds its result.  It is locked until `stack` is
-    closed.
+    """A temporary folder in which downloaded outputs are assembled before they move to their
+    destination.
+
+    The folder stays locked against other downloads until the constructor's `ExitStack` is closed.
     """
 
     def __init__(self, folder: str, stack: ExitStack) -> None:
@@ -81,8 +83,11 @@ class Staging:
         os.makedirs(self.content, exist_ok=True)
 
     def keep_only(self, entries: Sequence[Entry]) -> None:
-        """Delete the files from an interrupted download that `entries` no longer lists, or that
-        were edited through a hard link since.
+        """Prepare to resume an interrupted download, by deleting the leftover files that cannot be
+        used.
+
+        A file cannot be used if the new file list `entries` does not have it, or if it is
+        hard-linked to a file that has since been edited.
         """
         by_key = {entry.key: entry for entry in entries if entry.size}
         for file in list(os.scandir(self.content)):
@@ -103,11 +108,14 @@ class Staging:
         return path
 
     def add(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None = None) -> None:
-        """Create one file or folder in the staged result.  Entries must come in an order that a
-        `Checker` has validated.
+        """Create one downloaded file or folder in the temporary folder.  Symbolic links are ignored
+        until `finish`.
 
-        Without `pieces`, a file's data comes from the download folder `self.content`.  Symbolic
-        links are skipped here, and created by `finish`.
+        `pieces` yields the file's data as (offset, bytes) pairs.  Omit it if the data has already
+        been downloaded to `self.content`.
+
+        This does not check that the path is safe.  First pass all entries through a `Checker`, in
+        the same order.
         """
         if not stat.S_ISLNK(entry.mode):
             self._create(entry, pieces)
@@ -126,7 +134,7 @@ class Staging:
         return counted
 
     def sync(self) -> None:
-        """Flush the finished tree to disk."""
+        """Flush all downloaded files and folders to disk.  Call this after `finish`."""
         try:
             sync_files(self._to_sync)
         except OSError as error:
@@ -136,9 +144,11 @@ class Staging:
             os.sync()
 
     def _count(self) -> tuple[int, int]:
-        """Return the number and total size of the staged files, and note them for `sync`.
+        """Return the number and total size of the files in the temporary folder.  Also collect
+        their paths, which `sync` later flushes to disk.
 
-        The disk is scanned, because a plug-in may have added files, or a clean-up removed some.
+        This walks the folder instead of keeping a tally, because other code may have added or
+        deleted files.  Raises OSError if there are fewer files than were written.
         """
         files, sizes, folders = 0, {}, [self.tree]
         while folders:
@@ -173,9 +183,10 @@ class Staging:
         self.refused.append(entry.path)
 
     def _create(self, entry: Entry, pieces: Iterable[tuple[int, bytes]] | None) -> None:
-        """Create the entry, under a numbered name if its own name is taken.
+        """Create the downloaded file, folder or link `entry` in the temporary folder.  If its name
+        is taken, add a suffix such as `~2`.
 
-        Each name is created exclusively, so nothing is ever written through a link.
+        An existing path is never opened, so a symbolic link cannot redirect the write.
         """
         destination = plain = self.staged_path(entry.path)
         if pieces is not None or not entry.size:
@@ -205,10 +216,11 @@ class Staging:
             os.replace(source, full)
 
     def _within(self, entry: Entry) -> str:
-        """Return a safe target for the symbolic link, or "" if it might lead outside the tree.
+        """Return the target to give the downloaded symbolic link `entry`, or "" if the link might
+        point outside the download folder.
 
-        A safe target has `..` only at its start, through folders of the tree.  So no chain of such
-        links can leave the tree, on any file system.
+        The target is normalized, so that `../a/../b` becomes `../b`.  A `..` in the middle would be
+        unsafe, because `a` might itself be a link to somewhere else.
         """
         at = above = posixpath.dirname(entry.path)
         for name in parts_of(entry.link):
@@ -275,9 +287,10 @@ def are_same(ours: str, theirs: str) -> bool:
 
 
 def copy_times(ours: str, theirs: str) -> None:
-    """Copy the mtimes of the files in the folder `ours` to the same files in the folder `theirs`.
+    """Give each file under the folder `theirs` the mtime of the matching file under `ours`.
 
-    If a job was restarted, the mtimes show whether a file was written before or after the restart.
+    The mtimes matter because they are later used to tell whether a job wrote a file before or after
+    a restart.
     """
     for above, _, names in os.walk(ours):
         for path in (f"{above}/{name}" for name in names):
@@ -288,8 +301,9 @@ def copy_times(ours: str, theirs: str) -> None:
 
 
 def subtract(folder: str, result: str) -> None:
-    """Delete the files in `folder` that `result` also has, and any folders that this leaves
-    empty."""
+    """Delete each file under `folder` that has an identical copy at the same path under the folder
+    `result`.  Folders that end up empty are deleted too.
+    """
     os.chmod(folder, os.stat(folder).st_mode | 0o700)
     for name in os.listdir(folder):
         ours, theirs = f"{folder}/{name}", f"{result}/{name}"
@@ -323,9 +337,10 @@ def _is_same(ours: str, theirs: str) -> bool:
 
 @cache
 def _boot() -> str:
-    """Return the kernel's boot id, which limits the resuming of a download to the same boot.
+    """Return an id that changes at each reboot.  A partial download is resumed only under the same
+    id, since a reboot may have corrupted its files.
 
-    Where there is none, as on macOS, a random id is used, so only this process can resume.
+    If the kernel has no boot id, as on macOS, the id is random and lasts only for this process.
     """
     return boot_id().replace("-", "") or uuid.uuid4().hex
 
@@ -343,7 +358,11 @@ def _is_stale(path: str, ours: str, stack: ExitStack) -> bool:
 
 
 def _lock(path: str, stack: ExitStack) -> bool | None:
-    """Try to lock the folder.  Return False if it is already locked, and None if locking fails."""
+    """Try to lock the folder until `stack` is closed, without waiting.
+
+    Return True on success and False if someone else holds the lock.  Return None on any other
+    error, for example if the file system has no locks.
+    """
     try:
         fcntl.flock(_opened(path, stack), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -38,10 +38,11 @@ class StopLimits:
         self._limits[setting] = monotonic(), seconds
 
     def deadline(self, began: float, stop_time: float) -> Deadline:
-        """Return the deadline for killing a node that began to stop at the time `began`.
+        """Return the deadline at which a stopping node is killed, even if its grace period has not
+        run out.
 
-        `stop_time` is the node's grace period.  If that is not the default, return `NO_DEADLINE`,
-        because a grace period that the user has chosen is never shortened.
+        `began` is when the stop began, and `stop_time` is the grace period in seconds.  Only the
+        default grace period may be cut short.  For any other value, return `NO_DEADLINE`.
         """
         if stop_time != DEFAULT_STOP_TIME.total_seconds():
             return NO_DEADLINE

@@ -45,9 +45,11 @@ def readings_in(answer: dict[str, Any]) -> dict[str, Reading]:
 
 
 def gpus_of(uuids: Collection[str] | None, loads: Sequence[Load] | None) -> tuple[GpuReading, ...]:
-    """Return a reading for each GPU in `uuids`, or for all GPUs if that is None.
+    """Pick the usage of the GPUs `uuids` from `loads`, the measurements of `nvidia-smi`.  If
+    `uuids` is None, pick all GPUs.
 
-    `loads` is None if `nvidia-smi` did not answer, and the readings are then empty.
+    A GPU that was not measured gets a reading with no values.  That is the case for all GPUs if
+    `loads` is None.
     """
     readings = {uuid: GpuReading(percent, memory) for uuid, _index, percent, memory in loads or ()}
     if uuids is not None:

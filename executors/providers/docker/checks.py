@@ -19,9 +19,11 @@ _REGISTRY_S = 20.0
 
 
 def diagnose(engine: Engine, requests: Mapping[str, Json]) -> Iterator[Finding]:
-    """Check the engine, and the images, GPUs, networks and mounts that the groups need.
+    """Check that Docker or Podman is usable, and has the images, GPUs, networks and mounts that the
+    run needs.  Yield the findings for the `doctor` command.
 
-    `requests` has each group's request for creating a container.  Raises ProviderError.
+    `requests` maps each group's name to the API request that would create its containers.  Raises
+    ProviderError.
     """
     version = engine.version()
     if version.system not in {"", "linux"}:
@@ -67,9 +69,11 @@ def _image(engine: Engine, image: str, architecture: str) -> Finding:
 
 
 def _gpus(engine: Engine, groups: str, version: Version) -> Finding:
-    """Check whether the engine can give GPUs to containers.
+    """Check whether Docker or Podman can give GPUs to containers.  `groups` names the groups that
+    need them, for the message.
 
-    Missing support is only a warning, because Docker can also use a toolkit that it does not list.
+    If the engine reports no NVIDIA support, the finding is only a warning, because Docker can have
+    that support without reporting it.
     """
     if version.is_podman and version.numbers < PODMAN_WITH_CDI:
         text = f"{version} cannot give CDI devices to the containers of {groups} through its API"

@@ -61,8 +61,11 @@ def describe(
     tags: Mapping[str, str],
     alone_max: float,
 ) -> Json:
-    """Build the request that creates a node's container.  It omits the node's command and
-    variables.
+    """Build the body of the Docker API request that creates a node's container.  The node's command
+    and environment variables are not part of it.
+
+    `defaults` and `default_lists` supply the options that `spec` does not set.  `alone_max` is how
+    many seconds the container may run without a reconciler.
     """
     default_texts = {key: defaults.get(key, "") for key in settings.OPTIONS}
     options = DockerOptions.of(spec.shape.options, **default_texts, **default_lists)
@@ -139,10 +142,11 @@ def _resources(options: DockerOptions) -> Json:
 
 
 def warnings_for(request: Json, made: Json) -> list[str]:
-    """Return the engine's warnings about a new container.
+    """Return the warnings to show about a new container.  `request` is what Docker or Podman was
+    asked to create, and `made` is its response.
 
-    If the engine does not warn that published ports have no effect on the host network, that
-    warning is added.
+    Besides the warnings in the response, this makes sure there is one if `ports` is combined with
+    the host network, where it has no effect.
     """
     config = request["HostConfig"]
     warnings = list(made.get("Warnings") or ())

@@ -212,10 +212,11 @@ def _stat_of(response: HTTPResponse) -> Json:
 
 
 def _engine_time(response: HTTPResponse, asked: float) -> float:
-    """Estimate the current time on the container engine's clock.
+    """Estimate the current time on the Docker host, from the Date header of its `response`.
+    `asked` is the local time at which the request was sent.
 
-    The response's Date header has only whole seconds.  So the result is the local time, clamped to
-    the range that the header allows.
+    The header has only whole seconds.  So the more precise local clock is used, and is corrected
+    only as far as it contradicts the header.
     """
     now = time.time()
     if not (date := response.headers["Date"]):
