@@ -61,8 +61,10 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     def with_unconfirmed(self, amount: float) -> "Bill":
-        """Return the bill with another `amount` dollars of its cost marked as uncertain, because
-        the machine may have been switched off.  The total cost is unchanged.
+        """Return the bill with a note that it may be too high by a further `amount` dollars.
+
+        This is for a period in which the machine may have been switched off.  The total does not
+        change.
         """
         return replace(self, doubt=self.doubt + amount) if amount else self
 
@@ -71,10 +73,10 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
         return self.before + self.rate * hours_between(self.since, now)
 
     def at_rate(self, rate: float, now: datetime, unseen: timedelta = timedelta(0)) -> "Bill":
-        """Return the bill with a new hourly rate from `now` on.
+        """Return this machine's bill, changed to charge `rate` dollars per hour from `now` on.
 
-        `unseen` is a past period in which nobody observed the machine.  It is added to the bill at
-        the full hourly price.
+        `unseen` is additional time for which the machine ran without being counted.  That time is
+        charged at `self.price`, the machine's full hourly price.
         """
         before = self.cost(now) + self.price * (unseen / HOUR)
         return replace(self, price=max(self.price, rate), rate=rate, since=now, before=before)
@@ -82,12 +84,12 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     def after_absence(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
-        """Return the bill with a charge for the time without a reconciler, from `self.since` to
-        `now`.
+        """Return this machine's bill, plus the estimated cost of the time in which no reconciler
+        was running (from `self.since` to `now`).
 
-        The machine is charged at its full price, or at its current rate if `keeps_rate` is set.
-        `lasts` is the longest time that the machine can have kept running.  Any time beyond `lasts`
-        is charged at the hourly rate given in `then`.
+        The machine is assumed to have kept running, for at most the duration `lasts` if that is
+        given.  Those hours cost `self.price` each, or `self.rate` if `keeps_rate` is set.  `then`
+        is the price per hour for the remaining time.
         """
         away = hours_between(self.since, now)
         hours = away if lasts is None else min(away, lasts / HOUR)

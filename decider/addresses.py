@@ -36,7 +36,11 @@ def host_of(record: NodeRecord) -> str:
 
 
 def value_for(reference: str, record: NodeRecord) -> str:
-    """Return the node's host, or `host:port`, to fill in for an `address:` reference."""
+    """Return the text that replaces an `address:` reference in an environment variable.
+
+    `record` describes the node that is referred to.  The text is that node's host, or `host:port`
+    if the reference names a port.
+    """
     host, port = host_of(record), named_port(reference)
     if port is None:
         return host
@@ -56,14 +60,13 @@ def addresses_for(
 
 
 def address_of(named: LogicalNodeId, observed: ClusterState, desired: ExpandedShape) -> str | None:
-    """Return the host name or IP address of the node with the id `named`.  Return None if that node
-    is not ready or is about to be replaced.
+    """Return the host name or IP address at which other nodes can reach the node `named`.
 
-    In a rolling update, an outdated node keeps its address until its turn comes.  Otherwise two
-    nodes could wait for each other.
+    Return None if the node is not ready, or is about to be replaced.  A node that is only waiting
+    for its turn in a rolling update still has an address, or two nodes could deadlock.
 
-    Callers that watch for a new address need not watch the ports too.  Ports change only when the
-    machine is replaced, and this function returns None during a replacement.
+    Watching this result is enough to notice changed ports as well: ports change only with a new
+    machine, and the result is None in between.
     """
     node = observed.nodes.get(named)
     spec = desired.nodes.get(named)
@@ -103,11 +106,10 @@ def awaited(
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Return why `node` must restart because of a peer whose address it was given.  Return "" if no
-    peer makes a restart necessary.
+    """Return the reason to replace `node` because of a node that it connects to, or "" if none.
 
-    There are two reasons: the peer's address has changed, or `node` is lost while the peer is not
-    running.
+    `node` got the other node's address when it started, so it is replaced if that address has
+    changed.  It is also replaced if it is itself lost while the other node is not running.
     """
     if not node.addresses:
         return ""
@@ -136,10 +138,11 @@ def _references(node: ManagedNode, desired: ExpandedShape) -> References:
 
 
 def _needed(node: ManagedNode, desired: ExpandedShape) -> References:
-    """Return the `address:` references to other nodes that must be resolved before this node's next
-    step.
+    """Return the nodes whose addresses this node needs now, as (variable name, node) pairs.
 
-    The result is empty unless that step creates a machine or starts the command for the first time.
+    They come from the `address:` values in its environment.  They are needed only just before its
+    machine is created, and just before its command first starts.  At other times the result is
+    empty.
     """
     if node.pending is not None or node.addresses or steps.has_failed(node):
         return ()

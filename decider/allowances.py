@@ -32,11 +32,11 @@ _VERIFIED = frozenset({BootstrapStage.SWACTOR_STARTING, BootstrapStage.WAITING_F
 
 
 def start_allowance(node: ManagedNode) -> timedelta:
-    """Return how much to extend a node's startup timeout for its slow steps: waiting in a queue,
-    running its setup, or passing its readiness checks.
+    """Return the extra time to add to a node's startup timeout.
 
-    A step's time is included unless the step is known to have finished, because some providers
-    report no progress.
+    It covers the slow steps that may still lie ahead: a scheduler's queue, the setup script, or the
+    readiness checks.  Some providers report no progress, so a step counts until it is known to be
+    over.
     """
     record = node.record
     boot = record.desired.boot

@@ -46,10 +46,10 @@ def price_asked(
 
 
 class HourlyBudget:
-    """Tracks how much of the hourly spending limit is left while one plan is made.
+    """Decides which new machines fit the run's hourly spending limit.  Use one instance per plan.
 
-    A gang (nodes that must run together) begins to rent only if all its machines fit the limit, and
-    money is then reserved for those that it still lacks.
+    A group whose nodes must run together may rent its first machine only if all its machines would
+    fit.  From then on, the money for its remaining machines is set aside.
     """
 
     def __init__(self, account: Account, desired: ExpandedShape) -> None:
@@ -82,7 +82,11 @@ class HourlyBudget:
         return group.count if group and lifecycle and lifecycle.together else 0
 
     def _reserved_for_gangs(self) -> int:
-        """Return the hourly amount reserved for missing gang members, in millionths of a dollar."""
+        """Return how much of the hourly budget is set aside for groups that must start all at once.
+
+        If such a group has only some of its machines, each missing machine is counted at the
+        average price of those it has.  The unit is millionths of a dollar per hour.
+        """
         return sum(
             max(0, self._gang_size(name) - share.machines) * share.prices // share.machines
             for name, share in self._shares.items()
@@ -96,17 +100,19 @@ def price_share(
     alone: timedelta | None,
     spent: float,
 ) -> float:
-    """Return the highest hourly price that the budget allows for each machine of this spec.
+    """Return the most that one machine of the type in `spec` may cost per hour, within the budget.
 
-    For example, $10 per hour for four equal machines allows $2.50 each.  The price is rounded down
-    to whole cents, so that a repeated rental request has the same limit.
+    The hourly budget is split evenly among the machines of that type: $10 for four gives $2.50.
+    Before the split, each other machine at a provider in `paid` is allotted its `max_price`.  If
+    one has no `max_price`, nothing is left to split.
 
-    Other groups on the `paid` providers get their `max_price` from the hourly budget first.  A
-    group without a `max_price` takes all of that budget.
+    The total budget, less the dollars already `spent`, can lower the price further.  It must pay
+    for the machines for at least:
 
-    The total budget may lower the price.  The money left must last for twice the shutdown time
-    (`margin`), or the run would stop at once.  If the spec has no `max_price`, the money must also
-    last for `alone`, the time that machines keep running without a reconciler.
+    - twice `budget.margin`, the time reserved for shutdown, or the run would stop at once;
+    - `alone`, the time that they may run without a reconciler, unless `spec` sets `max_price`.
+
+    The price is rounded down to whole cents, so that a repeated request has the same limit.
     """
     if (budget := shape.budget) is None:
         return inf
@@ -160,14 +166,15 @@ def budget_step(
 
 
 def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """Return the run's cost totals, with the field `doubt` set to the dollars by which they may be
-    overestimated.
+    """Return the run's cost totals, with `doubt` set to the dollars that may not really have been
+    spent.
 
-    The estimate is too high if machines were switched off unnoticed.  An overestimate must not shut
-    the run down.  The run only stops renting until the machines report how long they ran.
+    Machines can switch themselves off unnoticed, so the budget may only seem to be used up.  In
+    that case the run should not shut down, but stop renting until the machines report how long they
+    ran.
 
-    `doubt` is set only if the budget would otherwise stop the run, and no machine is known to be
-    working.
+    `doubt` is 0 unless the budget is about to stop the run.  It is also 0 if any machine is known
+    to be working.
     """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
@@ -181,11 +188,13 @@ def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: dat
 def stopped_in_time(
     observed: ClusterState, shape: ClusterShape, now: datetime, was_draining: bool
 ) -> ClusterState:
-    """Return the cluster state with a record that the run is now shutting down to stay within its
-    budget.
+    """Return the cluster state marked as shutting down because the budget is nearly spent.
 
-    Nodes that wait for others to stop first get a deadline, so that the shutdown ends before the
-    money does.
+    Servers normally wait for their clients to stop first.  That wait now gets a deadline, so that
+    the shutdown finishes within the budget.
+
+    `was_draining` says that the run was already shutting down.  The budget is then not recorded as
+    the cause.
     """
     account = observed.account
     margin = _margin_at(account, shape, account.prices / MICRO, now)
@@ -197,9 +206,11 @@ def stopped_in_time(
 
 
 def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta:
-    """Return the time to reserve for shutting the run down before its total budget is spent.
+    """Return how long before the total budget runs out the run must begin to shut down.
 
-    `prices` is the hourly cost of all machines, and `fetch_s` the seconds needed to fetch outputs.
+    This is `budget.margin` if the user has set it.  Otherwise it is the time to stop the nodes,
+    plus `fetch_s` seconds to fetch their outputs.  That estimate is capped to a fraction of how
+    long the whole budget lasts at `prices`, the hourly cost of all machines.
     """
     budget = shape.budget
     assert budget is not None and budget.total is not None, "only a total has one"  # noqa: PT018
@@ -214,21 +225,22 @@ def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta
 
 
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
-    """Return the time to reserve for shutting the run down before its total budget is spent.
+    """Return how long before the total budget runs out the shutdown of the run must begin.
 
-    With a small budget the time is shortened, so that the shutdown does not take most of the money.
-    It is not shortened if the budget is already spent.
+    `prices` is what the machines cost per hour together.  If a shutdown of normal length would use
+    up most of the budget, a shorter time is returned, unless the budget is already spent.
     """
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
     return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)
 
 
 def time_left(observed: ClusterState, shape: ClusterShape, now: datetime) -> timedelta | None:
-    """Return how long the rest of the run's total budget will last in the worst case.  Return None
-    if the run has no total budget or no costs.
+    """Return how soon the run's total budget could be used up, or None if the run has no such
+    budget or costs nothing.
 
-    The result is used to set the machines' shutdown timers.  Machines that are yet to be rented
-    count too, because a timer cannot be shortened later while its machine boots.
+    Each rented machine gets a timer that shuts it down after this time.  A timer cannot be
+    shortened while its machine boots, so the estimate already includes the machines that are still
+    to be rented.
     """
     budget, account = shape.budget, observed.account
     if budget is None or budget.total is None or not account.prices:
@@ -251,11 +263,10 @@ def _expected_price(node: ManagedNode, account: Account) -> float:
 
 
 def _moment_of(amount: float, account: Account, now: datetime) -> datetime | None:
-    """Return the time at which the run's total cost will reach `amount` dollars at the current
-    rate, or None if it never will.
+    """Return when the run will have spent `amount` dollars in total, at its current hourly cost.
 
-    Return `now` if the amount is already reached or, to allow for rounding, is less than a
-    millisecond away.
+    Return `now` if that has already happened, or will within a millisecond (to absorb rounding
+    errors).  Return None if it never will, because the run costs nothing at present.
     """
     if (left := amount - account.spent(now)) <= 0:
         return now

@@ -84,10 +84,10 @@ def is_spared(node: ManagedNode, observed: ClusterState, desired: ExpandedShape)
 
 
 def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether the node uses other nodes' addresses, but the state does not record which ones
-    it was given.
+    """Return whether it is unknown which addresses of other nodes this node was started with.
 
-    This happens if the node was rediscovered from a provider's list of machines.
+    That happens if the reconciler had no record of the node, and found it in a provider's list of
+    machines.  The result is False for a node that needs no addresses.
     """
     if node.addresses or not (env := node.record.desired.boot.env):
         return False
@@ -97,8 +97,10 @@ def _lacks_addresses(node: ManagedNode, desired: ExpandedShape) -> bool:
 def trial_end(
     node: ManagedNode | None, observed: ClusterState, desired: ExpandedShape, now: datetime
 ) -> datetime | None:
-    """Return the time at which a restarted node will have been ready long enough for a rolling
-    update to move on.  Return None if the node is not in such a waiting period.
+    """Return the moment at which a rolling update may move on from this restarted node.
+
+    The node must first stay ready for `node.trial_time`, to show that it works.  Return None if
+    that wait has not begun, is over, or does not apply.
     """
     if node is None or not node.trial_time or node.ready_at is None or not node.record.ready:
         return None

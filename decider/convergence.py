@@ -10,11 +10,13 @@ from cluster_reconciler.messages import ClusterShape
 
 
 def is_converged(observed: ClusterState, desired: ClusterShape | ExpandedShape) -> bool:
-    """Return whether the cluster has reached its desired state.
+    """Return whether the cluster has reached its desired state, so that there is nothing to do.
 
-    Every desired node must be ready with its latest spec and addresses, with no pending operation
-    or restart, and no other node may exist.  Jobs may also be queued or finished.
-    `observed_generation` plays no part.  An invalid shape raises ShapeError.
+    Exactly the desired nodes must exist.  Each must be ready, use its latest configuration, and
+    know the current addresses of the nodes that it refers to.  None may have a provider call in
+    progress or a restart pending.  A job may be queued or finished instead of ready.
+
+    `observed.observed_generation` is ignored.  Raises ShapeError if `desired` is invalid.
     """
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     nodes, specs = observed.nodes, expanded.nodes

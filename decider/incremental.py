@@ -93,16 +93,18 @@ class _Heap(Generic[Key]):
         return None
 
     def take(self) -> LogicalNodeId:
-        """Remove and return the node with the smallest key.  Call `first` just before, which
-        discards stale entries.
+        """Pop the entry with the smallest key, and return its node's id.
+
+        The caller must have just called `first()`.  Otherwise the top entry may be out of date.
         """
         return heapq.heappop(self._entries)[2]
 
 
 class IncrementalReconciler:
-    """Plans like `reconcile`, but caches each node's decision until something affects it.
+    """Makes the same plans as the function `reconcile`, but faster, by caching each node's
+    decision.
 
-    The owner of the state must report every changed node with `touch`.
+    Whoever changes a node must call `touch` for it, so that its decision is made again.
     """
 
     def __init__(self) -> None:
@@ -182,10 +184,10 @@ class IncrementalReconciler:
     def reconcile(
         self, observed: ClusterState, desired: ExpandedShape, now: datetime
     ) -> ReconcilePlan:
-        """Return the next step of every node, deciding again only where something has changed.
+        """Return a plan with the next step of every node, reusing cached decisions where possible.
 
-        The plan's `held_back` is left empty, because listing all waiting nodes in each pass would
-        be slow.  The method `held_back` lists them.
+        For speed, the plan's `held_back` field is always empty.  To learn which nodes a limit is
+        delaying, call `self.held_back`.
         """
         if observed.nodes is not self._nodes or desired is not self._desired:
             self._open_what_is_new(observed, desired)
@@ -423,8 +425,10 @@ class IncrementalReconciler:
         observed: ClusterState,
         desired: ExpandedShape,
     ) -> Iterable[LogicalNodeId]:
-        """Return the nodes that the concurrency limits and the budget allow to act now, chosen from
-        `asking` and from the nodes that were already waiting.
+        """Choose which nodes may go ahead now, within the concurrency limits and the budget.
+
+        `asking` maps each limit to the nodes that have just reached it.  They compete with the
+        nodes that are still waiting from earlier calls.
         """
         if self._contended:
             # A gate where nobody waits any more may be that of a group that was removed.
@@ -439,8 +443,10 @@ class IncrementalReconciler:
     def _admit(
         self, gate: Gate, new: list[LogicalNodeId], observed: ClusterState, desired: ExpandedShape
     ) -> list[LogicalNodeId]:
-        """Return the nodes that get the free slots of the concurrency limit `gate`.  Nodes in `new`
-        that get no slot are queued.
+        """Return the nodes that may go ahead now under the concurrency limit `gate`.
+
+        The candidates are the nodes already in the limit's queue, and the newcomers in `new`.
+        Those for which there is no room wait in the queue.
         """
         taken = self._in_flight[gate]
         none_waits = gate not in self._contended
@@ -466,8 +472,10 @@ class IncrementalReconciler:
     def _queue_purchase(
         self, action: NodeAction, node: ManagedNode, observed: ClusterState, desired: ExpandedShape
     ) -> bool:
-        """Queue the node for a budget check if its action would rent a machine under an hourly
-        spending limit.  Return whether it was queued.
+        """Put the node in the queue for budget approval if it needs that, and return whether it
+        does.
+
+        Approval is needed if `action` rents a machine and the run has an hourly spending limit.
         """
         if price := price_asked(action, node, desired.shape, observed.account):
             queue = self._purchases.setdefault(node.record.group_id, _Heap(self._kept))
@@ -481,7 +489,11 @@ class IncrementalReconciler:
         observed: ClusterState,
         desired: ExpandedShape,
     ) -> None:
-        """Add to `admitted` the queued rentals that fit the budget and their provider's limit."""
+        """Approve the nodes that are waiting to rent a machine, as far as the limits allow.
+
+        The limits are the hourly budget and each provider's number of concurrent calls.  Approved
+        nodes leave the queue, and are appended to their provider's list in `admitted`.
+        """
         self._purchases = {
             group: queue for group, queue in self._purchases.items() if queue.first()
         }
@@ -510,7 +522,10 @@ class IncrementalReconciler:
             self._trials.put(end, node_id, wait)
 
     def _count(self, node_id: LogicalNodeId, node: ManagedNode | None) -> None:
-        """Update the counts of occupied slots under each limit after the node has changed."""
+        """Update how many nodes count against each concurrency limit, after this node has changed.
+
+        `node` is its new state, or None if it was removed.
+        """
         if node_id in self._occupied:
             for gate in self._occupied.pop(node_id):
                 self._in_flight[gate] -= 1

@@ -65,8 +65,11 @@ class Setback(Struct, frozen=True, gc=False):
 
 
 class Life(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The state of the latest execution ("life") of a node's command or setup, plus the history
-    that outlasts restarts, such as failed tries and checkpoints.
+    """Tracks a node's command: whether it is running, how it ended, and what became of its outputs.
+
+    Each start of the command, or of the setup script, is called a life.  Most fields describe the
+    latest start.  Some, such as the count of failed tries and the saved checkpoints, carry over
+    from one start to the next.
     """
 
     number: int = 0
@@ -202,10 +205,11 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def may_be_excused(self) -> bool:
-        """Return whether the node was preempted (its machine was taken away) and still has a free
-        retry left.
+        """Return whether the job's latest failure qualifies for a retry that does not count against
+        `retries`.
 
-        A free retry does not count against `retries`.  A node gets at most `FREE_TRIES` of them.
+        It qualifies if the job's machine was taken away (preempted), up to `FREE_TRIES` times per
+        job.
         """
         return self.was_preempted and self.preemptions < FREE_TRIES
 
@@ -247,15 +251,20 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def goes_on_from(self) -> str:
-        """Return the folder to restore on the node's next machine, or "" to start from scratch."""
+        """Return the local folder of saved files from which the job resumes on its next machine.
+
+        Return "" if the job has to start from scratch.
+        """
         if self.result is JobResult.SUCCEEDED:
             return self.saved_to if type(self.fetch) is NotFetched else ""
         return self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
 
     @property
     def outputs(self) -> str:
-        """Return the local folder with the job's downloaded outputs.  Without those, return the
-        folder of unfinished work from which `up --failed` would resume, or "".
+        """Return the local folder that has the job's fetched outputs, or "" if there is none.
+
+        If a job has not succeeded and nothing was fetched, this may be the folder with its earlier
+        partial work, from which `up --failed` would resume.
         """
         if self.fetched_to or not self.resumes:
             return self.fetched_to

@@ -60,12 +60,14 @@ provider calls.  The node with the smallest key goes first.
 def gate_of(
     action: NodeAction, node: ManagedNode | None, desired: LogicalNodeSpec | None
 ) -> Gate | None:
-    """Return the concurrency limit that a node's planned step counts against, or None if there is
-    none.  For example, creating a machine counts against the provider's limit on calls.
+    """Return the concurrency limit that may delay `action`, or None if no limit applies.
 
-    The provider is that of the node's current machine, even if `desired` names another.  Replacing
-    a lost node counts against its group's limit on repairs, unless the node is being removed or
-    changed anyway.
+    - Adding or restarting a job counts against its group's `parallel`.
+    - A provider call counts against the limit of the node's current provider, even if the new
+      configuration `desired` names another.
+    - Stopping a node in a rolling update counts against its group's `max_unavailable`.
+    - Deleting a lost node counts against its group's `repair_share`, unless the node is to be
+      removed or changed anyway.
     """
     if node is None or type(action) is Restart:
         has_lives = desired is not None and desired.boot.lifecycle is not None
@@ -103,11 +105,14 @@ def occupied_gates(node: ManagedNode) -> tuple[Gate, ...]:
 def turn_at(
     gate: Gate, node_id: LogicalNodeId, node: ManagedNode | None, desired: ExpandedShape
 ) -> Turn:
-    """Return the node's sort key in the queue of the concurrency limit `gate`.
+    """Return the key that orders the nodes waiting at the concurrency limit `gate`, lowest first.
 
-    A rolling update first replaces the nodes whose addresses others use, so that those others
-    restart only once.  Recently failed nodes are next.  The remaining nodes, and jobs that wait for
-    a machine, go in the order of the numbers in their names.
+    Jobs that wait for a machine go by name, with `g-2` before `g-10`.
+
+    A rolling update begins with the nodes whose addresses other nodes use, so that the dependent
+    nodes restart only once.  Then come recently failed nodes, and then the rest by name.
+
+    At any other limit, the nodes with the fewest failures in a row go first.
     """
     if node is None or gate[1] == PARALLEL:
         return 0, len(node_id), node_id
@@ -120,7 +125,12 @@ def turn_at(
 
 
 def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -> int:
-    """Return how many operations, repairs or replacements this limit allows at once."""
+    """Return how many nodes the concurrency limit `gate` lets through at a time.
+
+    The number comes from the configuration `shape`.  One exception: if `next_attempt_id` has
+    reached its maximum, no lost node can be replaced any more.  The limit on replacements is then
+    lifted, so that it cannot block cleanup.
+    """
     if gate[1] is None:
         if next_attempt_id >= ATTEMPT_ID_MAX:
             return NODES_MAX  # No repair can end, so a cleanup that waited for one would never run.

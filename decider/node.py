@@ -67,8 +67,10 @@ class Row(Struct, frozen=True, gc=False):
 
 
 def reconcile_node(node: ManagedNode, desired: Desired, now: datetime) -> NodeDecision:
-    """Return the node's next step.  If that is a `Restart`, the caller must fill in the new
-    attempt's id, which is left as `UNASSIGNED`.
+    """Decide the next step that brings one node closer to its `desired` configuration.
+
+    If the step is a `Restart`, its `new_attempt` is left as `UNASSIGNED`.  The caller must replace
+    that with an id that is unique in the cluster.
     """
     record = node.record
     if not (

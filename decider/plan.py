@@ -115,8 +115,9 @@ class Dispatch(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class NextLife(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
-    """A planned step that starts a node's command or `setup` on the machine that the node already
-    has.  The fields are copied into the `Life` record that tracks this start.
+    """A decision to start a node's command, or its setup script, on its existing machine.
+
+    Applying the decision copies these fields into `node.life`, the state of the node's command.
     """
 
     node: LogicalNodeId
@@ -246,11 +247,12 @@ class ExpandedShape(Struct, frozen=True, gc=False):
 
 
 def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> ExpandedShape:
-    """Validate the desired cluster, and expand its groups into one spec per node.  Raise ShapeError
-    if it is invalid.
+    """Turn a cluster configuration, which describes groups, into a spec for each single node.
 
-    Unchanged spec objects are reused from `previous`, so that they can be compared quickly by
-    identity.
+    Raises ShapeError if `shape` is invalid.
+
+    `previous` is the result for the preceding configuration.  Nodes that have not changed keep
+    their spec objects from it, which makes later comparisons fast.
     """
     nodes = shape.expand()
     if previous is not None:

@@ -119,8 +119,10 @@ def _decisions(
 def _in_order(
     decisions: list[NodeDecision], observed: ClusterState, now: datetime
 ) -> list[NodeDecision]:
-    """Return the decisions, adjusted so that no node stops before the nodes that use its address.
-    A wake-up is added for the deadline of each such wait.
+    """Adjust the decisions so that clients stop before the servers whose addresses they use.
+
+    A decision to stop a server too early becomes a decision to wait.  Extra decisions are appended
+    that wake the reconciler when those waits time out.
     """
     if not decisions or not (order := StopOrder.of(observed, now)).until:
         return decisions
@@ -195,9 +197,10 @@ def in_flight(observed: ClusterState) -> dict[Gate, int]:
 def number(
     actions: list[NodeAction], next_attempt_id: NodeAttemptId
 ) -> tuple[list[NodeAction], bool]:
-    """Sort the actions by node id, and give each `Insert` and `Restart` the next free attempt id.
+    """Sort the actions by node, and give a unique attempt id to each that adds or restarts a node.
 
-    Return the actions and whether the ids ran out.  An action for which no id was left is dropped.
+    The ids count up from `next_attempt_id`.  Return `(actions, exhausted)`.  `exhausted` is True if
+    the ids reached their maximum, so that some of those actions had to be dropped.
     """
     numbered: list[NodeAction] = []
     exhausted = False

@@ -56,7 +56,10 @@ def spread(
     failures: int,
     span: timedelta,
 ) -> timedelta:
-    """Return a repeatable pseudo-random duration below `span * policy.jitter`."""
+    """Return the jitter for a wait of length `span`: between zero and `span * policy.jitter`.
+
+    The value looks random, but depends only on the arguments, so that a run can be replayed.
+    """
     share = sample(f"{policy.seed}/{run}/{node}/{attempt}/{failures}")
     return timedelta(microseconds=int((span // _MICROSECOND) * policy.jitter * share))
 

@@ -15,18 +15,20 @@ as on a sleeping laptop.
 
 
 def standstill(seen_at: datetime, wake_at: datetime | None, now: datetime) -> timedelta:
-    """Return how long the reconciler was suspended, or zero if it has missed no timer.
+    """Estimate how long the reconciler has been frozen, for example because its laptop was asleep.
 
-    All the time since the previous message, at `seen_at`, counts as suspended.
+    The sign of a freeze is that the timer set for `wake_at` is well overdue.  The result is then
+    all the time since `seen_at`, when the last message was handled.  Otherwise it is zero.
     """
     is_late = wake_at is not None and now - max(wake_at, seen_at) > LATE
     return now - seen_at if is_late else timedelta(0)
 
 
 def after_standstill(node: ManagedNode, span: timedelta) -> ManagedNode:
-    """Adjust the node's deadlines and bill after the reconciler was suspended for `span`.
+    """Update the node after the reconciler was frozen for `span`, as when a laptop sleeps.
 
-    Return the same object if nothing depends on that time.
+    Deadlines are extended by `span`.  If the machine may have powered off meanwhile, its cost for
+    that time is marked as unconfirmed.  If there is nothing to change, `node` itself is returned.
     """
     if (life := node.life) is None or node.record.lease is None:
         return node

@@ -64,10 +64,10 @@ class PendingOperation(Struct, frozen=True, gc=False):
 
 
 class RetryState(Struct, frozen=True, gc=False):
-    """A node's failure count and retry deadlines.
+    """Records how often a node has failed, and when it may try again.
 
-    Each deadline is computed once, when its cause is observed, and decisions only read it.  So the
-    same state gives the same plan.
+    Each retry time is computed once, when the failure is seen, and stored here.  Planning only
+    reads these times, so it always makes the same plan from the same state.
     """
 
     consecutive_failures: int = 0
@@ -109,10 +109,10 @@ JOIN = ProgressWait.JOIN
 
 
 class ProgressDeadline(Struct, frozen=True, gc=False):
-    """The deadline by which a starting node must get an address or join the cluster.
+    """The moment by which a starting node must have got an address, or joined the cluster.
 
-    Until the node's command has started, the deadline is checked only when a provider call returns
-    ‡.  Otherwise a node could time out merely by waiting for its turn to call the provider.
+    Provider calls can wait in a queue, and that alone should not fail a node.  So before the node's
+    command has started, the deadline is checked only when a call returns ‡.
     """
 
     wait: ProgressWait
@@ -307,13 +307,13 @@ def is_lost(node: ManagedNode) -> bool:
 
 
 def needs_repair(node: ManagedNode) -> bool:
-    """Return whether the node is lost, and its replacement is rate-limited by `repair_share`.
+    """Return whether the node is lost, and has to take its turn to be replaced.
 
-    `repair_share` is the fraction of a group that may be replaced at once.  It keeps false reports
-    of lost nodes from taking a whole service down.
+    Only a fraction of a group, `repair_share`, is replaced at a time.  Otherwise false reports of
+    lost nodes could take a whole service down.
 
-    The limit does not apply to jobs, gang members, or nodes whose command has exited.  Such nodes
-    may wait for each other, so delaying some could block the rest.
+    The result is False for jobs, for nodes that must run together, and for nodes whose command has
+    exited.  They may wait for each other, so delaying some could block the rest.
     """
     if not is_lost(node) or node.exited:
         return False
@@ -346,7 +346,10 @@ def is_spoiled(node: ManagedNode) -> bool:
 
 
 def is_billed(node: ManagedNode) -> bool:
-    """Return whether the node's machine, or the pool machine that it uses, costs money."""
+    """Return whether the node is on a machine that costs money.
+
+    This includes a task on a shared machine, although such a task has no bill of its own.
+    """
     if assignment_of(node) is None or node.record.lease is None:
         return node.bill is not None
     return node.record.lease.metadata.is_rented
@@ -380,16 +383,20 @@ def is_asked_to_move(node: ManagedNode, shape: ClusterShape) -> bool:
 
 
 def is_evicted(node: ManagedNode, shape: ClusterShape) -> bool:
-    """Return whether `shape` marks the node as evicted from its current machine, which it must then
-    leave at once.
+    """Return whether the node has been ordered to leave its current machine immediately.
+
+    Such orders are stored in `shape`, the desired state of the cluster.
     """
     node_id = node.record.logical_node_id
     return shape.restart_lives.get(node_id) == EVICTED and shape.restarts[node_id] == node.attempt
 
 
 def is_released(node: ManagedNode, state: ClusterState) -> bool:
-    """Return whether the node must give up its machine because the other members of its gang did
-    not get theirs in time.
+    """Return whether the node must give its machine back because its group could not get a full
+    set.
+
+    This happens in groups whose nodes must start together, when the wait for the other machines
+    times out.
     """
     gathering = state.gatherings.get(node.record.group_id) if state.gatherings else None
     return gathering is not None and node.record.logical_node_id in gathering.released
@@ -406,25 +413,28 @@ def owes_outputs(node: ManagedNode) -> bool:
 
 
 def keeps_disk(node: ManagedNode) -> bool:
-    """Return whether the node's machine keeps its disk when it is switched off.
+    """Return whether the files on the node's machine survive when the machine is switched off.
 
-    Results on such a machine are never abandoned after a timeout, only at the user's request.
+    If they do, the reconciler keeps trying to fetch a job's results until the user tells it to give
+    up.
     """
     lease = node.record.lease
     return lease is not None and lease.metadata.stopped_price is not None
 
 
 def may_stop_unseen(node: ManagedNode) -> bool:
-    """Return whether the node's machine can switch itself off while no reconciler watches it, and
-    so may turn out to have cost less than estimated.
+    """Return whether the node's machine is able to power itself off while no reconciler runs.
+
+    Such a machine may have cost less than was estimated for that time.
     """
     lease = node.record.lease
     return lease is not None and bool(lease.metadata.stopped_price)
 
 
 def owes_result(node: ManagedNode) -> bool:
-    """Return whether the job's result still has to be read from its machine.  Only a machine that
-    keeps its disk when switched off counts.
+    """Return whether the reconciler has yet to read from the node's machine how its job ended.
+
+    This is always False for a machine that loses its disk when it is switched off.
     """
     life = node.life
     if life is None or not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
@@ -433,8 +443,10 @@ def owes_result(node: ManagedNode) -> bool:
 
 
 def is_unread(node: ManagedNode) -> bool:
-    """Return whether the job is recorded as lost, although its real result may still be read from
-    the disk of its stopped machine.
+    """Return whether a job that is recorded as lost may in fact have finished.
+
+    That is possible if its machine keeps its disk when switched off, and the job's result has not
+    been read from that disk yet.
     """
     end = node.life.end if node.life else None
     return end is not None and end.cause is EndCause.LOST and owes_result(node)
@@ -452,11 +464,10 @@ def copies_folder(node: ManagedNode) -> str:
 
 
 def without_session(node: ManagedNode) -> ManagedNode:
-    """Return the node without the record of its startup in progress (its session id and buffered
-    reports).  Call this after the node's command has ended.
+    """Return the node with its startup forgotten, for use once its command has ended.
 
-    The provider is still asked to stop the command afterwards, but that request needs no session
-    id.
+    This clears the startup's session id and any saved reports.  The stop request that the provider
+    gets afterwards does not need that id.
     """
     retry = node.retry
     if has_ambiguous_start(node):

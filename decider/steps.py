@@ -72,17 +72,18 @@ def holds_nothing(node: ManagedNode) -> bool:
 def has_failed(node: ManagedNode) -> bool:
     """Return whether the node has failed on its current machine.
 
-    Both `failed_at` and the stage are checked, because a node built by a library user may set only
-    the stage.
+    The reconciler records a failure in `record.failed_at`.  A `record.stage` of FAILED counts too,
+    because library users who construct a node themselves may set only that.
     """
     return node.record.failed_at is not None or node.record.stage is FAILED
 
 
 def is_suspected_gone(node: ManagedNode) -> bool:
-    """Return whether the provider must be asked if the node's machine still exists: it was reported
-    missing while the node was ready or waiting to join the cluster.
+    """Return whether an extra provider call is needed to check that the node's machine still
+    exists.
 
-    In other states the node's next provider call reveals that anyway.
+    It is needed if the node has been reported missing, and is either ready or waiting to join the
+    cluster.  In any other state a provider call is coming anyway, and will reveal a lost machine.
     """
     joins = node.active_bootstrap is not None and node.record.swactor is None
     return node.missing is not None and (node.record.ready or joins)
@@ -94,11 +95,11 @@ def is_deleting(node: ManagedNode) -> bool:
 
 
 def cancel_gave_way(node: ManagedNode, now: datetime) -> bool:
-    """Return whether to give up stopping the node's command, and destroy its machine instead.
+    """Return whether to destroy the node's machine without first stopping its command cleanly.
 
-    That happens once stop requests have failed and `cancel_timeout` has passed, so that an
-    unresponsive machine stops costing money.  It never happens while a job's result can still be
-    read from the machine's disk.
+    This is True once a stop request has failed and `node.cancel_deadline` has passed, so that an
+    unresponsive machine stops costing money.  It stays False as long as a job's result is waiting
+    to be read from the machine's disk.
     """
     return (
         node.record.lease is not None
@@ -143,15 +144,17 @@ def _wait(node: ManagedNode, until: datetime) -> NodeDecision:
 
 
 def dispatch(node: ManagedNode, command: NodeManagerCommand) -> NodeDecision:
-    """Decide to run the command as the node's next operation."""
+    """Return the decision to make the provider call `command` for this node."""
     operation = OperationId(node.attempt, node.next_operation_sequence)
     effect = PlannedEffect(node.record.logical_node_id, operation, command)
     return NodeDecision(Dispatch(effect), _progress_alarm(node))
 
 
 def insert(desired: LogicalNodeSpec) -> NodeDecision:
-    """Decide to add a new node to the cluster.  The action's attempt id is a placeholder that
-    `reconcile` fills in.
+    """Return the decision to add the node that `desired` describes to the cluster.
+
+    A new node needs a unique attempt id.  That is left as UNASSIGNED here, and `reconcile`
+    allocates it.
     """
     return NodeDecision(Insert(UNASSIGNED, desired))
 
@@ -162,8 +165,10 @@ def reap(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
 
 
 def restart(node: ManagedNode, desired: Desired, _now: datetime) -> NodeDecision:
-    """Decide to start a destroyed node again on a new machine.  The action's attempt id is a
-    placeholder that `reconcile` fills in.
+    """Return the decision to start a node afresh, after its previous machine was destroyed.
+
+    Each fresh start needs a unique attempt id.  That is left as UNASSIGNED here, and `reconcile`
+    allocates it.
     """
     assert desired is not None, f"{node.record.logical_node_id}: a restart needs a desired spec"
     return NodeDecision(Restart(node.record.logical_node_id, node.attempt, UNASSIGNED, desired))
@@ -175,10 +180,11 @@ def begin_delete(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDe
 
 
 def replace_failed(node: ManagedNode, desired: Desired, now: datetime) -> NodeDecision:
-    """Decide to begin deleting a failed node.
+    """Return the decision to delete a failed node, as the first step in replacing it.
 
-    The limit on concurrent repairs may delay the deletion, so the decision also asks for a wake-up
-    when the node's running provider call times out.
+    Only a few lost nodes are replaced at a time, so this node may have to wait.  If it has a
+    provider call in progress, the decision also sets a wake-up, so that the call's timeout is not
+    missed.
     """
     decision = begin_delete(node, desired, now)
     if node.pending is None or not needs_repair(node):
@@ -219,10 +225,10 @@ def nothing(_node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisi
 
 
 def price_max(node: ManagedNode, now: datetime) -> float:
-    """Return the highest hourly price to accept in the node's next request for a machine.
+    """Return the price limit, in dollars per hour, for the node's next request for a machine.
 
-    A result of 0 makes the request a price inquiry: a provider that charges money replies with its
-    price and rents nothing.
+    This is the price that the provider has quoted.  Without a valid quote it is 0, so that a paid
+    provider rents nothing and answers with a new quote.
     """
     if node.bill is not None:
         return node.bill.price
@@ -232,8 +238,10 @@ def price_max(node: ManagedNode, now: datetime) -> float:
 
 
 def create(node: ManagedNode, _desired: Desired, now: datetime) -> NodeDecision:
-    """Decide to request a machine for the node.  If the node is being deleted, only search for a
-    machine that an earlier request may have created.
+    """Return the decision to ask the provider for a machine for this node.
+
+    For a node that is being deleted, the request creates nothing.  It only looks for a machine that
+    an earlier request may have created.
     """
     price = price_max(node, now)
     command = CreateLease(node.record.desired, is_deleting(node), price, assignment_of(node))
@@ -252,8 +260,10 @@ def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisio
 
 
 def start(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Decide to start the node's command on its machine.  If the node is being deleted, only search
-    for a command that an earlier request may have started.
+    """Return the decision to ask the provider to start the node's command.
+
+    For a node that is being deleted, the request starts nothing.  It only finds out whether an
+    earlier request has started the command.
     """
     return dispatch(node, StartBootstrap(_session_of(node), adopt_only=is_deleting(node)))
 
@@ -269,7 +279,9 @@ def hand_over(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecis
 
 
 def cancel(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Decide to cancel the node's running startup session."""
+    """Return the decision to ask the provider to abort the node's startup, which must be in
+    progress.
+    """
     assert node.active_bootstrap is not None, f"{node.record.logical_node_id}: no session to cancel"
     return dispatch(node, CancelBootstrap(node.active_bootstrap))
 

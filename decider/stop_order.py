@@ -50,16 +50,20 @@ Unit = LogicalNodeId | Gang
 
 
 def unit_of(node: ManagedNode) -> Unit:
-    """Return the unit that stops as a whole: the node's gang, or else the node's own id."""
+    """Return the key under which the node is tracked when working out the order of stops.
+
+    Nodes of a group with `together = true` stop as one, so they share a `Gang` key.  Any other
+    node's key is its id.
+    """
     record = node.record
     return Gang(record.group_id) if lifecycle_of(node).together else record.logical_node_id
 
 
 def others_named(node: ManagedNode) -> set[LogicalNodeId]:
-    """Return the other nodes whose addresses this node uses.
+    """Return the other nodes whose addresses appear in this node's environment variables.
 
-    The references are read from the spec that the node runs with, which may be outdated.  The
-    result never includes a member of the node's own gang.
+    The variables are those that the node was started with, even if the configuration has changed
+    since.  Members of the node's own gang are never included.
     """
     record = node.record
     return {named for _, named in references_in(record.desired.boot.env)} - {record.logical_node_id}
@@ -81,13 +85,18 @@ def stopping_since(node: ManagedNode) -> datetime | None:
 
 
 def end_of_stop(node: ManagedNode, begun: datetime) -> datetime:
-    """Return the time by which a responsive machine has completed a stop that began at `begun`."""
+    """Return the moment by which the node should have stopped, if it was told to stop at `begun`.
+
+    This allows for its grace period and then for killing it.  It assumes that the machine responds.
+    """
     return later(begun, node.record.desired.boot.stop_time + KILL_TIME)
 
 
 def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> datetime | None:
-    """Return the time until which other nodes wait for this node to stop first, because it uses
-    their addresses.  Return None if no node waits for it.
+    """Return the latest moment until which other nodes wait for this node to finish stopping.
+
+    Clients stop before their servers, so the nodes whose addresses this node uses wait for it.
+    Return None if nothing waits, or if that moment has passed.
     """
     if (since := stopping_since(node)) is None or not others_named(node):
         return None
@@ -102,11 +111,11 @@ def awaited_until(node: ManagedNode, observed: ClusterState, now: datetime) -> d
 
 
 def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
-    """Return how long nodes with the settings `boots` may wait for other nodes to stop first, if
-    the whole shutdown must end within `limit`.
+    """Return how much of a shutdown's time `limit` servers may spend waiting for their clients to
+    stop.
 
-    The remaining time is needed to stop their own commands, download their outputs and destroy
-    their machines.
+    `boots` has the servers' settings.  After the wait, enough time must remain to stop their
+    commands, fetch their outputs and destroy their machines.
     """
     waits = [max(limit, NO_TIME)]
     for boot in boots:
@@ -120,8 +129,10 @@ def longest_wait(limit: timedelta, boots: Iterable[BootSpec]) -> timedelta:
 
 
 def with_wait_limit(observed: ClusterState, wait: timedelta, now: datetime) -> ClusterState:
-    """Return the cluster state with a deadline, at most `wait` from now, after which no node waits
-    for another to stop first.
+    """Return the cluster state with a time limit on stopping nodes in dependency order.
+
+    Once `wait` has passed, nodes stop without waiting for each other.  An existing limit that ends
+    sooner is kept.
     """
     return replace(observed, ordered_until=min(observed.ordered_until, later(now, wait)))
 
@@ -133,9 +144,10 @@ def named_nodes(observed: ClusterState) -> list[ManagedNode]:
 
 
 class StopOrder:
-    """Tracks which nodes must keep running until the nodes that use their addresses have stopped.
+    """Makes clients stop before their servers, by tracking which nodes have to wait for which.
 
-    The time for an update does not grow with the number of nodes that use an address.
+    A client here is any node that was given another node's address.  Updating one client takes the
+    same time no matter how many clients its server has.
     """
 
     def __init__(self) -> None:
@@ -164,10 +176,13 @@ class StopOrder:
     def update(
         self, changed: Iterable[LogicalNodeId], observed: ClusterState, now: datetime
     ) -> set[Unit]:
-        """Update the stop order for the nodes in `changed`.  Return the nodes and gangs that have
-        just begun, or ceased, to wait for other nodes to stop first.
+        """Work out again which nodes must wait for others to stop before they may stop themselves.
 
-        `changed` must also include each node whose deadline in `self.until` has passed.
+        `changed` must name every node whose state has changed, and every node whose deadline in
+        `self.until` has passed.
+
+        Return the nodes that have started or finished waiting.  Nodes that run together are
+        returned as one unit.
         """
         nodes = observed.nodes
         for node_id in changed:
@@ -213,10 +228,11 @@ class StopOrder:
 
 
 def _is_circular(held: dict[Unit, list[ManagedNode]], observed: ClusterState) -> bool:
-    """Return whether the nodes in `held` wait for each other to stop in a cycle.
+    """Return whether the nodes that are waiting to stop have deadlocked.
 
-    A valid configuration has no cycle, but nodes from an old and a new configuration together may
-    form one.
+    A node's stop is delayed until the nodes that use its address have stopped.  `held` has the
+    delayed nodes.  One valid configuration has no such cycle, but a mix of nodes from an old and a
+    new configuration may.
     """
     nodes, graph = observed.nodes, TopologicalSorter[Unit]()
     for unit, members in held.items():

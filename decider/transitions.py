@@ -147,9 +147,11 @@ def _allocator_refusal(state: ClusterState, attempt: NodeAttemptId) -> str | Non
 def apply(
     node: ManagedNode | None, action: NodeAction, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Return the node after the action, or None if the action removes it.
+    """Apply a planned action to a node's state.  Return the new state, or None if the node is
+    removed.
 
-    The caller must have checked with `refusal` that the action is not stale.
+    The node may have changed since the action was planned.  Call `refusal` first to check that the
+    action is still valid.
     """
     if type(action) is Insert:
         return fresh_node(action.attempt, action.desired, now)
@@ -230,9 +232,10 @@ def _apply_to_life(
 
 
 def _carried_over(life: Life, *, renews: bool) -> Life:
-    """Return the history that a node takes to its next machine, such as its saved checkpoints.
+    """Return the parts of a node's command state that survive a move to a new machine.
 
-    If `renews` is true, the result omits the node's failure counts and code snapshot.
+    The location of its saved files always survives.  So do its failure counts and its version of
+    the code, unless `renews` asks for a fresh start.
     """
     resumes = life.goes_on_from
     carried = Life(life.number, resumes=resumes, origin=resumes and life.origin)
@@ -256,10 +259,11 @@ def fresh_node(attempt: NodeAttemptId, desired: LogicalNodeSpec, now: datetime) 
 
 
 def _begin_delete(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Mark the node as being deleted.
+    """Return the node marked as being deleted, so that its cleanup can begin.
 
-    A running provider call stays recorded, so that its result is still applied.  Any backoff is
-    dropped so that the cleanup starts at once, unless an earlier call has an unknown outcome.
+    If a provider call is in progress, its result will still be applied.  If the node is waiting to
+    retry a call, that wait is cancelled, except when it is unknown whether an earlier call took
+    effect.
     """
     if node.life is not None and node.life.runs:
         ended = replace(node.life, end=Ending(EndCause.STOPPED, now))
@@ -290,8 +294,10 @@ def _mark_destroyed(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
-    """Return the state with which a destroyed node starts again.  It keeps its failure history, its
-    saved progress and its slot under the limit on concurrent repairs.
+    """Return a fresh state for a node that starts again after its machine was destroyed.
+
+    Three things carry over: its history of failures, the files that it can resume from, and whether
+    it counts as a lost node that is being replaced (`under_repair`).
     """
     retry = RetryState(
         node.retry.consecutive_failures,
@@ -314,10 +320,11 @@ def _restart(node: ManagedNode, action: Restart, now: datetime) -> ManagedNode:
 def _on_trial(
     new: ManagedNode, old: ManagedNode, action: Restart, retry: RetryPolicy
 ) -> ManagedNode:
-    """Set how long the restarted node `new` must stay ready before a rolling update moves on.
+    """Return `new` with the time for which it must stay ready before a rolling update continues.
 
-    This keeps a command that crashes early from being rolled out to the whole group.  If the
-    restart is due to a change, the node's earlier failures are also forgotten.
+    `old` and `new` are the same node before and after a restart.  The wait keeps a command that
+    soon crashes from reaching the whole group.  A restart for a changed configuration also resets
+    the node's failure counts.
     """
     if action.cause == "change":
         time = _trial_of_change(old, action.desired, retry)

@@ -24,10 +24,15 @@ class Backlog(Generic[Item]):
         missing: Callable[[int], Item] | None = None,
         tick_s: float | None = None,
     ) -> None:
-        """Create a queue whose thread passes batches of items to `handle`, which must not raise.
+        """Create a queue for up to `capacity` items.
 
-        `missing` builds a placeholder for a number of dropped items.  With `tick_s` the thread
-        keeps running, and `handle` gets an empty list after that many idle seconds.
+        A background thread passes the items to `handle` in batches.  `handle` must not raise.
+
+        A full queue drops items.  If `missing` is given, `missing(count)` makes an item that stands
+        in for those dropped.
+
+        If `tick_s` is given, the thread does not exit when idle, but calls `handle([])` every
+        `tick_s` seconds.
         """
         self._name = name
         self._handle = handle
@@ -50,12 +55,13 @@ class Backlog(Generic[Item]):
         """The lock for all fields.  It is reentrant, because a signal handler may call `put`."""
 
     def put(self, item: Item, size: int = 1, *, is_bulk: bool = False) -> bool:
-        """Queue an item and return True.  If the queue is full, count the item as dropped and
-        return False.
+        """Add an item to the queue without blocking.  Return False if it was dropped for lack of
+        room.
 
-        `size` is how much of the queue's capacity the item takes, and an item of size 0 is never
-        dropped.  Items with `is_bulk` have their own, equally large capacity, so they cannot crowd
-        out other items.
+        `size` is how much capacity the item uses.  Pass 0 for an item that must never be dropped.
+
+        Set `is_bulk` for high-volume items.  The capacity applies separately to them and to all
+        other items, so that they cannot crowd the others out.
         """
         with self._change:
             taken = self._sizes[is_bulk]

@@ -49,10 +49,10 @@ T = TypeVar("T")
 
 
 class Capabilities(Struct, frozen=True):
-    """The optional features that one provider supports.
+    """Says which optional features a provider supports, and gives typed access to them.
 
-    A field whose type is a protocol holds the provider if it implements that protocol, or else
-    None.
+    Most fields correspond to an optional interface.  For example, `hosts` is the provider itself if
+    it implements `HasHosts`, and None if it does not.
     """
 
     amendments: HearsAmendments | None = None
@@ -137,10 +137,11 @@ class Capabilities(Struct, frozen=True):
 
 
 class MachinesCapabilities(Struct, frozen=True):
-    """Records which optional methods a cloud plug-in's `Machines` object has.
+    """Says which of the optional `Machines` methods a cloud plug-in implements, one flag per
+    method.
 
-    If the plug-in declares no `Traits`, only `diagnose` is detected, because an older plug-in may
-    use the other method names for something else.
+    An older plug-in may have an unrelated method with one of these names.  So every flag except
+    `diagnose` is False unless the plug-in opts in by declaring `Traits`.
     """
 
     diagnose: bool
@@ -189,8 +190,9 @@ def _implemented_by(provider: object) -> list[str]:
 def by_kind(
     providers: Iterable[Provider], part: Callable[[Capabilities], T | None]
 ) -> dict[str, T]:
-    """Map each provider's kind to the optional capability that `part` selects.  Providers without
-    that capability are left out.
+    """Collect one optional feature from all providers that have it, keyed by `provider.kind`.
+
+    `part` picks the feature out of a provider's capabilities, as in `lambda can: can.prices`.
     """
     parts = {provider.kind: part(Capabilities.of(provider)) for provider in providers}
     return {kind: capability for kind, capability in parts.items() if capability is not None}

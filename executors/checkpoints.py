@@ -13,9 +13,10 @@ COPY_NAME = r"\d{8}-\d{6}-[0-9a-f]{12}"
 
 
 def name_of_copy(mark: str) -> str:
-    """Return the folder name for a checkpoint copy: the time, then `mark` (twelve hex digits).
+    """Return a folder name for a new copy of a job's checkpoints, as `YYYYMMDD-HHMMSS-MARK`.
 
-    A folder with any other form of name is the user's, and is never removed.
+    `mark` must be twelve hex digits.  When old copies are deleted, only folders with such a name
+    are touched, since any other folder may be the user's.
     """
     return f"{time.strftime('%Y%m%d-%H%M%S')}-{mark}"
 
@@ -38,19 +39,24 @@ class CopyOrder(Struct, frozen=True):
 
 @runtime_checkable
 class CopiesCheckpoints(Protocol):
-    """Optional: a provider that can copy a node's `checkpoints` while its command runs.
+    """An optional interface for providers that can fetch checkpoint files from a running job.
 
-    Other providers fetch checkpoints only at the end, like any output.  The two methods raise
-    ProviderError.  They never run at the same time for the same running command, but may run
-    concurrently with any other call.
+    Without it, checkpoints are fetched only when the job ends, along with its other outputs.
+
+    Both methods report failure with ProviderError.  For any one running command, the reconciler
+    makes only one of these calls at a time.  Other provider calls may run concurrently.
     """
 
     def has_new_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> bool:
-        """Return whether the command has written checkpoints that differ from `order.last`.
+        """Return whether the node's checkpoint files have changed since the last copy,
+        `order.last`.
 
-        This is called every few seconds, even while no copy is due.  Return False if the machine
-        does not answer.
+        The reconciler polls this method every few seconds, even when it is too early for another
+        copy.  An implementation should return False if the machine does not answer.
         """
 
     def copy_checkpoints(self, identity: AttemptIdentity, order: CopyOrder) -> Saved:
-        """Copy the checkpoints, and return once they are on disk.  Raise soon after a cancel."""
+        """Copy a running node's checkpoint files to the local disk, and block until that is done.
+
+        If the caller cancels `order` meanwhile, an implementation must stop promptly and raise.
+        """

@@ -67,7 +67,11 @@ def fingerprint_in(name: str) -> str:
 def tree_in(
     folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> tuple[str, Tree]:
-    """Scan the folder, and return its fingerprint and its file tree, keyed by content hashes."""
+    """Scan the files of `folder` that are copied to nodes, and return `(overall hash, file list)`.
+
+    Each file's `key` in the list is the hash of its content.  `left_out` says which paths to
+    exclude.
+    """
     with explained():
         reading = _read(folder, left_out, stop)
         return reading.fingerprint(), reading.tree
@@ -76,10 +80,10 @@ def tree_in(
 def frozen_tree_in(
     folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> tuple[str, Tree]:
-    """Copy the folder to a temporary snapshot, and return the snapshot's hash and file tree.
+    """Take a temporary snapshot of `folder`, and return its content hash and its list of files.
 
-    Use this if reading the folder directly has failed because its files keep changing.  The
-    snapshot is removed when the tree's `sources` are garbage-collected.
+    This is the fallback for a folder whose files change too often to be sent to a node directly.
+    The snapshot is deleted once nothing refers to the returned `tree.sources` any more.
     """
     with explained():
         into = tempfile.mkdtemp(prefix="cluster-reconciler-")
@@ -98,13 +102,16 @@ def _read(folder: Folder, left_out: Sequence[str], stop: Event | None) -> Readin
 
 
 def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None = None) -> Tree:
-    """List the data files to upload to a node before it starts.  Its code is not included.
+    """List the data files, as opposed to code, to upload to a node before it starts.
 
-    The files come from four sources, and later ones override earlier ones: the node's saved work,
-    its gang's checkpoints, earlier jobs' outputs (as `outputs/NODE`), and the user's `inputs`.
-    `are_linked` omits the user's inputs, so that the caller can link them instead.
+    There are four sources.  If several have the same path, the last in this list wins:
 
-    No file is read, so the tree's keys identify file versions and are not content hashes.
+    - the files saved from the node's previous run;
+    - the checkpoints of the nodes that run together with it;
+    - the outputs of jobs that it depends on, as `outputs/NODE`;
+    - the user's `inputs`, unless `are_linked` says that the caller will link those itself.
+
+    No file is read, so each entry's `key` comes from the file's metadata, not its content.
     """
     sources: dict[str, str] = {}
 
@@ -119,7 +126,10 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
             put(above + path, f"{folder}/{path}")
 
     def current_folder(folder: str) -> str:
-        """Return where the fetched files are now, since another run may have moved them."""
+        """Return the current location of the outputs that were once fetched to `folder`.
+
+        Another run may have moved them aside.  Raises OSError if they are gone.
+        """
         if folder not in life.origins:
             return folder
         if (moved := origins.find(folder, life.origins[folder])) is None:
@@ -170,10 +180,13 @@ def until_steady(work: Callable[[], T]) -> T:
 def snapshot(
     folder: Folder, into: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
 ) -> str:
-    """Save a snapshot of `folder` in the directory `into`, unless an identical one is there, and
-    return its path.
+    """Save a snapshot of the files in `folder`, and return the snapshot's path.
 
-    The snapshot is named after the hash of the saved files, even if `folder` changes meanwhile.
+    The snapshot goes into the directory `into`, and an identical one that is already there is
+    reused.  Its name is the hash of what was really saved, which matters if files change during the
+    copy.
+
+    `left_out` says which paths to exclude.  Raises ProviderError on failure.
     """
     into = os.path.abspath(into)
     try:
@@ -199,9 +212,11 @@ def snapshot(
 
 
 def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
-    """Copy the scanned files that are not stored yet into the unfinished snapshot `draft`.
+    """Copy files into `draft`, a snapshot under construction, unless their content is already
+    stored.
 
-    A file that may have changed since it was hashed is hashed again, and `reading` is corrected.
+    `reading` lists the files, with their hashes from an earlier scan.  If a file may have changed
+    since that scan, its copy is hashed, and `reading` is updated in place.
     """
     for index, entry in enumerate(reading.tree.entries):
         if not entry.key or not draft.lacks(entry):
@@ -276,7 +291,11 @@ def _convert(path: str) -> None:
 
 
 def make_archive(path: str) -> None:
-    """Write a snapshot as a tar.gz file, for a provider that cannot read the snapshot store."""
+    """Make the code snapshot named by `path` available as a real tar.gz file at that path.
+
+    Snapshots are normally kept in this package's own format, which some providers cannot read.
+    Nothing happens if the file already exists, or if there is no such snapshot.
+    """
     if os.path.exists(path) or not snapshot_store.has(path):
         return
     tree, folder = saved_tree(path), os.path.dirname(path)
@@ -307,9 +326,10 @@ def add_to_tar(
     has_links: bool = True,
     progress: Progress | None = None,
 ) -> None:
-    """Add these paths of the tree to a tar archive, or raise OSError.
+    """Write the entries of `tree` that are named in `paths` to a tar archive.
 
-    Without `has_links`, hard links are stored as separate copies.
+    `owner` is the (uid, gid) that they get in the archive.  If `has_links` is False, each hard link
+    is stored as a full copy.  Raises OSError if a file cannot be copied.
     """
     files = {entry.path: entry for entry in tree.entries}
     first_names: dict[str, str] = {}

@@ -47,7 +47,11 @@ def paths_in(
     def chosen(
         here: str, above: str, rules: list[gitignore.Rule] | None, tracked: _Tracked
     ) -> Iterator[str]:
-        """Yield the paths to copy from one folder; if `rules` is None, only those git tracks."""
+        """Walk the folder `here`, and yield the paths to copy, each with the prefix `above`.
+
+        `rules` are the ignore rules of its parent folders, or None to ignore everything.  A path
+        that git tracks is copied even if it is ignored.
+        """
         rules = None if rules is None else rules + gitignore.rules_in(here)
         entries = _entries_in(here)
         if asks_git and any(entry.name == ".git" for entry in entries):
@@ -142,7 +146,10 @@ def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
 
 
 def matching(paths: Iterable[str], outputs: Sequence[str]) -> list[str]:
-    """Return those `paths` that match a job's `outputs` patterns, and so are not sent to nodes."""
+    """Return the paths that match any of the glob patterns in a job's `outputs` setting.
+
+    Such files are left out when the project is copied to a node.
+    """
     globs = _globs_in(outputs)
     return [path for path in paths if any(covers(glob, path) for glob in globs)]
 
@@ -155,7 +162,10 @@ class _Refused(OSError):
 
 
 class _Tracked:
-    """Lazily lists the files that git tracks, so that git runs only if a file would be ignored."""
+    """Lists the files that git tracks in a folder, on first use.
+
+    The list matters only when a file matches an ignore rule, so git often need not run at all.
+    """
 
     def __init__(self, folder: str, outer: "_Tracked | None") -> None:
         self._folder, self._outer = folder, outer
@@ -185,9 +195,11 @@ class Differences(Struct, frozen=True):
 
 
 def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differences:
-    """Compare the files that would be copied to nodes with those that git tracks or would add.
+    """Return the files of `folder` that git ignores but we copy to nodes, and the reverse.
 
-    Each file is judged by its innermost repository.  If git is not installed, the result is empty.
+    `left_out` says which paths are excluded on purpose.  Those are not reported.  With nested
+    repositories, the innermost decides whether a file is ignored.  The result is empty if git is
+    not installed.
     """
     folder = os.path.abspath(folder)
     differences, is_left_out = Differences([], [], []), _matcher(folder, left_out)
@@ -227,13 +239,15 @@ def _is_below_repository(folder: str) -> bool:
 
 
 def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedProcess[bytes]:
-    """Run git in the folder, without running any program that the repository configures.
+    """Run git with the arguments `words` in `folder`, which may be an untrusted repository.
 
-    This raises OSError or TimeoutExpired.
+    A repository's config can make git run other programs.  So hooks, the file system monitor and
+    the fetching of missing objects are disabled.  If the command reads the working files, the
+    caller must also disable filters and submodules.
 
-    A repository's config could run programs here as a file system monitor, as a hook, or to fetch
-    a missing object.  Variables such as GIT_DIR, which hooks set, would name another repository.
-    For a command that reads files, the caller must also turn off filters and submodules.
+    Environment variables such as GIT_DIR are removed, since they could point to another repository.
+
+    Raises OSError if git cannot be started, and TimeoutExpired after `seconds`.
     """
     env = {k: v for k, v in os.environ.items() if k[:4] != "GIT_" or k.startswith("GIT_CONFIG_")}
     env |= {"GIT_OPTIONAL_LOCKS": "0", "GIT_NO_LAZY_FETCH": "1", "GIT_ALLOW_PROTOCOL": ""}
@@ -250,9 +264,10 @@ def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedPro
 
 
 def _listed_by_git(folder: str, *options: str) -> list[str] | None:
-    """Return the output of `git ls-files --cached` with these options, or None without git.
+    """Run `git ls-files --cached` with `options` in `folder`, and return the paths that it lists.
 
-    A failure of git raises OSError.
+    If the folder contains a saved list (the file `MIRRORED`), return that instead.  Return None if
+    git is not installed.  Raises OSError if git fails or times out.
     """
     with suppress(FileNotFoundError, NotADirectoryError):
         return os.fsdecode(Path(folder, MIRRORED).read_bytes()).split("\0")[:-1]

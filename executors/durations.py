@@ -33,14 +33,15 @@ def duration(
     least: timedelta | None = timedelta(0),
     above: timedelta | None = None,
 ) -> timedelta:
-    """Return the value as a timedelta.
+    """Validate a duration given as a timedelta or in seconds, and return it as a timedelta.
 
-    It must be at least `least` or, if `above` is given, longer than that.  With `least=None` it may
-    be negative.
+    Args:
+        name: what to call the value in an error message.
+        least: the inclusive lower bound.  None allows negative durations.
+        above: an exclusive lower bound, which replaces `least`.
 
     Raises:
-        ValueError: the value is too short, not finite, or neither a timedelta nor a number.  The
-            text begins with `name`.
+        ValueError: the value is too short, not finite, or neither a timedelta nor a number.
     """
     span = value if isinstance(value, timedelta) else _seconds(value)
     if above is not None:

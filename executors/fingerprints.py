@@ -57,7 +57,9 @@ This is global because providers also hash code, and do not know the run's file.
 
 
 class Content(Struct, frozen=True, gc=False):
-    """The hash of one version of a file, and whether the file looks like a shape file."""
+    """What was learnt from reading a file: its hash, and whether it looks like a cluster
+    configuration.
+    """
 
     digest: bytes
     is_like_shape: bool
@@ -81,9 +83,10 @@ class Reading(Struct, frozen=True):
     """The hash of each file by its path.  A hard link appears only under its first name."""
 
     def fingerprint(self, shapes: Collection[str] | None = shape_files) -> str:
-        """Return the hash of the folder, leaving out the shape files whose paths are in `shapes`.
+        """Return one hash of all scanned files, which shows whether the user's code has changed.
 
-        If `shapes` is None, every file that looks like a shape file is left out.
+        Cluster configuration files do not count as code.  `shapes` has the absolute paths of those
+        to leave out.  Pass None to leave out every file that looks like a cluster configuration.
         """
         total, real = _Sum(), os.path.realpath(self.folder)
         for entry in self.tree.entries:
@@ -100,8 +103,11 @@ class Reading(Struct, frozen=True):
 
 
 def read(folder: str, paths: Iterable[str], stop: Event | None = None) -> Reading:
-    """Scan and hash these paths, reusing the hashes of unchanged files and skipping
-    vanished ones."""
+    """Return the metadata and content hashes of `paths`, which are relative to `folder`.
+
+    A file that has not changed since an earlier call is not hashed again.  A path that no longer
+    exists is skipped.  Setting `stop` interrupts the hashing.
+    """
     lister = Lister()
     known = _known(folder)
     reading = Reading(folder, Tree([], {}), {})
@@ -164,10 +170,10 @@ class _Sum:
 
 
 def changed_between(old: str, new: str) -> tuple[str, ...]:
-    """Return the paths that differ between the folder versions with these fingerprints.
+    """Return the paths that differ between two versions of a folder, given by their hashes.
 
-    The result is empty unless this process remembers both, because reading a large snapshot would
-    delay the status.
+    Only file lists that are cached in memory are used, so that status requests stay fast.  If
+    either version is not cached, the result is empty.
     """
     with _listings_lock:
         if old not in _listings or new not in _listings:

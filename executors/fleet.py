@@ -78,11 +78,12 @@ class HostReport(Struct, frozen=True):
 
 @runtime_checkable
 class HasHosts(Protocol):
-    """Optional: a provider whose hosts can be listed, and taken out of use.
+    """An optional provider interface for listing hosts and taking them out of use.
 
-    The provider stores which hosts each run has taken out of use, so this outlasts the reconciler
-    and `down`.  The methods may run concurrently with any other call, even in a process that has
-    not locked the run.
+    The provider must store which hosts each run has taken out of use, so that this survives a
+    restart of the reconciler and the `down` command.
+
+    These methods may be called during any other call, and from processes other than the reconciler.
     """
 
     def list_hosts(self, run_id: RunId) -> Sequence[HostReport]:
@@ -91,8 +92,10 @@ class HasHosts(Protocol):
         """
 
     def marks(self, run_id: RunId) -> Mapping[str, Cordon]:
-        """Return the hosts that the user has taken out of use for this run, each with its status
-        ("drained" or "gone").  Do not block.
+        """Return the hosts that the user has taken out of use for this run.  This must not block.
+
+        Each host maps to "drained" (it gets no new nodes) or "gone" (the user has declared it
+        lost).
         """
 
     def removed_hosts(self) -> Collection[str]:
@@ -106,11 +109,13 @@ class HasHosts(Protocol):
         """
 
     def mark_host(self, run_id: RunId, host: str, mark: Cordon | None) -> Sequence[str]:
-        """Take the hosts that match a name, pattern or label out of use, or put them back if `mark`
-        is None.  Return their names.  Running nodes are not moved.
+        """Take hosts out of use for this run, or put them back, and return their names.
 
-        Raise ProviderError if no host matches, or if `mark` is "gone" for a host that still
-        answers.
+        `host` selects them by name, pattern or label.  `mark` is "drained" to place no new nodes on
+        them, "gone" to declare them lost, or None to use them again.  This call does not move
+        running nodes.
+
+        Raise ProviderError if no host matches, or if a host that is declared lost still answers.
         """
 
 
@@ -121,7 +126,7 @@ class Demand(Protocol):
         """Return the groups of the current shape."""
 
     def is_idle(self, node: LogicalNodeId) -> bool:
-        """Return whether no command or setup of the node runs, or is being started."""
+        """Return False if the node's command or setup script is running or starting, else True."""
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
         """Return whether the provider should keep the node's slot on its host, because the node is
@@ -147,15 +152,16 @@ Avoided = Callable[[LogicalNodeId], frozenset[str]]
 
 @runtime_checkable
 class AvoidsHosts(Protocol):
-    """Optional: a provider that can keep new machines off physical hosts that seem faulty.
+    """An optional interface for providers that can place new machines away from faulty hosts.
 
-    The provider reports each machine's host in `HostEndpoint.hardware`.  It prefers waiting for a
-    busy host to using a faulty one, which is the last resort.
+    The provider must name each machine's physical host in `HostEndpoint.hardware`.  It should use a
+    faulty host only as a last resort.  If the good hosts are merely busy, it should wait for them.
     """
 
     def watch_avoided_hosts(self, avoided: Avoided) -> None:
-        """Store the function that returns the hosts that each node should avoid.  This is called
-        once, before any machine is created.
+        """Give the provider a callback, `avoided`, that tells it which hosts not to use for a node.
+
+        The reconciler calls this method once, before it creates any machine.
         """
 
 

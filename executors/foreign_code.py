@@ -62,11 +62,11 @@ def _wrong_field(value: msgspec.Struct) -> tuple[str, object, object] | None:
 
 
 def misfit(value: object, expected: object) -> str:
-    """Return the class name of a value that has failed a type check, for an error message.  The
-    value itself is left out, because it may be a secret.
+    """Describe a value that was rejected as not of the type `expected`, for an error message.
 
-    If the class is the expected one, the text says that the value cannot be serialised, as happens
-    with a huge number.
+    Only its class is named, because the value may be a secret.  A value of the right class is
+    rejected if it cannot be serialised.  A huge integer, for example, gives "an int that cannot be
+    written".
     """
     name = kind_of(value)
     if name in (part.split(" (")[0] for part in named(expected).replace(" or ", ", ").split(", ")):

@@ -28,7 +28,11 @@ class ImagePins(Protocol):
     def choose(
         self, group: NodeGroupId, latest: ImageId, is_there: Callable[[ImageId], bool]
     ) -> ImageId:
-        """Return the image for a new container of this group."""
+        """Return the id of the image from which to create the group's next container.
+
+        That is the image remembered for the group, as long as `is_there(id)` says that it still
+        exists.  Otherwise it is `latest`, the image to which the group's tag points now.
+        """
 
     def adopt(self, group: NodeGroupId, used: ImageId) -> None:
         """Record that an existing container of the group uses the image `used`, so that later
@@ -38,7 +42,11 @@ class ImagePins(Protocol):
 
 @runtime_checkable
 class RunsImages(Protocol):
-    """Optional: a provider whose nodes start from images whose tags can point to new content."""
+    """An optional interface for providers that start nodes from container images.
+
+    A tag such as `latest` can move to another image during a run.  These methods let the reconciler
+    notice that, and keep a group's nodes on the same image.
+    """
 
     def image_of(self, group: RunNodeGroupSpec) -> Image | None:
         """Return the image that the group's tag refers to now, or None if that is unknown.  Return
@@ -46,6 +54,7 @@ class RunsImages(Protocol):
         """
 
     def pin_images_in(self, pins: ImagePins) -> None:
-        """Store `pins`, which chooses the exact image for each group's new containers.  This is
-        called once, before any container is created.
+        """Give the provider the object to consult for the exact image of each new container.
+
+        The reconciler calls this method once, before it creates any container.
         """

@@ -39,10 +39,10 @@ class Terminal(Struct, frozen=True):
 
 
 class Run(Struct, frozen=True, tag="run"):
-    """A request to run a program in a node's folder and environment.
+    """A request to run an extra program on a node, in its working directory and environment.
 
-    When the client disconnects, the program's process group gets SIGHUP.  Processes that survive it
-    run until the node is stopped or removed.
+    If the client disconnects, the program's process group is sent SIGHUP.  Any process that ignores
+    that signal keeps running until the node is stopped or removed.
     """
 
     words: tuple[bytes, ...] = ()
@@ -96,12 +96,17 @@ class OpensNodes(Protocol):
     """Optional: a provider whose nodes `exec`, `cp` and `port-forward` can reach."""
 
     def open_node(self, identity: AttemptIdentity, request: Request) -> socket.socket:
-        """Begin an exec, copy or port-forward session with a node, and return a blocking Unix
-        socket for it.  The caller closes the socket.
+        """Open a session to run a command on a node, copy files, or forward a port.
 
-        This may be called whenever the node's machine exists, concurrently with any other call.
-        Return at once: raise ProviderError for errors that are already known, and send later ones
-        over the socket.  A slow client must never fail the node or delay its stop.
+        Return a blocking Unix socket that carries the session.  The caller will close it.
+
+        An implementation must:
+
+        - accept calls whenever the node's machine exists, even during other provider calls;
+        - return without waiting for the machine;
+        - raise ProviderError for an error that it knows at once, and send later errors over the
+          socket;
+        - never let a slow client make the node fail, or delay the node's stop.
         """
 
 
@@ -112,7 +117,11 @@ class SyncsNodes(Protocol):
     """
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
-        """Begin a file sync with the node and return its socket, under the rules of `open_node`."""
+        """Open a session that copies only changed files to or from the node, and return its socket.
+
+        As with `OpensNodes.open_node`, an implementation must return without waiting for the
+        machine, and the caller closes the socket.  That method's other requirements apply too.
+        """
 
 
 class VisitFailed(PicklableError):
@@ -175,10 +184,13 @@ class Visit:
     def receive_files(
         self, source: bytes, path: str | os.PathLike[str], progress: Callable[[int], object] = int
     ) -> tuple[int, int]:
-        """Save the files of a `Read(source)` request at `path`, or inside it if it is a folder.
+        """Receive the file or folder `source` from the node, and save it locally as `path`.
 
-        Return the number of files and of bytes.  `progress` is called with the bytes so far.  A
-        failure raises VisitFailed.
+        The session must have been opened with the request `Read(source)`.  If `path` is an existing
+        folder, the copy is put inside it.  `progress` is called with the number of bytes received
+        so far.
+
+        Return `(number of files, number of bytes)`.  Raises VisitFailed on failure.
         """
         from cluster_reconciler.executors.node import copies  # noqa: PLC0415 - `exec` starts faster
 

@@ -169,7 +169,11 @@ _call = lambda log, level, text: log(level, text)  # noqa: E731  all on one line
 
 @lru_cache(maxsize=1_000)
 def _called_from(code: CodeType, line: int, module: str) -> Callable[..., None]:
-    """Return a logging function that loguru attributes to this source line and module."""
+    """Return a logging function that pretends to be the function `code`, at `line` of `module`.
+
+    loguru takes a message's source location from the call stack.  This makes it show the original
+    caller instead of this module.
+    """
     there = _call.__code__.replace(
         co_filename=code.co_filename, co_name=code.co_name, co_firstlineno=line
     )

@@ -26,10 +26,14 @@ class Writer:
         lost: Callable[[OSError], None],
         missing: Callable[[int], str | None] = missing,
     ) -> None:
-        """Start the writer thread.
+        """Start a background thread that passes queued lines to `write(text, is_last)`.
 
-        `write(text, is_last)` gets the new lines, or an empty text every quarter of a second.  If
-        it raises OSError, `lost` gets the error and nothing more is written.
+        While no lines arrive, `write` is called with "" four times a second.  `is_last` is True in
+        the final call.  If `write` raises OSError, `lost` is called with the error, and writing
+        stops.
+
+        `missing(count)` returns the notice to write in place of lines that a full queue has
+        dropped.
         """
         self._write = write
         self._lost = lost
@@ -46,9 +50,11 @@ class Writer:
         self._lines.start()
 
     def write(self, line: str, *, is_bulk: bool = False) -> None:
-        """Queue a line, or drop and count it if the queue is full.
+        """Queue a line for writing, without blocking.  If the queue is full, the line is counted as
+        dropped.
 
-        Bulk lines, such as the nodes' output, never displace other lines.
+        Set `is_bulk` for high-volume, low-priority lines, such as the nodes' output.  They cannot
+        crowd other lines out of the queue.
         """
         if not self._has_ended:
             self._lines.put(line.removesuffix("\n"), is_bulk=is_bulk)

@@ -67,9 +67,9 @@ def _end(idle: list[_Worker]) -> None:
 
 
 class PausedCalls:
-    """Runs functions that can pause for simulated time.
+    """Runs functions on worker threads, so that they can sleep in a test's simulated time.
 
-    Those functions call `pause`.  Only the test's thread calls the other methods.
+    A function sleeps by calling `pause`.  All other methods are for the test's own thread.
     """
 
     def __init__(self, now: Callable[[], datetime]) -> None:
@@ -88,7 +88,10 @@ class PausedCalls:
         self._step(worker)
 
     def pause(self, seconds: float) -> None:
-        """Suspend the calling work for this much simulated time, while other work continues."""
+        """Block the calling worker thread for `seconds` of simulated time.
+
+        The rest of the simulation continues meanwhile.
+        """
         worker: _Worker = _current.worker
         worker.until = later(self._now(), timedelta(seconds=seconds))
         self._workers[worker.number] = worker

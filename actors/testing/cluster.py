@@ -94,7 +94,10 @@ class _World:
         self.passes += 1
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """Pass the effect to the executor, and record it as dispatched unless that raises."""
+        """Hand a planned provider call to the executor, and return the immediate result, if any.
+
+        The call is also appended to `self.dispatched`, unless the executor raises.
+        """
         answer = None
         if self.executor is not None:
             submit = self.executor.submit
@@ -113,10 +116,10 @@ class _World:
             retire(identity.attempt)
 
     def _ask(self, call: ExecutorCall, operation: OperationId) -> bool:
-        """Ask the executor to cancel a provider operation, and return whether it was cancelled.
+        """Try to cancel a provider operation through the executor, and return whether that worked.
 
-        `call` names the executor's method: `withdraw` or `expire`.  Return False if the executor
-        has no such method.
+        `call` says which method of the executor to use, `withdraw` or `expire`.  Both are optional,
+        and the result is False if the method is missing.
         """
         if (ask := getattr(self.executor, call, None)) is None:
             return False
@@ -140,13 +143,17 @@ class SteppingCluster:
         first_attempt: int = 1,
         check_invariants: bool = True,
     ) -> None:
-        """Create a driver for the shape, with a manual clock that begins at `start`.
+        """Create a test cluster with the configuration `shape`, and a fake clock set to `start`.
 
-        `executor` needs `submit(effect)`, and may have `withdraw`, `expire` and `retire`.  Without
-        one, effects are only recorded.  Without `safety_tick`, there are no periodic passes.
+        Args:
+            executor: carries out provider calls through its method `submit(effect)`.  The methods
+                `withdraw`, `expire` and `retire` are optional.  If None, calls are only recorded.
+            safety_tick: how often to reconcile even if nothing has happened.  None means never.
 
-        Raises ShapeError, or ValueError if `safety_tick` is not positive, `first_attempt` is below
-        1, or `start` has no time zone.
+        Raises:
+            ShapeError: `shape` is invalid.
+            ValueError: `safety_tick` is not positive, `first_attempt` is below 1, or `start` has
+                no time zone.
         """
         if safety_tick is not None:
             safety_tick = duration("safety_tick", safety_tick, above=timedelta(0))
@@ -201,11 +208,12 @@ class SteppingCluster:
         raise AssertionError(f"the driver does not come to rest: {self.events[-20:]}")
 
     def advance(self, seconds: float | timedelta) -> list[PlannedEffect]:
-        """Move the test clock forward, and return the provider operations started in that time.
+        """Move the test clock forward, and return the provider operations that began meanwhile.
 
-        The clock pauses at each timer, and the driver then handles all queued messages.  To have
-        messages handled before the clock moves, call `drive` first.  Raises ValueError for a
-        negative or invalid duration.
+        Each timer on the way fires at its exact time, and only then are queued messages handled.
+        Call `drive` first if they should be handled before the clock moves.
+
+        Raises ValueError if `seconds` is negative or not a valid duration.
         """
         self._refuse_reentry()
         wait = duration("seconds", seconds, least=None)
@@ -292,7 +300,10 @@ class SteppingCluster:
         self.tell(Trigger())
 
     def update_desired(self, shape: ClusterShape) -> None:
-        """Set a new shape at once, bypassing the mailbox.  Raises ShapeRefused."""
+        """Change the cluster's desired configuration immediately, ahead of any queued messages.
+
+        Raises ShapeRefused if the reconciler rejects `shape`.
+        """
         self._carry_out(self._driver.offer(shape, self.now))
 
     # -- what came out ----------------------------------------------------------------------------

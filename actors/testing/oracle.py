@@ -22,17 +22,19 @@ def check_world(
     live: AbstractSet[AttemptIdentity],
     doubles: AbstractSet[AttemptIdentity],
 ) -> None:
-    """Assert that an idle driver's state is consistent and matches the machines that exist.
+    """Assert that the reconciler's state is consistent, and agrees with the machines that exist.
+
+    Call this only while the reconciler is idle.  An attempt is one node's stay on one machine.
 
     Args:
-        state: the driver's state.
-        desired: the latest accepted shape.
-        live: the attempts that have a machine now, of all providers.
-        doubles: the attempts that ever had two machines or two live sessions at once.
+        state: what the reconciler believes.
+        desired: the current configuration of the cluster.
+        live: the attempts whose machine exists now, at any provider.
+        doubles: the attempts that ever had two machines or two startups at once.
 
     Raises:
-        AssertionError: an invariant is broken, a machine exists that the state neither knows nor
-            looks for, or an attempt had two machines or sessions.
+        AssertionError: an invariant is broken, `doubles` is not empty, or there is a machine that
+            the reconciler neither knows of nor is searching for.
     """
     check_state(state)
     check_converged(state, desired)
@@ -45,10 +47,12 @@ def check_machines(
     live: AbstractSet[AttemptIdentity],
     doubles: AbstractSet[AttemptIdentity],
 ) -> None:
-    """Assert that the state accounts for every existing machine (`live`), and that no attempt ever
-    had two machines at once (`doubles`).
+    """Assert that no machine has been leaked or created twice.
 
-    This must hold at any time, even while messages are queued.
+    `live` identifies the machines that really exist, and `state` must know of them all.  `doubles`
+    identifies those that were ever created or started twice, and must be empty.
+
+    This check is valid at any time, even while the reconciler has messages left to handle.
     """
     assert not doubles, f"two machines or sessions of one attempt: {sorted(doubles)}"
     stray = live - accounted(state, run_id)

@@ -11,7 +11,10 @@ from cluster_reconciler.executors.durations import duration
 
 
 class RecordedCluster(SteppingCluster):
-    """A `SteppingCluster` that can write a trace and simulate a suspended machine."""
+    """A single-threaded test cluster that can also record a trace for replay.
+
+    It can also simulate that the reconciler's computer has been asleep.
+    """
 
     handled = 0
     """How many messages the driver has handled."""

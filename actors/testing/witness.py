@@ -18,11 +18,14 @@ class Witness(Protocol):
 
     @property
     def live(self) -> AbstractSet[AttemptIdentity]:
-        """Return the attempts that have a machine now."""
+        """Return the identity (run, node and attempt number) of each machine that exists now."""
 
     @property
     def doubles(self) -> AbstractSet[AttemptIdentity]:
-        """Return the attempts that ever had two machines, or two live sessions, at once."""
+        """Return the identity of each machine that was ever duplicated, which indicates a bug.
+
+        Either two machines with that identity existed at once, or two startups ran on it at once.
+        """
 
     @property
     def changes(self) -> int:
@@ -54,16 +57,20 @@ class _Listing:
 
     @property
     def changes(self) -> int:
-        """Return a new number on every call, since the listing may change at any time."""
+        """Return a counter that increases on every call.
+
+        Callers skip their checks while this counter stays the same.  This class cannot tell when
+        the provider's machines change, so it always claims that they have.
+        """
         self._asked += 1
         return self._asked
 
 
 def witness_of(provider: Provider, run_id: RunId) -> Witness:
-    """Return an object that tells a test which machines really exist at this provider.
+    """Return an object through which a test can see which machines really exist at `provider`.
 
-    This is the provider's `world` attribute if it has a suitable one, and otherwise a wrapper
-    around its `list_leases`.
+    A simulated provider can supply that object as `provider.world`.  For any other provider, the
+    object calls `provider.list_leases`.
     """
     account = getattr(provider, "world", None)
     return account if isinstance(account, Witness) else _Listing(provider, run_id)

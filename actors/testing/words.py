@@ -166,5 +166,8 @@ class Submitting:
 
 
 def closed_queue(_effect: PlannedEffect) -> None:
-    """Refuse the effect by raising.  Pass this to `Submitting` to simulate a closed executor."""
+    """Raise RuntimeError, as an executor does when it is given work after it was closed.
+
+    Use `Submitting(closed_queue)` as the executor in a test.
+    """
     raise RuntimeError("queue closed")

@@ -71,7 +71,9 @@ class _WayOut:
         return getattr(self._world.executors, name)
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """Pass the effect to the world's `submit`, which a subclass may override."""
+        """Forward a provider call to `SteppingWorld.submit`, where a test's subclass can intercept
+        it.
+        """
         return self._world.submit(effect)
 
 
@@ -95,12 +97,16 @@ class SteppingWorld:
         check_leaks: bool = True,
         first_attempt: int = 1,
     ) -> None:
-        """Build the simulated cluster.  Raises ShapeError.
+        """Build a simulated cluster with the configuration `shape`.  Raises ShapeError if that is
+        invalid.
 
-        `providers` is a function that takes the clock's `now` and returns the providers.  The
-        default is one `MemoryProvider` with this `settle_time`.  `order` decides whether older or
-        newer operations run first.  Turn `check_leaks` off for a provider that falsely reports
-        machines as destroyed.
+        Args:
+            providers: a factory that is given the fake clock's `now` function, and returns the
+                providers.  The default creates one `MemoryProvider`.
+            settle_time: passed to that default provider.
+            order: whether the oldest or the newest queued provider operation runs first.
+            check_leaks: whether to assert that no machine is forgotten.  Turn this off if a
+                provider falsely reports machines as destroyed.
         """
         self.cluster = RecordedCluster(
             shape,
@@ -234,7 +240,10 @@ class SteppingWorld:
         self._happen()
 
     def put_off(self, seconds: float | timedelta) -> None:
-        """Advance the simulated time while the driver runs but no provider operation does."""
+        """Advance the simulated time with the provider stalled.
+
+        The reconciler keeps running, but its provider calls stay unanswered.
+        """
         self.cluster.drive()
         self._pass_time(seconds, self.cluster.advance)
 
@@ -308,9 +317,10 @@ class SteppingWorld:
         self._calls.pause(seconds)
 
     def kill_executor(self, nth: int) -> bool:
-        """Make the executor that receives the nth queued message crash.
+        """Simulate the crash of one executor (an actor that makes provider calls).
 
-        Return False if no executor has a message queued.
+        `nth` picks one of the messages that are queued for executors, and its recipient crashes.
+        Return False, and do nothing, if no message is queued.
         """
         return self._spawner.kill(nth)
 
@@ -342,7 +352,9 @@ class SteppingWorld:
 
     @property
     def wanted(self) -> ExpandedShape:
-        """Return the latest accepted shape, expanded to nodes."""
+        """Return the cluster's current desired configuration, with each group expanded into
+        nodes.
+        """
         return self.cluster._driver.desired
 
     def node(self, node_id: str) -> ManagedNode:
@@ -373,7 +385,10 @@ class SteppingWorld:
         return frozenset(identity for witness in self._witnesses for identity in witness.live)
 
     def check(self) -> None:
-        """Assert the invariants that hold when no message is waiting (`oracle.check_world`)."""
+        """Assert that the reconciler's state is consistent, and agrees with the simulated machines.
+
+        Call this only when all queued messages have been handled.
+        """
         check_world(self.cluster.state, self.wanted, *self._machines())
 
     def check_machines(self) -> None:

@@ -101,10 +101,10 @@ def _older_type(table: type[Struct], field: str) -> type[Struct]:
 
 
 def _unless_set(value: Struct, field: str) -> Struct:
-    """Return the struct as an older release defined it: without `field` and the fields after it.
-    If any of those fields is set, return the struct unchanged.
+    """Drop `field` and all later fields from a struct, provided that they are all empty.
 
-    This way, adding a field does not invalidate the checksums in old trace files.
+    Otherwise return the struct unchanged.  This is done before hashing, so that adding fields to a
+    struct does not invalidate the checksums in old trace files.
     """
     values, known = astuple(value), value.__struct_fields__.index(field)
     return value if any(values[known:]) else _older_type(type(value), field)(*values[:known])
@@ -134,8 +134,10 @@ def _summed_spec(spec: LogicalNodeSpec) -> Struct:
 
 
 class _SummedCreate(Struct, gc=False, tag="CreateLease", omit_defaults=True):
-    """The form in which a request to create a machine (`CreateLease`) is hashed for a trace.  Newer
-    fields are left out unless set, so that the checksums in old traces still match.
+    """The fields of a `CreateLease` (a request for a machine) that go into a trace's checksum.
+
+    A field that has its default value is omitted.  That way, traces recorded before the field
+    existed still have valid checksums.
     """
 
     spec: Struct
@@ -166,7 +168,10 @@ class EffectChecksum(Struct, frozen=True, gc=False):
 
 
 def effect_mark(effect: PlannedEffect) -> EffectChecksum:
-    """Return the effect with its checksum.  Raises TypeError if msgspec cannot encode it."""
+    """Pair a planned provider call with its checksum, for the trace.
+
+    Raises TypeError if msgspec cannot encode the call.
+    """
     return EffectChecksum(effect, _effect_sum(effect))
 
 
@@ -199,11 +204,11 @@ NodeChecksums = dict[LogicalNodeId, NodeChecksum | None]
 def state_checksums(
     state: ClusterState, touched: Iterable[LogicalNodeId]
 ) -> tuple[str, NodeChecksums]:
-    """Return the checksums that a trace records after a message: one combined digest, and one
-    checksum for each node in `touched`.
+    """Hash the parts of the cluster state that one message has changed, for the trace.
 
-    The digest covers those nodes, the next attempt id and the shape's generation.  Other nodes are
-    covered by the digests of the messages that last changed them.
+    `touched` names the nodes that the message has changed.  Return an overall digest, and a
+    checksum for each of those nodes.  The digest covers those nodes, `state.next_attempt_id` and
+    `state.observed_generation`.  Other nodes were hashed when they last changed.
     """
     changed = {node_id: state.nodes.get(node_id) for node_id in touched}
     return change_checksums(state.next_attempt_id, state.observed_generation, changed)
@@ -225,19 +230,22 @@ def change_checksums(
 
 @lru_cache(maxsize=16)
 def _begin(next_attempt: int, generation: int) -> int:
-    """Return the checksum of the next attempt id and the shape's generation.
+    """Hash the cluster's two counters, as the starting value for a checksum of its state.
 
-    The result is cached, since both rarely change.
+    `next_attempt` is the id for the next node to start, and `generation` is the version of the
+    configuration.  They rarely change, so the result is cached.
     """
     return _sum_of((next_attempt, generation))
 
 
 def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
-    """Return the checksum of a node's state, computed so that older traces still match.
+    """Return a CRC-32 of a node's state, for the trace.
 
-    Newer fields (`missing`, `addresses`, `trial_time`, `life` and `bill`) are included only when
-    set.  `under_repair` and `exited` are never included, since they follow from earlier states and
-    messages.  Field names are left out, which halves the data.
+    The checksums in traces from older releases must stay valid.  So the fields added since then
+    (`missing`, `addresses`, `trial_time`, `life` and `bill`) are hashed only if they are set.
+
+    `under_repair` and `exited` are not hashed, because the earlier trace determines them.  Field
+    names are not hashed either, which halves the work.
     """
     if node is None:
         return _sum_of((node_id, None))
@@ -333,13 +341,13 @@ def plan_mark(
     wake_at: datetime | None,
     held_back: Collection[LogicalNodeId] | int,
 ) -> PlanChecksum:
-    """Return the summary of a reconcile plan that a trace records, including its checksums.
+    """Reduce a reconcile plan to checksums and a few values, for a later replay to compare with.
 
-    `submitted` has the already computed checksums of the plan's operations.  `wake_at` is the time
-    to which the driver set its timer.  `held_back` has the nodes that a limit delays, or just their
-    count if it exceeds `NAMED_MAX`.
+    `submitted` has the checksums of the plan's provider calls, so they need not be computed twice.
+    `wake_at` is when the reconciler will next wake up.  `held_back` names the nodes that wait
+    because of a limit.  If there are more than `NAMED_MAX`, their number is enough.
 
-    Raises TypeError if msgspec cannot encode an action.
+    Raises TypeError if msgspec cannot encode one of the plan's actions.
     """
     number, names = (held_back, ()) if isinstance(held_back, int) else (len(held_back), held_back)
     actions_sum, actions = _actions(plan.actions, submitted) if plan.actions else (0, {})
@@ -358,9 +366,10 @@ def plan_mark(
 def _actions(
     actions: Sequence[NodeAction], submitted: Sequence[EffectChecksum]
 ) -> tuple[int, dict[str, int]]:
-    """Return the checksum of all actions, and the number of each type.
+    """Return one checksum over all planned actions, and a count of the actions by class name.
 
-    For a Dispatch, only its effect is included in the checksum.
+    An action that calls a provider (`Dispatch`) is hashed as just that call.  If the call's
+    checksum is already in `submitted`, it is reused.
     """
     known = {id(mark.effect): mark.sum for mark in submitted}
     combined = 0

@@ -205,16 +205,21 @@ class Chain:
         self._latest = 0
 
     def close(self, line: bytearray) -> None:
-        """Append the running checksum and a newline to a line that is a non-empty JSON object."""
+        """Finish a trace line in place, by adding a "chain" field and a newline.
+
+        That field is a checksum of this line and all earlier lines.  `line` must hold a JSON object
+        with at least one field.
+        """
         del line[-1]
         self._latest = latest = crc32(line, self._latest)
         line += b',"chain":"%08x"}\n' % latest
 
     def fits(self, raw: bytes) -> bool:
-        """Return whether the running checksum at the end of this trace line is correct.
+        """Return whether the checksum at the end of the trace line `raw` is correct.
 
-        Checking continues from the checksum written in the line, even if it is wrong, so that one
-        altered line does not make all later lines fail.
+        Call this for each line in order, because each checksum builds on the previous one.  The
+        next line is checked against the checksum as written here, right or wrong.  So one altered
+        line does not make all later lines fail.
         """
         line = raw.removesuffix(b"\n")
         body, tail = line[:-_TAIL], line[-_TAIL:]

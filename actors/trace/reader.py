@@ -57,10 +57,10 @@ _decode_header = msgspec.json.Decoder(TraceHeader).decode
 
 
 def read_trace(path: Path) -> Iterator[TraceItem]:
-    """Read a trace file, and yield its header and then each recorded message.
+    """Yield the header of a trace file, and then each recorded message.
 
-    A `TraceAltered` follows a line whose checksum is wrong.  A `TraceTorn` comes last if the last
-    line is incomplete.
+    Two kinds of damage are yielded rather than raised: `TraceAltered` after a line with a wrong
+    checksum, and `TraceTorn` if the file ends in the middle of a line.
 
     Raises:
         TraceVersionError: the trace was written in another version of the format.
@@ -124,10 +124,11 @@ def _read_header(path: Path, raw: bytes) -> TraceHeader:
 
 
 def _as_it_ran(shape: ClusterShape, raw: bytes) -> ClusterShape:
-    """Return a shape from a trace, adjusted to behave as in the release that recorded it.
+    """Adjust a cluster configuration from an old trace, so that its replay matches the recording.
 
-    Older releases had no `repair_share` setting, and replaced all lost nodes of a group at once.
-    If the trace line `raw` lacks that setting, each group therefore gets `repair_share = 1`.
+    `raw` is the trace line that `shape` was decoded from.  If it has no `repair_share`, it comes
+    from a release that replaced all lost nodes at once.  Setting `repair_share = 1` in every group
+    reproduces that.
     """
     if b'"repair_share":' in raw:
         return shape

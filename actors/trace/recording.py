@@ -50,8 +50,10 @@ class Submitted(Struct, frozen=True, gc=False):
 
 
 class Pass(Struct, frozen=True, gc=False):
-    """The result of planning the nodes' next steps once, kept for the trace.  It also says when to
-    plan again, and which nodes had to wait.
+    """What one round of planning has produced, as input for the trace.
+
+    `wake_at` is when the reconciler will plan again.  `held_back` names the nodes that a limit has
+    delayed, or is just their number if there are many.
     """
 
     plan: ReconcilePlan
@@ -109,8 +111,10 @@ class TraceRecording:
     def ask(
         self, call: ExecutorCall, operation: OperationId, ask: Callable[[OperationId], bool]
     ) -> bool:
-        """Try to cancel an operation by calling `ask`, and record the answer or exception for the
-        trace.  Return whether the operation was cancelled before it began.
+        """Call `ask(operation)`, which tries to cancel a provider operation before it begins.
+
+        The result, True if cancelled, is written to the trace under the label `call`, and returned.
+        An exception is written to the trace too, and re-raised.
         """
         try:
             withdrawn = ask(operation)
@@ -156,9 +160,10 @@ class TraceRecording:
 
 
 def line_of(shown: object, handled: Handled) -> TraceLine:
-    """Build the trace line for one handled message, computing all its checksums.
+    """Build the trace line that records one message and what the reconciler did about it.
 
-    `shown` is the message in the form in which it is to be written.
+    `shown` is the message to write, after any redaction.  `handled` has the resulting changes and
+    plan, which are stored as checksums.
     """
     answers, submitted = _answers(handled.calls) if handled.calls else ((), ())
     digest, plan, decided = "", None, handled.decided
@@ -186,9 +191,10 @@ def line_of(shown: object, handled: Handled) -> TraceLine:
 def _answers(
     calls: Sequence[Submitted | SubmitAnswer],
 ) -> tuple[tuple[SubmitAnswer, ...], Sequence[EffectChecksum]]:
-    """Convert requests to start or cancel provider operations into records for the trace file.
+    """Build the trace's records of what the executor answered to each of `calls`.
 
-    Return one record per request, and the checksums of the submitted operations.
+    Each call asked the executor to start or to cancel a provider operation.  Return one record per
+    call, and separately the checksums of the operations that were to be started.
     """
     answers, marks = [], []
     for call in calls:
@@ -206,8 +212,10 @@ def _answers(
 
 
 def _contents(asked: Asked) -> object:
-    """Return the request inside `asked` for recording in the trace, or None if the request was
-    cancelled or is read-only.
+    """Unwrap a request to the reconciler, so that it can be written to the trace.
+
+    `asked` holds the request and the future for its reply.  Return None for a cancelled or
+    read-only request, since that changes nothing.
     """
     if asked.reply.cancelled() or not isinstance(
         asked.message, UpdateDesired | UpdateRetry | Drain | OrderNodes

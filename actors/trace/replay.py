@@ -86,12 +86,14 @@ class Replayed(Struct, frozen=True):
 
 
 class Replay:
-    """Replays one trace, line by line.
+    """Feeds the recorded messages of a run to the reconciler again, and checks that it behaves as
+    it did then.
 
     Args:
-        header: the first line of the trace.
-        quick: compare only states and calls to the executor.  Otherwise plans and effects are
-            compared as well, and each pass is checked against one that looks at every node.
+        header: the first line of the trace file.
+        quick: compare only the cluster's states and the calls to the executor.  A full replay
+            also compares every plan and effect, and checks each incremental plan against a plan
+            made from scratch.
     """
 
     def __init__(self, header: TraceHeader, *, quick: bool = False) -> None:
@@ -233,8 +235,10 @@ class Replay:
 
 
 class _ReplayHost:
-    """The driver's environment during a replay.  It records the driver's instructions instead of
-    executing them, and answers with the results stored in the trace.
+    """Stands in for the outside world while a recorded run is replayed.
+
+    Provider calls and timers are only noted, not carried out.  Each call gets the answer that it
+    got in the recorded run.
     """
 
     def __init__(self, at: datetime) -> None:

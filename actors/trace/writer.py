@@ -234,9 +234,11 @@ class TraceWriter:
             logger.error("trace {}: its end is missing, the disk has not taken it yet", self.path)
 
     def _encoded(self, message: object, *, is_checked: bool) -> bytes:
-        """Encode the message as JSON for the trace.
+        """Return the message as JSON for the trace, redacted if the writer has a `redact` function.
 
-        A message that cannot be encoded is replaced by a placeholder with the name of its type.
+        If the message cannot be encoded and decoded again, return a placeholder that only names its
+        type.  `is_checked` says that the message is known to be valid, which skips the trial
+        decoding.
         """
         shown, kind = message, type(message)
         # The exact type: an instance of a subclass would be written under a name that no reader
@@ -275,9 +277,9 @@ class TraceWriter:
                 self._send(bytes(lines))
 
     def _chained(self, line: TraceLine) -> bytearray:
-        """Return the trace line as JSON with its running checksum, in a buffer that is reused.
+        """Encode `line` as JSON, with a checksum that also covers all earlier lines of the trace.
 
-        The caller holds the lock.
+        The next call overwrites the returned buffer.  The caller must hold the lock.
         """
         try:
             _encode_into(line, self._line)
@@ -304,8 +306,10 @@ class TraceWriter:
         self._lines.put(None, size=0)
 
     def _work(self, lines: list[bytes | None]) -> None:
-        """Write a batch of lines to the trace file, on the writer thread.  Then encode any newly
-        recorded messages, which form the next batch.
+        """Write `lines` to the trace file.  This runs on the background thread.
+
+        The special entry `_WAKE` means that more messages have been recorded.  After a short pause
+        to let others accumulate, they are encoded and queued for the next call.
         """
         self._write_all(lines)
         if _WAKE in lines and not self._has_ended:

@@ -67,7 +67,11 @@ def check_token(headers: Mapping[str, str], token: str) -> None:
 
 
 class Connections:
-    """Limits the number and lifetime of connections, closing unauthenticated ones first."""
+    """Tracks the dashboard's HTTP connections, and closes those that have expired.
+
+    If there are too many, the excess is closed as well, starting with the unauthenticated
+    connections.
+    """
 
     def __init__(self, server: web.Server) -> None:
         self._server, self._is_due = server, False

@@ -69,9 +69,11 @@ def as_response(answer: object, status: int = 200) -> web.Response:
 
 
 def _large(request: web.Request, json: bytes, packed: bytes) -> web.Response:
-    """Return a JSON response, compressed if the client accepts gzip.
+    """Return a response with the body `json`, or its gzipped form `packed` if the client accepts
+    gzip.
 
-    The status of thousands of nodes takes megabytes, and may pass through an SSH tunnel.
+    Compression matters because the status of thousands of nodes takes megabytes, and may travel
+    through an SSH tunnel.
     """
     if "gzip" not in request.headers.get("Accept-Encoding", ""):
         return web.Response(body=json, content_type="application/json")
@@ -156,7 +158,12 @@ class Api:
 
 
 def _scale_if_agreed(asked: _Scale, run: Run) -> Quote | None:
-    """Scale the run and return None, or return a price quote that the user must accept first."""
+    """Change the node counts of the run's groups as `asked`, unless the user must confirm first.
+
+    Confirmation is needed to rent machines or to repeat finished jobs.  If `asked.quote`, which the
+    user has accepted, does not cover that, change nothing and return a new quote.  Otherwise return
+    None.
+    """
     quote = run.quote(asked.counts)
     if quote and (quote.machines or quote.repeats) and not _covers(asked.quote, quote):
         return quote

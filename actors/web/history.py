@@ -119,7 +119,11 @@ def _nodes_of(event: RunEvent) -> Sequence[str]:
 
 
 def _from_status(node: NodeView) -> list[Span]:
-    """Return a single "running" span for a running node whose events are no longer kept."""
+    """Build a node's timeline from its current status, for when its events have been discarded.
+
+    A running node gets one "running" segment, which begins when the node started.  Any other node
+    gets an empty timeline.
+    """
     if node.state != "running" or node.started_at is None:
         return []
     text = "with its start, whose steps are no longer kept"
@@ -127,10 +131,13 @@ def _from_status(node: NodeView) -> list[Span]:
 
 
 def spans_of(events: Iterable[RunEvent], *, is_job: bool) -> list[Span]:
-    """Convert a node's events to timeline segments, oldest first.  Only the last may be unfinished.
+    """Turn a node's events into its timeline: a list of phases such as booting and running.
 
-    The earliest events may be missing.  A service is shown as running once it is ready.  A job is
-    shown as running once its command starts, because it may end without ever being ready.
+    The list is in time order, and only its last phase can be unfinished.  `events` need not go back
+    to the node's creation.
+
+    A service counts as running from when it is ready.  A job may never become ready, so it counts
+    as running from when its command starts.
     """
     track = _Track(is_job)
     for event in events:
@@ -176,10 +183,10 @@ class _Track:
         return None
 
     def _take_turn(self, event: RunEvent) -> None:
-        """Update the node's timeline for an event that says that it has entered or left the job
-        queue.
+        """Begin or end a "queued" segment in the node's timeline, as `event` says.
 
-        Such events can arrive late, so they are ignored if the timeline has already moved on.
+        Queue events can arrive late.  The event is ignored if the timeline already shows a later
+        phase.
         """
         if event.step == Step.UNQUEUED:
             if self._phase == "queued" and self.spans[-1].attempt is None:
@@ -221,8 +228,10 @@ class _Track:
             self._conclude(event, "succeeded")
 
     def _conclude(self, event: RunEvent, outcome: Outcome) -> None:
-        """End the node's current timeline segment with this outcome, first adding a "running"
-        segment if none is in progress.
+        """Close the node's timeline with a final `outcome`, at the time of `event`.
+
+        The outcome is attached to the open segment.  If none is open, a "running" segment of zero
+        length is added to carry it.
         """
         if self._phase is None:
             self._begin("running", event)

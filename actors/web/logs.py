@@ -95,7 +95,10 @@ class _Reader:
 
 
 def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
-    """Return the newest lines that fit the count and size limits, in time order."""
+    """Return the newest log lines, sorted oldest first.
+
+    The result is limited to `most` lines, and to `TEXT_MAX` characters in total.
+    """
     latest, size = [], 0
     for index in heapq.nlargest(most, range(len(lines)), key=lambda n: (lines[n].at, n)):
         size += len(lines[index].text)
@@ -115,9 +118,10 @@ class Logs:
         """
 
     def read(self, folder: Path, query: Query, cursor: str, status: RunStatus) -> Lines:
-        """Return the matching lines since `cursor`, which can be used only once.
+        """Return the log lines that match `query` and are new since the previous call.
 
-        With an unknown cursor, as after a lost response, reading starts over.
+        Each result has a cursor to pass to the next call.  A cursor works only once.  With a used
+        or unknown cursor, the call behaves like a first call.
         """
         names, groups = {*query.names}, {group.group for group in status.groups}
         members = (node.node for node in status.nodes if not names or node.group in names)

@@ -64,9 +64,9 @@ T = TypeVar("T")
 
 
 class Trouble(Struct, frozen=True):
-    """The numbers of a run's failing, restarted and idle nodes, for the list of runs.
+    """Counts the nodes of a run that may need attention, for the dashboard's overview of runs.
 
-    Jobs that have a result are counted in `RunInfo` instead.
+    Finished jobs are not included, even if they failed.  `RunInfo` counts those.
     """
 
     failing: int = 0
@@ -259,10 +259,10 @@ class Watched:
             self._seen.outdate()
 
     async def down(self) -> None:
-        """Start shutting the run down in the background.
+        """Start shutting the run down in the background, and wait up to `DOWN_S` seconds for it.
 
-        A failure within `DOWN_S` seconds raises Refusal.  A later failure appears as a warning in
-        the run's status.
+        Raises Refusal (HTTP 409) if the shutdown fails during that wait.  If it fails later, the
+        run's status shows a warning.
         """
         if self._ending is None or self._ending.done():
             self._ending = in_thread(self._down)
@@ -284,10 +284,11 @@ class Watched:
 
 
 def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
-    """Return `status` with the provider details copied from the slightly older status `detailed`.
+    """Return `status` completed with the providers' details about each node.
 
-    Nothing is copied if the run's shape has changed since, nor for a node that has changed
-    machines.
+    Those details are taken from `detailed`, a slightly older status of the same run.  A node that
+    has moved to another machine since then gets none.  If the run's configuration has changed, no
+    node gets any.
     """
     if detailed is None or status.run.state != "running":
         return status
@@ -362,11 +363,14 @@ class Runs:
 
 
 def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
-    """Find the folders of all active and ended runs, and return `({run id: (inode, folder)}, 0)`.
+    """Find the state folder of every run, whether active or ended.
 
-    The 0 is the number of seconds for which the result may be cached.  The folder's inode survives
-    archiving, and distinguishes a run from a later one with the same id.  If runs share an id, the
-    one that `name` selects is preferred.
+    Return `({run id: (inode, folder)}, 0.0)`.  The second value tells the caller's cache not to
+    keep the result.
+
+    Run ids can be reused, and a folder moves when its run ends, so the folder's inode is what
+    identifies a run.  Of several runs with one id, an ended run called exactly `name` is chosen
+    first, and then the active one.
     """
     by_id: dict[str, tuple[int, RunFolder]] = {}
     ended = ended_runs()

@@ -90,10 +90,10 @@ class Shared(Generic[T]):
         self.due = min(self.due, self._changed_at)
 
     async def refresh(self, seconds: float) -> None:
-        """Start recomputing the cached value if it has expired, and wait for the new value.
+        """Recompute the cached value if it has expired, or join a computation that is under way.
 
-        The wait ends at most `seconds` after the computation began.  An exception from the
-        computation is raised here.
+        Wait until the computation finishes or has run for `seconds`, after which it continues in
+        the background.  If it fails during the wait, its exception is raised here.
         """
         if self._asking is None and monotonic() >= self.due:
             self._asked_at, self._asking = monotonic(), asyncio.ensure_future(self._ask())

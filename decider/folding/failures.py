@@ -60,11 +60,13 @@ def fail_attempt(
 
 
 def preempted(node: ManagedNode) -> ManagedNode:
-    """Return the node marked as preempted, meaning that it lost its machine while its command ran.
-    A node without `checkpoints` is returned unchanged.
+    """Return the node with a note that its machine was taken away while its command was running.
 
-    A gang member may already be stopping when it is marked, because the rest of its gang can notice
-    the lost machine before the reconciler does.
+    The note can earn a job a free retry.  That requires the `checkpoints` setting, so a node
+    without it is returned unchanged.
+
+    The node may already be stopping: its peers can fail over the lost machine before the reconciler
+    notices the loss.
     """
     if node.life is None or not lifecycle_of(node).checkpoints:
         return node
@@ -77,10 +79,9 @@ def is_rental(node: ManagedNode) -> bool:
 
 
 def _is_unused_rental(node: ManagedNode) -> bool:
-    """Return whether the node has a rented machine that has never been reachable.
+    """Return whether the node has a rented machine that has never come online.
 
-    A machine that an earlier reconciler has used does not count, even if this reconciler has not
-    reached it.
+    "Never" includes the time before the reconciler was last restarted.
     """
     was_used = node.attach_until is not None or (node.life is not None and node.life.has_run)
     return is_rental(node) and node.record.connection is None and not was_used
@@ -89,9 +90,11 @@ def _is_unused_rental(node: ManagedNode) -> bool:
 def count_unusable(
     node: ManagedNode, reason: str, now: datetime
 ) -> tuple[ManagedNode, str, timedelta | None]:
-    """Count one more rented machine that turned out to be unusable.
+    """Record that the machine rented for this node was unusable, for the given `reason`.
 
-    Return the updated node, the reason to show, and the pause before the next rental, if any.
+    Return `(updated node, message for the user, pause before renting again)`.  The pause is None
+    until `RENTALS_MAX` machines in a row have been unusable.  At that point a job also fails for
+    good.
     """
     node = replace(node, failed_rentals=node.failed_rentals + 1)
     if node.failed_rentals < RENTALS_MAX:
@@ -101,7 +104,10 @@ def count_unusable(
 
 
 def _without_tries(node: ManagedNode, reason: str, now: datetime) -> ManagedNode:
-    """Use up all tries of a job, so that it fails and the rest of its gang stops costing money."""
+    """Mark a job as failed with no retries left.  A node that is not a job is returned unchanged.
+
+    The jobs that must run together with this job then end too, and stop costing money.
+    """
     if node.life is None or not lifecycle_of(node).is_job:
         return node
     # Preserve `is_last`, or the result of the stop would replace this end.
@@ -125,8 +131,11 @@ def count_failure(
 
 
 def with_failures(node: ManagedNode, failures: int, reason: str) -> ManagedNode:
-    """Return the node with a new failure count and last error.  It also stops counting against its
-    group's limit on concurrent repairs.
+    """Return the node with its count of consecutive failures set to `failures`, and its last error
+    to `reason`.
+
+    If the node was replacing a lost node, it also gives up its turn, so that the group's other lost
+    nodes can be replaced.
     """
     retry = replace(node.retry, last_error=reason, last_error_attempt=node.attempt)
     return replace(node, retry=replace(retry, consecutive_failures=failures), under_repair=False)
@@ -153,10 +162,12 @@ def retry_at(
 
 
 def count_so_far(node: ManagedNode, now: datetime, retry: RetryPolicy) -> int:
-    """Return the node's number of failures in a row, for computing its next backoff.
+    """Return how many times in a row the node has failed, which sets the length of its next
+    backoff.
 
-    Earlier failures count until the node has been ready for `retry.stable_after`.  So a command
-    that always crashes soon after becoming ready still backs off.
+    Becoming ready does not reset this count at once: the node must stay ready for
+    `retry.stable_after`.  Otherwise a command that always crashes soon after starting would never
+    back off.
     """
     if node.ready_at is not None and now < later(node.ready_at, retry.stable_after):
         return node.failures_before_ready
@@ -213,6 +224,6 @@ def fail_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Manag
 
 
 def endpoint_progress(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ProgressDeadline:
-    """Return a new deadline by which the node's machine must have an endpoint."""
+    """Return the deadline, counted from `now`, for the node's machine to get a network address."""
     at = deadline_after(now, retry.endpoint_timeout, retry)
     return ProgressDeadline(ProgressWait.ENDPOINT, max(at, node.attach_until or at))

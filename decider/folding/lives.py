@@ -75,8 +75,9 @@ _STAYS_OFF = "its stopped machine does not start"
 
 
 def end_life(node: ManagedNode, life: Life) -> ManagedNode:
-    """Return the node after its command has ended: not ready, with its startup state cleared, and
-    with `life` as the record of that command.
+    """Reset a node whose command has ended, so that it is no longer ready or starting up.
+
+    The returned node keeps its machine.  `life` replaces `node.life`, the state of its command.
     """
     record = replace(node.record, ready=False, bootstrap=None, swactor=None)
     progress = node.progress
@@ -185,10 +186,11 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
 
 
 def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Return the node after a request to stop its command has found the machine switched off.
+    """Update the node after a request to stop its command was answered with "the machine is off".
 
-    If the job may have succeeded before that, the request is repeated until the machine is on again
-    and can report the result.  Until then the job is neither declared failed nor retried.
+    Normally the command then counts as stopped.  But a job may have succeeded before its machine
+    went off.  In that case the request is repeated, so that the machine can report the result once
+    it is back on.  Meanwhile the job is neither failed nor retried.
     """
     if not _may_have_succeeded(node, life):
         return fold_stopped(node, life, None, now)
@@ -210,10 +212,10 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
 
 
 def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
-    """Return whether to switch the node's machine on again, to find out if its job has succeeded.
+    """Return whether a job whose machine is switched off may have succeeded without our knowing.
 
-    If the reconciler has stopped the job, the machine is switched on only when outputs or a result
-    remain to be read from it.
+    If so, the machine is worth switching on again to find out.  For a job that the reconciler
+    itself has stopped, this is True only if its outputs or its result are still to be read.
     """
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if life.is_setup or not lifecycle_of(node).is_job or type(life.fetch) is NotFetched:
@@ -224,11 +226,10 @@ def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
 
 
 def _caught_up(life: Life, end: LifeEnd | None) -> Life:
-    """Update `life` if the machine's report `end` shows more starts of the command than the
-    reconciler has counted.  Otherwise return `life` unchanged.
+    """Correct the count of command starts in `life` if the machine reports a higher count.
 
-    The result takes the machine's count.  It also records that a command has run, because that
-    command may have left outputs.
+    `end` is the machine's report on the command that ended last.  A higher count means that a
+    command ran unnoticed and may have left outputs, so `has_run` is set too.
     """
     if end is None or end.life <= life.number:
         return life
@@ -253,10 +254,10 @@ def _corrects(node: ManagedNode, known: Ending, end: LifeEnd) -> bool:
 def fold_failed_stop(
     node: ManagedNode, life: Life, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after a request to stop its command has failed.
+    """Update the node after the provider has failed to stop its command.
 
-    The request is retried for as long as `join_timeout` before the machine is given up, because the
-    machine has the node's files.
+    Giving up the machine would lose the node's files, so the stop is retried.  The node fails only
+    after `retry.join_timeout`, plus the time that a stop may normally take.
     """
     since = life.stuck_since or now
     node = replace(node, life=replace(life, stuck_since=since))
@@ -289,9 +290,10 @@ def fold_fetch(
 
 
 def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Life:
-    """Choose whether the job resumes from its fetched outputs or its last checkpoint copy.
+    """Record in the job's state `life` which files its next try will resume from.
 
-    Fetched files are never older, but their checkpoints may be partly written or missing.
+    The files that were just `fetched` are the newest, and are normally chosen.  If their
+    checkpoints are missing or half written, an earlier copy of the checkpoints is preferred.
     """
     wanted = {*lifecycle_of(node).checkpoints}
     has_none = wanted <= {*fetched.missing}
@@ -323,9 +325,11 @@ def fold_failed_fetch(
 
 
 def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
-    """Extend the deadline for downloading a node's outputs while its provider is unreachable.
+    """Return `life` with more time allowed for fetching the node's outputs, during a provider
+    outage.
 
-    Giving up would gain nothing, because the machine cannot be destroyed during the outage either.
+    Giving up on the outputs would not free the machine, since it cannot be destroyed during the
+    outage either.  For a paid machine, the extensions end after about `BILLED_AWAY_MAX`.
     """
     timeout = lifecycle_of(node).fetch_timeout
     watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
@@ -344,10 +348,10 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
 
 
 def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
-    """Give up fetching the node's outputs if the fetch has made no progress for `fetch_timeout`.
-    Return the node, updated with `life`.
+    """Store `life` in the node, and give up on its outputs if fetching them has stalled.
 
-    The fetch is never given up on a machine that keeps its disk when switched off.
+    Stalled means no progress for `fetch_timeout`.  `why` is the cause to report.  If the machine
+    keeps its disk when switched off, the outputs are never given up here.
     """
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
     if now < later(since, timeout) or keeps_disk(node):

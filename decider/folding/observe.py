@@ -71,8 +71,9 @@ def observe(
 def fold(
     node: ManagedNode, observation: NodeObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node updated with an observation.  The caller must have checked with `refusal`
-    that the observation is not to be ignored.
+    """Apply an event, such as a provider's result or a status report, and return the updated node.
+
+    Some events, such as stale ones, must be ignored.  Call `refusal` first to filter those out.
     """
     if type(observation) is OperationSucceeded:
         return fold_success(node, observation.outcome, now, retry)
@@ -139,9 +140,10 @@ def refusal(node: ManagedNode, observation: NodeObservation) -> str | None:
 
 
 def _saved_refusal(node: ManagedNode, saved: Saved) -> str | None:
-    """Return why the report of a checkpoint copy is ignored, or None if it is accepted.
+    """Return the reason to ignore `saved`, a report that the node's checkpoints have been copied.
 
-    A copy that was completed just before its machine was lost still counts.
+    Return None if the report is valid.  It remains valid if the node's machine was lost just after
+    the copy.
     """
     life = node.life
     if life is None or life.number != saved.life or life.is_setup or not life.has_run:
@@ -229,11 +231,11 @@ def _renewed(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNod
 
 
 def _keep(node: ManagedNode, observation: SessionObservation) -> ManagedNode:
-    """Return the node with a startup report added to its buffer.  Reports wait there until the
-    provider confirms that the node's command has started.
+    """Return the node with a startup report saved for later, because it has arrived too early.
 
-    If the buffer is full, the oldest progress report is dropped in preference to a "joined" or
-    "ended" report.
+    Reports are applied only once the provider confirms that it has started the command.  At most
+    `KEPT_MAX` are saved.  To make room, the oldest progress update is dropped, or the oldest report
+    of any type if there is no progress update.
     """
     kept = [*node.kept, observation]
     if len(kept) > KEPT_MAX:
@@ -253,10 +255,11 @@ def is_overdue(node: ManagedNode, now: datetime) -> bool:
 def expire(
     node: ManagedNode, now: datetime, retry: RetryPolicy, *, not_run: bool = False
 ) -> ManagedNode:
-    """Return the node with a failure recorded for a timed-out provider call or a missed deadline to
-    join the cluster.  Return the same object if neither has happened.
+    """Record a failure in the node if one of its deadlines has passed.  Otherwise return `node`
+    itself.
 
-    If both have, they count as one failure.  `not_run` means that the provider call was withdrawn
+    There are two deadlines: for the answer to its current provider call, and for joining the
+    cluster.  Missing both counts as one failure.  Pass `not_run` if the overdue call was cancelled
     before it began.
     """
     if node.active_bootstrap is not None and progress_is_due(node, now):

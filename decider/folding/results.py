@@ -180,10 +180,10 @@ def _lease_created(
 def _deferred(
     node: ManagedNode, outcome: CreateDeferred, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after the provider has postponed creating its machine: schedule another
-    request, and store the quoted price.
+    """Update the node after the provider has answered a request for a machine with "not yet".
 
-    This answer proves that no machine exists, even if an earlier request has timed out.
+    The next request is scheduled, and any price that the provider named is stored.  The answer also
+    proves that no earlier request, even one that timed out, has created a machine.
     """
     node = _unambiguous(node)
     if not is_live(node):
@@ -227,9 +227,11 @@ def _look_again(node: ManagedNode, now: datetime, retry: RetryPolicy) -> Managed
 def _lease_gone(
     node: ManagedNode, conclusive: bool, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after the provider has failed to find its machine.
+    """Update the node after the provider has reported that it cannot find the node's machine.
 
-    The machine stays recorded until a request to destroy it confirms that it is gone.
+    If the report is `conclusive`, the node fails.  Otherwise the provider is asked again later.
+    Either way the node keeps its record of the machine, until a call to destroy the machine
+    succeeds.
     """
     if not is_live(node):
         return node
@@ -251,12 +253,13 @@ def _absent(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Return the updated node after the provider has searched for the node's machine or command,
-    and found nothing.
+    """Update the node after the provider has looked for its machine or command, and found none.
 
-    `conclusive` is false if the search may have missed something.  A starting node pauses before
-    its next call, to avoid a busy loop.  It skips the pause if a conclusive search has resolved an
-    earlier call whose outcome was unknown.
+    `pending` is the provider call that looked.  `conclusive` says that it cannot have missed
+    anything.
+
+    If the node is still wanted, its next provider call is delayed to avoid a busy loop.  There is
+    no delay if the search proves that an earlier call, whose outcome was unknown, had no effect.
     """
     was_ambiguous = node.retry.ambiguous_operation is not None
     if conclusive:
@@ -296,17 +299,22 @@ def _handed_over(node: ManagedNode, now: datetime) -> ManagedNode:
 
 
 def _lease_destroyed(node: ManagedNode) -> ManagedNode:
-    """Remove the lease, endpoint and session from a node whose machine was destroyed."""
+    """Return the node with everything about its machine cleared, now that the machine is
+    destroyed.
+    """
     record = replace(node.record, lease=None, connection=None)
     life = node.life and replace(node.life, may_run=False)
     return replace(_unambiguous(node), record=record, active_bootstrap=None, kept=(), life=life)
 
 
 def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
-    """Record in a task that the cleanup of its reusable machine has failed, so that the machine is
-    destroyed.  `why` is the error message.
+    """Mark the machine that the task `node` has used as unfit for further tasks.
 
-    Return the updated task, or None if there is nothing new to record.
+    This is for when cleaning up after the task has failed, with the error message `why`.  The mark
+    is stored in the task, and gets the machine destroyed.
+
+    Return the updated task.  Return None if `why` is empty, the task has no shared machine, or the
+    mark is already there.
     """
     assignment = assignment_of(node)
     if not why or node.life is None or assignment is None or assignment.spoiled:
@@ -317,10 +325,13 @@ def _spoiled(node: ManagedNode, why: str) -> ManagedNode | None:
 def _still_there(
     node: ManagedNode, requested_for: timedelta, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Schedule the next check of a machine whose destruction is not confirmed yet.
+    """Update a node whose machine still exists, although the provider was asked to destroy it.
 
-    The pause grows with the time since the request.  After `cancel_deadline` the node stops
-    counting against the limit on concurrent repairs, so that it blocks no other node.
+    Another check is scheduled.  `requested_for` is how long ago the request was made: the longer,
+    the later the check.
+
+    Only a few lost nodes are replaced at a time.  Once `node.cancel_deadline` has passed, this node
+    gives up its turn, so that it does not hold up the others.
     """
     if node.under_repair and due(node.cancel_deadline, now):
         node = replace(node, under_repair=False)
@@ -367,10 +378,11 @@ def _failure(
 def _failure_of_life(
     node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Handle the provider failures that need special treatment for nodes with a `Lifecycle`, such
-    as a failure to fetch a job's outputs.
+    """Update the node after a failed provider call, if the usual retry rules do not fit the
+    failure.
 
-    Return the updated node, or None if the caller should handle the failure in the usual way.
+    One such failure is that a job's outputs could not be fetched.  Return None if the usual rules
+    do fit, and the caller should apply them.  `node.life` must be set.
     """
     life = node.life
     assert life is not None, f"{node.record.logical_node_id} has no lives"
@@ -397,10 +409,10 @@ def _failure_of_cleanup(
     now: datetime,
     retry: RetryPolicy,
 ) -> ManagedNode:
-    """Record a failed provider call for a node that has already failed or is being deleted.
+    """Update a failed or departing node after its provider call `pending` has failed with `error`.
 
-    If the node's cleanup needs the call, the failure is counted and causes a backoff ‡.  Other
-    failures are ignored, because a backoff would only delay destroying the machine.
+    If the node cannot be cleaned up without that call, count the failure and delay the retry ‡.
+    Otherwise return the node unchanged, since a delay would only keep its machine alive for longer.
     """
     kind = pending.kind
     leaves_ambiguity = kind in _CREATING and node.retry.ambiguous_operation is not None
@@ -422,10 +434,10 @@ def _failure_of_cleanup(
 
 
 def _until_it_gives_way(node: ManagedNode, now: datetime) -> RetryState:
-    """Return the node's retry state, with the next retry scheduled no later than `cancel_deadline`.
+    """Return `node.retry` with its backoff cut short, so that it ends by `node.cancel_deadline`.
 
-    This is used after a request to stop the node's command has failed.  At the deadline the
-    reconciler stops retrying and destroys the machine, and a long backoff must not delay that.
+    Failed requests to stop a command are retried until that deadline, and then the machine is
+    destroyed regardless.  A long backoff must not postpone that.
     """
     deadline, next_effect_at = node.cancel_deadline, node.retry.next_effect_at
     if deadline is None or next_effect_at is None or not now < deadline < next_effect_at:
@@ -434,10 +446,10 @@ def _until_it_gives_way(node: ManagedNode, now: datetime) -> RetryState:
 
 
 def _ambiguous(node: ManagedNode, pending: PendingOperation, now: datetime) -> ManagedNode:
-    """Record in the node that it is unknown whether the provider call `pending` took effect.
+    """Return the node with a note that the provider call `pending` may or may not have worked.
 
-    If an earlier call is already recorded as unknown, that record stays, because a later failure
-    proves nothing about it.
+    A node has at most one such note.  An existing note is kept, because the failure of a later call
+    says nothing about the earlier call.
     """
     if node.retry.ambiguous_operation is not None:
         return node
@@ -452,8 +464,10 @@ def _unambiguous(node: ManagedNode) -> ManagedNode:
 
 
 def after_operation(node: ManagedNode, now: datetime) -> ManagedNode:
-    """Update the node's cost record after a provider call: create or confirm it if the node has a
-    priced machine, and remove it if no machine can exist.
+    """Bring the node's cost tracking (`node.bill`) up to date after a provider call.
+
+    If the node now has a paid machine, a bill is opened, or a provisional bill is confirmed.  If it
+    is certain that the node has no machine, the bill is removed.
     """
     lease, bill = node.record.lease, node.bill
     if lease is None:
@@ -479,10 +493,10 @@ def _bill_of(lease: LeaseFacts, uncertain: Bill | None, now: datetime) -> Bill |
 
 
 def bill_in(lease: LeaseFacts) -> Bill | None:
-    """Rebuild a machine's cost record from the price and rental time in its lease.  Return None if
-    either is missing.
+    """Return a bill for a machine, from the price and start of rental that its provider reports.
 
-    This is for machines that were found without the state file.
+    This recovers the costs of a machine that the run's state file has no record of.  Return None if
+    `lease` lacks either value.
     """
     price, since = lease.metadata.price, lease.metadata.rented_at
     return Bill(price, price, since, is_certain=True) if price and since else None

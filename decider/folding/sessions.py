@@ -84,11 +84,11 @@ def fold_session(
 
 
 def fold_kept(node: ManagedNode, now: datetime, retry: RetryPolicy) -> ManagedNode:
-    """Update the node with the startup reports that arrived too early to be handled.
+    """Apply the startup reports that were saved in `node.kept`, and return the updated node.
 
-    A node may report before its provider has confirmed the start.  Such reports wait in
-    `node.kept`.  A "joined" report is applied first, so that the order of arrival cannot fail a
-    node that has joined.
+    They were saved because they arrived before the provider confirmed the node's start.  The report
+    that the node has joined the cluster goes first.  Otherwise a report that its startup has ended
+    could be mistaken for a failure.
     """
     kept = [seen for seen in node.kept if seen.session_id == node.active_bootstrap]
     kept.sort(key=_fold_order)
@@ -220,10 +220,10 @@ def _with_stage(node: ManagedNode, stage: BootstrapStage, now: datetime) -> Mana
 
 
 def _moves_stage(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
-    """Return whether a newly reported startup stage should replace `facts.last_stage`.
+    """Return whether `stage`, which was just reported, becomes the node's current startup stage.
 
-    A normal step must be later than all steps reported so far.  A failure or interruption only has
-    to differ from the last stage.
+    Ordinary stages only move forward, so `stage` must come after every stage recorded in `facts`.
+    A stage that means a failure or an interruption is accepted unless it is already current.
     """
     if stage in _RANK:
         return _is_strictly_later(facts, stage)
@@ -235,7 +235,8 @@ def _is_strictly_later(facts: BootstrapFacts, stage: BootstrapStage) -> bool:
 
 
 def _is_later(known: int | None, seen: int | None) -> bool:
-    """Return whether the output line number `seen` is higher than `known`.  None means that there
-    is no line yet, and so does a negative `seen`.
+    """Return whether the reported line number `seen` is beyond `known`, the highest so far.
+
+    `known` is None before the first line.  If `seen` is None or negative, the result is False.
     """
     return seen is not None and seen > (known if known is not None else -1)

@@ -10,9 +10,10 @@ from cluster_reconciler.messages.addresses import references_among
 def check_addresses(
     observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan, skipped: set[LogicalNodeId]
 ) -> tuple[set[LogicalNodeId], set[LogicalNodeId]]:
-    """Check a plan's actions for the nodes that need other nodes' addresses.
+    """Assert that `plan` is correct for each node whose environment uses another node's address.
 
-    Return the nodes that must be replaced, and those that must wait, because of such an address.
+    Return two sets: the nodes that must be replaced because of such an address, and the nodes that
+    must wait for the other node to be ready.  Nodes in `skipped` are not checked.
     """
     naming = {n: node for n, node in observed.nodes.items() if node.record.desired.boot.env}
     naming = {n: node for n, node in naming.items() if n not in skipped}
@@ -38,9 +39,10 @@ def check_addresses(
 
 
 def must_end(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> bool:
-    """Return whether `node` must be replaced because of a peer whose address it was given.
+    """Return whether `node` must be replaced because of another node that it connects to.
 
-    That is so if the peer's address has changed, or if `node` is lost while the peer is not ready.
+    `node` got the other node's address when it started, so it is replaced if that address has
+    changed.  It is also replaced if it is itself lost while the other node is not ready.
     """
     given = dict(node.addresses)
     return bool(given) and any(
@@ -61,10 +63,11 @@ def _must_wait(node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 def _present(
     node: ManagedNode, observed: ClusterState, desired: ExpandedShape
 ) -> list[tuple[str, LogicalNodeId, str | None]]:
-    """Return (variable, referenced node, current address) for each `address:` value of a node.
+    """Look up the other nodes that this node's environment variables refer to with `address:`.
 
-    The address is None unless the referenced node is ready.  The list is empty for an attempt that
-    is no longer wanted.
+    Return `(variable name, other node, its address)` for each reference.  The address is None if
+    the other node is not ready, or is about to be replaced.  Return [] if `node` itself is being
+    deleted or has an outdated configuration.
     """
     spec = node.record.desired
     if node.intent is not ACTIVE or spec != desired.nodes.get(spec.logical_node_id):

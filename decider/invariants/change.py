@@ -45,10 +45,12 @@ def check_change(
     next_before: NodeAttemptId,
     next_after: NodeAttemptId,
 ) -> None:
-    """Assert that a node's change from `old` to `new` is allowed.  `old` is None for an added node,
-    and `new` is None for a removed one.
+    """Assert that a node may go from the state `old` to the state `new`.
 
-    `next_before` and `next_after` are the next free attempt id before and after the change.
+    `old` is None if the node was added, and `new` is None if it was removed.
+
+    A node that is added or replaced takes an attempt id from a cluster-wide counter.  `next_before`
+    and `next_after` are that counter's values before and after the change.
     """
     if new is not None and (old is None or new.attempt != old.attempt):
         assert next_before <= new.attempt < next_after, (
@@ -69,8 +71,9 @@ def check_change(
 
 
 def _goes_on(old: ManagedNode, new: ManagedNode) -> bool:
-    """Return whether the node's command is running in both `old` and `new`, with the same spec and
-    an unchanged `life` record.
+    """Return whether a node's command simply keeps running from the state `old` to `new`.
+
+    That requires that neither the node's configuration nor the command's state has changed.
     """
     is_same = old.life == new.life and old.record.desired == new.record.desired
     return is_same and old.life is not None and old.life.runs
@@ -128,7 +131,10 @@ def _check_same_attempt(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNo
 
 
 def _check_begin_delete(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Check that `BeginDelete` changed only the expected fields, and kept a pending operation."""
+    """Assert that marking the node for deletion has changed only the fields that it should.
+
+    In particular, a provider call that was in progress in `old` must still be recorded in `new`.
+    """
     assert new.intent is NodeIntent.DELETING, f"{node_id}: deleting was undone"
     wait = old.retry.next_effect_at if old.retry.ambiguous_operation is not None else None
     expected = replace(
@@ -198,8 +204,9 @@ def _check_recorded(
 
 
 def _check_fold(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode) -> None:
-    """Check that a node has changed only in allowed ways after a provider call's result, a status
-    report or a timeout.
+    """Assert that the node's change from `old` to `new` is one that an incoming event may cause.
+
+    Such an event is the result of a provider call, a status report or a timeout.
     """
     answered = old.pending if new.pending is None else None
     before, after = _what_no_fold_changes(old), _what_no_fold_changes(new)
@@ -335,10 +342,11 @@ def _check_ready_move(
 def _check_ambiguity(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
-    """Check that the node's `ambiguous_operation` was set or cleared only for a valid reason.
+    """Assert that any change to the node's record of a call with an unknown outcome is justified.
 
-    That field names a provider call that may or may not have taken effect.  Only the result of
-    creating a machine, destroying a machine or starting a command may clear it.
+    That record is `retry.ambiguous_operation`.  `answered` is the provider call that has just
+    ended, and only that call may be newly recorded.  The record may be cleared only if `answered`
+    was a call to create a machine, destroy a machine or start a command.
     """
     before, after = old.retry.ambiguous_operation, new.retry.ambiguous_operation
     if after == before:
@@ -394,11 +402,11 @@ def _check_counts(
 def _check_repair(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """Check that an observation has changed the node's `under_repair` flag only in an allowed way.
+    """Assert that an incoming event has not wrongly set or cleared the node's `under_repair` flag.
 
-    The flag marks a lost node that is being replaced.  An observation never sets it.  It may be
-    cleared when the node becomes ready, when the node fails again, or when the provider answers the
-    request to destroy the machine.
+    The flag means that the node was lost and is being replaced.  No event may set it.  An event may
+    clear it only if the node became ready, the node failed again, or the call to destroy its
+    machine returned.  `kind` is the provider call that has returned, if any.
     """
     if new.under_repair == old.under_repair:
         return

@@ -35,10 +35,10 @@ False) its other calls, and (group, None) the replacements of a group's lost nod
 
 
 def check_limits(observed: ClusterState, desired: ExpandedShape, plan: ReconcilePlan) -> None:
-    """Check that the plan obeys the concurrency limits, and holds back no node while a slot is
-    free.
+    """Assert that `plan` applies each concurrency limit correctly.
 
-    The nodes with the fewest failures and operations must go first.
+    No limit may be exceeded, and no node may wait while there is room.  When nodes compete, those
+    with the fewest failures go first, and then those with the fewest provider calls so far.
     """
     in_flight = Counter[Gate]()
     for node in observed.nodes.values():
@@ -100,7 +100,11 @@ def _turn(node: ManagedNode) -> tuple[int, int, LogicalNodeId]:
 
 
 def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
-    """Return whether the node was ready and is lost, and should be replaced with the same spec."""
+    """Return whether this is a service node that was lost after it had become ready, and that
+    should get an identical replacement.
+
+    `spec` is the configuration now wanted for the node.  If that has changed, the result is False.
+    """
     lost = node.record.failed_at is not None and node.ready_at is not None and not node.exited
     if (lifecycle := node.record.desired.boot.lifecycle) is not None:
         lost = lost and lifecycle.restart == "always" and not lifecycle.together
@@ -108,7 +112,11 @@ def awaits_repair(node: ManagedNode, spec: LogicalNodeSpec | None) -> bool:
 
 
 def only_looks(command: NodeManagerCommand) -> bool:
-    """Return whether the command only searches for an existing machine or session."""
+    """Return whether this provider call is a "create" or "start" in its search-only form.
+
+    That form changes nothing.  It finds out whether an earlier call created the machine or started
+    the command.
+    """
     return isinstance(command, CreateLease | StartBootstrap) and command.adopt_only
 
 
@@ -132,8 +140,10 @@ def check_account(state: ClusterState) -> None:
 def check_per_hour(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> set[LogicalNodeId]:
-    """Check that the plan stays within the hourly budget.  Return the nodes that rent a machine, or
-    wait to rent one, under that budget.
+    """Assert that the machines which `plan` rents, plus the existing ones, fit the hourly budget.
+
+    Return the nodes that rent a machine in this plan or are waiting to.  The set is empty if no
+    hourly limit applies.
     """
     budget, nodes, unconfirmed = desired.shape.budget, observed.nodes, observed.account.doubt
     if budget is None or (budget.per_hour is None and not unconfirmed):
@@ -153,8 +163,10 @@ def check_per_hour(
 
 
 def would_buy(node: ManagedNode, now: datetime) -> bool:
-    """Return whether the node's next request for a machine would really rent one, because it has a
-    price quote that is still valid.
+    """Return whether the node's next request for a machine would start costing money.
+
+    Renting takes two requests: the first gets a price, and the second accepts it.  So the node must
+    have a price that has not expired, and no rental yet.
     """
     is_new = node.bill is None and node.retry.ambiguous_operation is None and is_live(node)
     return is_new and node.quote is not None and now < node.quote.until

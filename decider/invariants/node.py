@@ -287,10 +287,10 @@ def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
-    """Return the stages that are consistent with a starting or running node's other fields.  For
-    example, a node with a machine but no address must be at LEASE_CREATED.
+    """Return the values that `node.record.stage` may have, given the rest of the record.
 
-    HANDED_OFF is never returned, because a node passes straight through it to DORMANT.
+    For example, a node with a machine but no address must be at LEASE_CREATED.  The node must be
+    starting or running.  The stage HANDED_OFF is never valid, because no node rests there.
     """
     record = node.record
     if record.lease is None:
@@ -314,8 +314,10 @@ def _check_progress(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _waits_by_facts(node: ManagedNode) -> tuple[ProgressWait | None, ...]:
-    """Return the kinds of startup deadline that the node may have, judging by how far its startup
-    has come.  None stands for no deadline.
+    """Return what the node may validly be waiting for, with a deadline, at this point in its
+    startup.
+
+    The choices are ENDPOINT (its machine's address), JOIN (joining the cluster) and None (nothing).
     """
     record = node.record
     if record.lease is None or record.ready:

@@ -56,18 +56,20 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the nodes to skip when checking how a plan handles `address:` references to other
-        nodes.
+        """Return the nodes that `check_addresses` must skip, because a rolling update will replace
+        them.
 
-        Nodes that are due for replacement are skipped.  The exception is a node that may keep
-        running for now and has not received any addresses yet.
+        One sort of outdated node is still checked: a node that may keep running for now, and has
+        yet to be given the addresses of the nodes that it connects to.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
 
     def check(self, plan: ReconcilePlan) -> None:
-        """Check that the plan stops as many running nodes for a rolling update as each group's
-        `max_unavailable` allows, and makes the other outdated nodes wait.
+        """Assert that `plan` advances each rolling update at exactly the permitted pace.
+
+        It must stop outdated nodes until `max_unavailable` nodes of the group are down, and make
+        the remaining outdated nodes wait.
         """
         groups = self._desired.paced
         going = {action.node for action in plan.actions if isinstance(action, BeginDelete)}
@@ -87,13 +89,14 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Return copies of the observed state, the desired state and `plan` in which no rolling
-        update is visible.
+        """Return `(observed, desired, plan)`, rewritten to hide any rolling update from the general
+        checks.
 
-        The general plan checks expect outdated nodes to be replaced at once, so they would reject a
-        rolling update.  In the copies, an outdated node that may keep running looks up to date.  A
-        node that must stop now looks unwanted.  An outdated node that is already destroyed has no
-        backoff.
+        Those checks expect every outdated node to be replaced at once.  So in the returned copies:
+
+        - a node that is waiting for its turn appears to be up to date;
+        - a node that must stop now appears to have been removed from the configuration;
+        - an outdated node that is already destroyed may restart without a delay.
         """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)

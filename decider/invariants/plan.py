@@ -113,11 +113,10 @@ def check_actions(
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
-    """Return whether this delayed node is waiting under the limit on concurrent provider calls or
-    repairs.
+    """Return which sort of limit is delaying this node.
 
-    False means that it is waiting under its group's `parallel` limit, or for its turn in a rolling
-    update.
+    True: the limit on concurrent provider calls, or on concurrent replacements of lost nodes.
+    False: its group's `parallel` setting, or the pace of a rolling update.
     """
     node = observed.nodes.get(node_id)
     if node is None or _is_destroyed(node):
@@ -175,7 +174,7 @@ def _check_action(
 
 
 def _check_latest_spec(action: Insert | Restart, spec: LogicalNodeSpec | None) -> None:
-    """Check that a new attempt gets the latest desired spec."""
+    """Assert that an action which adds or restarts a node uses `spec`, its latest configuration."""
     name = f"{action.node}: {type(action).__name__}"
     assert action.desired == spec, f"{name} with an older spec {action.desired}"
 
@@ -233,19 +232,23 @@ def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> boo
 
 
 def _is_sought(node: ManagedNode) -> bool:
-    """Return whether the provider must be asked if the node's machine still exists: it was reported
-    missing while the node was ready or waiting to join the cluster.
+    """Return whether the next step is to ask the provider if the node's machine still exists.
+
+    That is so if the node has been reported missing, and is either ready or waiting to join the
+    cluster.
     """
     waits = node.active_bootstrap is not None and node.record.swactor is None
     return node.missing is not None and (node.record.ready or waits)
 
 
 def _is_next_while_deleting(node: ManagedNode, command: NodeManagerCommand, now: datetime) -> bool:
-    """Return whether the command is the correct next step for a node that is being deleted.
+    """Return whether `command` is the provider call that should come next in deleting the node.
 
-    Cleanup first searches for anything that a provider call of unknown outcome has created, then
-    cancels the node's startup, then destroys its machine.  Cancelling is skipped if it keeps
-    failing.
+    The order is:
+
+    - if an earlier call has an unknown outcome, look for what it may have created;
+    - cancel the node's startup, unless that has kept failing until its deadline;
+    - destroy the machine.
     """
     record, unsure = node.record, node.retry.ambiguous_operation is not None
     if record.lease is None:
@@ -394,10 +397,12 @@ def _check_requeue(
     trials: list[tuple[datetime, LogicalNodeId]],
     lives: set[LogicalNodeId],
 ) -> None:
-    """Check that the plan's wake-up time (`requeue_at`) is the earliest deadline of all nodes.
+    """Assert that the plan asks to wake up (`requeue_at`) at the earliest deadline of any node.
 
-    That time may be in the past, because the driver handles queued results before it handles
-    timeouts.
+    That deadline may already have passed, since queued results are handled before timeouts.
+
+    `trials` has further deadlines that the caller has worked out.  `lives` names the nodes that
+    follow the `Lifecycle` rules.  For those, an earlier wake-up is accepted too.
     """
     waits = [
         (deadline, node_id)
@@ -469,7 +474,11 @@ def _check_stop_order(
 
 
 def _can_end(observed: ClusterState, left: set[Unit]) -> bool:
-    """Return whether these nodes and gangs can stop in some order, with no circular wait."""
+    """Return whether everything in `left` can be stopped without a deadlock.
+
+    Each element is a node, or a group of nodes that stop together.  It may stop only after the
+    elements that use its address.
+    """
     nodes = observed.nodes
     members = [node for node in nodes.values() if unit_of(node) in left]
     pairs = {

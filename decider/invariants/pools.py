@@ -15,7 +15,11 @@ from cluster_reconciler.messages.pools import is_pool, is_pooled
 
 
 def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
-    """Check the current and planned assignments of tasks to the machines of their pools."""
+    """Assert that tasks which reuse machines are assigned to them correctly, now and in `plan`.
+
+    A machine must be set up before it gets a task, must have only one task at a time, and must be
+    left alone while it has a task.
+    """
     nodes = observed.nodes
     assignments = {
         name: assignment for name, node in nodes.items() if (assignment := assignment_of(node))

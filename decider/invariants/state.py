@@ -76,8 +76,10 @@ def _check_same_plan(plan: ReconcilePlan, again: ReconcilePlan) -> None:
 
 
 def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]) -> None:
-    """Check that nothing but the driver, which owns the cluster state, has changed the nodes.
-    `put` holds the value that the driver last wrote for each node.
+    """Assert that the driver (the reconciler's main loop) is the only writer of the nodes' states.
+
+    `put` has the object that the driver last stored for each node.  `observed` must contain exactly
+    those objects.
     """
     for node_id in {**observed.nodes, **put}:
         actual, written = observed.nodes.get(node_id), put.get(node_id)
@@ -89,8 +91,10 @@ def check_owner(observed: ClusterState, put: Mapping[LogicalNodeId, ManagedNode]
 def check_correlation(
     node_id: LogicalNodeId, node: ManagedNode, attempt: NodeAttemptId, observation: NodeObservation
 ) -> None:
-    """Check that a report about a node is not stale: it must carry the node's current attempt id,
-    and a result must belong to the provider call that the node is waiting for.
+    """Assert that `observation` is not out of date for this node.
+
+    A node gets a new attempt id each time it is replaced, and `attempt` must be the current id.  If
+    the observation is the result of a provider call, the node must still be waiting for that call.
     """
     assert attempt == node.attempt, (
         f"{node_id}: news of attempt {attempt} folded into attempt {node.attempt}"

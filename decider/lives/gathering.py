@@ -50,17 +50,22 @@ def has_given_up(gathering: Gathering) -> bool:
 
 
 def ends_at(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
-    """Return the time at which a gang that lacks some machines releases those that it holds.  If it
-    has released them already, return the time at which it requests them again.  Return None if no
-    timer is running.
+    """Return when the current phase of a group's wait for machines ends, or None if it has no
+    deadline.
+
+    A group that needs all its machines at once alternates between two phases.  First it holds the
+    machines that it has, and waits for the rest.  Then it gives them back, and pauses before asking
+    again.
     """
     wait = gathering.pause if gathering.released else limit_of(group)
     return None if gathering.since is None or wait is None else later(gathering.since, wait)
 
 
 def next_moment(gathering: Gathering, group: RunNodeGroupSpec) -> datetime | None:
-    """Return the next time at which a gang's wait for a full set of machines must be re-evaluated,
-    or None if no timer is running.
+    """Return when to look again at a group that is waiting to get all its machines at once.
+
+    That is when its wait becomes unusually long, when the wait times out, or when its pause before
+    the next try ends.  Return None if none of these lies ahead.
     """
     if gathering.since is None or gathering.released or gathering.is_overlong:
         return ends_at(gathering, group)
@@ -72,11 +77,11 @@ def _normal_start(group: RunNodeGroupSpec) -> timedelta:
 
 
 def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> Gathering:
-    """Adjust the timeout of a gang's wait for a full set of machines when a new reconciler takes
-    over the run.
+    """Adjust a group's wait for machines after the reconciler has restarted.
 
-    The time without a reconciler counts, but the gang gets a short grace period to find machines
-    that have arrived meanwhile.
+    A group whose nodes must start together waits only a limited time for all its machines.  The
+    reconciler's downtime counts towards that limit.  But a little time is always left, so that
+    machines which arrived during the downtime can be found.
     """
     if gathering.since is None:
         return gathering
@@ -89,10 +94,12 @@ def taken_over(gathering: Gathering, group: RunNodeGroupSpec, now: datetime) -> 
 def advance(
     old: Gathering, name: NodeGroupId, groups: Groups, desired: ExpandedShape, now: datetime
 ) -> Gathering:
-    """Update a gang's wait for machines to the time `now`, and return the new state.
+    """Return the new state of the group `name`, which needs all its machines before it can start.
 
-    A gang needs all its machines at once.  If it has held only some for too long, the new state
-    tells its members to release them.  `groups` must be up to date.
+    `old` is the previous state of its wait for those machines.  If the group has had an incomplete
+    set for too long, the new state makes its nodes give their machines back.
+
+    The caller must first update the node counts in `groups`.
     """
     group = desired.lives.get(name)
     if group is None or groups.step(name, desired) is not GangStep.GATHER:
@@ -135,8 +142,10 @@ def _released(
 def _paused(
     old: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
 ) -> Gathering | None:
-    """Return the new state of a gang that has released its incomplete set of machines and waits
-    before requesting them again.  Return None if that wait is over.
+    """Update the state of a group that is pausing between two tries to get all its machines.
+
+    The group's nodes must start together.  It got only some of its machines, so it gives them back
+    and pauses.  Return the new state, or None if it is time to try again.
     """
     name = group.group_id
     if groups.count(name, Condition.HOLDS):
@@ -151,11 +160,11 @@ def _paused(
 
 
 def _shows_free_capacity(gathering: Gathering, now: datetime) -> bool:
-    """Return whether a newly arrived machine is evidence that the provider has free capacity.
+    """Return whether getting a machine at `now` suggests that the provider has room again.
 
-    A gang that cannot get all its machines releases them and pauses.  A machine that arrives early
-    in the pause is no evidence, because the gang has probably just released it.  Keeping that
-    machine could make two gangs block each other for ever.
+    A group that needs all its machines at once, and gets only some, gives them back and pauses.  A
+    machine that it gets in the first half of the pause is probably one that it just gave back, so
+    the answer is False.  If such machines were kept, two groups could block each other for ever.
     """
     if gathering.pause is None:
         return True
@@ -174,11 +183,11 @@ def members_with(
 def after_change(
     gatherings: dict[NodeGroupId, Gathering], old: ClusterShape, new: ClusterShape
 ) -> dict[NodeGroupId, Gathering]:
-    """Return the state of each gang's wait for machines after the desired cluster has changed from
-    `old` to `new`.
+    """Update `gatherings` for a change of the cluster's configuration from `old` to `new`.
 
-    A gang that was changed or restarted may request machines again at once.  If it still holds
-    some, its `gather_timeout` keeps running.
+    `gatherings` tracks the groups that are waiting to get all their machines at once.  Removed
+    groups are dropped.  A group that the user has changed or restarted may ask for machines again
+    without a pause.  But if it already holds some, its `gather_timeout` is not reset.
     """
     before, after = ({g.group_id: g for g in shape.groups} for shape in (old, new))
     ordered = {group_of(node) for node, _ in _restarts(new) - _restarts(old)}

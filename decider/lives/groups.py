@@ -150,8 +150,10 @@ class GangStep(Enum):
 
 
 def is_outdated(node: ManagedNode, spec: LogicalNodeSpec, desired: ExpandedShape) -> bool:
-    """Return whether the node must run again from its first try, because its configuration or
-    inputs have changed or the user has asked for a restart.
+    """Return whether the node has to start over, with its retry count reset.
+
+    It does if the user has asked for a restart, if its inputs have changed, or if its new
+    configuration `spec` differs in a way that requires a restart.
     """
     if node.life is not None and node.life.is_overtaken:
         return True
@@ -179,8 +181,9 @@ def needs_setup(node: ManagedNode, life: Life) -> bool:
 
 
 def must_move(node: ManagedNode, life: Life) -> bool:
-    """Return whether the node needs a new machine to start again, because it has used its current
-    one and sets `restart_on = "new-machine"`.
+    """Return whether `restart_on = "new-machine"` forbids starting the node on its current machine.
+
+    It does once the node's command has run there, or its setup has begun there without succeeding.
     """
     is_used = life.has_run or (life.is_setup and not life.set_up)
     return is_used and lifecycle_of(node).restart_on == "new-machine"
@@ -219,8 +222,10 @@ def is_excused(node: ManagedNode, life: Life) -> bool:
 
 
 class Groups:
-    """Summarises the state of each group that has a `Lifecycle`, by counting its nodes in each
-    `Condition`, such as having a machine or having succeeded.
+    """Counts, for each group, the nodes that have a machine, have succeeded, and so on.
+
+    `Condition` lists what is counted.  Only nodes with `Lifecycle` settings, such as jobs, are
+    included.
     """
 
     def __init__(self) -> None:
@@ -336,17 +341,20 @@ class Groups:
         return GangStep.START if is_quiet and is_prepared else GangStep.GATHER
 
     def is_excused(self, gang: NodeGroupId) -> bool:
-        """Return whether the gang's latest failure does not count against `retries`, because some
-        member saved checkpoints and some member, possibly another, was preempted.
+        """Return whether a group of jobs that run together may restart without using up a retry.
+
+        It may if at least one of its nodes was preempted, and at least one has saved new
+        checkpoints.
         """
         counts = self._counts[gang]
         return bool(counts[Condition.HAS_PROGRESS] and counts[Condition.WAS_PREEMPTED])
 
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
-        """Return the jobs that this group depends on (`after`) and that have not succeeded yet.
+        """Return the names of the groups that keep `group` from starting.
 
-        If all of the group's reusable machines have failed for good, the name of their pool is
-        listed too.
+        These are the jobs in its `after` setting that have not succeeded yet.  If `group` reuses
+        machines, those machines form an internal group of their own.  That group is listed too once
+        all its machines have failed permanently.
         """
         pool = desired.pools.get(group)
         unfinished = [pool] if pool and self._has_pool_failed(pool, desired) else []
@@ -358,18 +366,20 @@ class Groups:
         return unfinished
 
     def _has_pool_failed(self, pool: NodeGroupId, desired: ExpandedShape) -> bool:
-        """Return whether tasks still need this pool of reusable machines, but all its machines have
-        failed.
+        """Return whether tasks are stuck because all the machines that they share have failed.
+
+        `pool` names the internal group of those machines.  The result is False if no task needs a
+        machine any more.
         """
         tasks = self._counts[served_by(pool)]
         is_needed = bool(tasks[Condition.NEEDS_MACHINE] or tasks[Condition.POOLED])
         return is_needed and 0 < desired.lives[pool].count <= self.count(pool, Condition.FAILED)
 
     def _left_out(self, job: NodeGroupId, desired: ExpandedShape) -> int:
-        """Return how many tasks of `job` the jobs that depend on it need not wait for.  These are
-        the tasks that have failed and were then stopped by the user.
+        """Count the tasks of the group `job` that failed and that the user then stopped.
 
-        Return 0 if this applies to every task, because the dependent jobs would then have no input.
+        Jobs that depend on `job` start without waiting for those tasks.  If that would leave no
+        task at all, return 0, so that the dependent jobs do not start without any input.
         """
         count = self.count(job, Condition.LEFT_OUT)
         return count if count and count < desired.lives[job].count else 0
@@ -486,8 +496,10 @@ def _of_a_gang_member(
     *,
     outdated: bool,
 ) -> dict[Condition, bool]:
-    """Return the yes-or-no facts about an unfinished gang member from which its gang's next step is
-    decided, such as whether the member could start now or has used up its tries.
+    """Evaluate the conditions for one unfinished member of a gang (nodes that run together).
+
+    Examples are "could start now" and "has no tries left".  The answers of all members decide what
+    the gang does next.  `outdated` says that the node still has an old configuration.
     """
     life = node.life or Life()
     # A member whose machine has stopped by itself may just have finished before the others.
@@ -550,11 +562,11 @@ def _holding(node: ManagedNode, has_machine: bool) -> list[Condition]:
 
 
 def is_kept(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether a stopped or removed node must stay in the cluster state, because it has a
-    result or saved work.
+    """Return whether to remember a node that the user has stopped or removed.
 
-    The user may start the node again, or restore its `matrix` row.  A succeeded job must then not
-    run again, and an unfinished job must resume from its saved work.
+    A node is remembered if it has a result or saved files, because the user may bring it back.  A
+    job that had succeeded must then not run again, and an unfinished job must resume from its
+    files.
     """
     life, node_id = node.life or Life(), node.record.logical_node_id
     has_history = life.result or life.has_succeeded or life.goes_on_from

@@ -64,10 +64,11 @@ class _Host:
 
 
 class Judge:
-    """Detects faulty hosts from the results of a group's jobs, and refunds the tries that jobs have
-    lost on those hosts.
+    """Detects faulty hosts by watching where the jobs of one group fail and succeed.
 
-    Recording a result takes constant time, unless it changes whether a host counts as faulty.
+    A job that has run out of retries on such hosts is given extra tries.
+
+    Recording a job's result is O(1), except when that result changes the verdict on a host.
     """
 
     def __init__(self, lives: Mapping[LogicalNodeId, Life]) -> None:
@@ -97,8 +98,9 @@ class Judge:
                 self._failed(node_id, life, setback.host)
 
     def note(self, node_id: LogicalNodeId, was: Life, now: Life) -> None:
-        """Update the evidence about hosts with any start, failure or success of a job between its
-        states `was` and `now`.
+        """Record whether a job has just started, failed or succeeded, in order to detect bad hosts.
+
+        `was` and `now` are the job's previous and current state.
         """
         self._begun(now)
         if now.setbacks and now.setbacks != was.setbacks:
@@ -129,8 +131,10 @@ class Judge:
         self._sound.discard(name)
 
     def _withdraw(self, node_id: LogicalNodeId, life: Life) -> None:
-        """Stop treating this job's failures as evidence of faulty hosts.  The job has failed on
-        several hosts, so the job itself is the likely cause.
+        """Remove this job's failures from the counts that are used to detect faulty hosts.
+
+        Call this once the job has failed on several hosts, which suggests that the job itself is
+        broken.
         """
         for setback in life.setbacks:
             failed = self._hosts[setback.host].failed
@@ -188,11 +192,12 @@ class Judge:
         return may_be_bad and self.has_better(name)
 
     def revised(self, node: ManagedNode, life: Life, *, obeys_zero_retries: bool) -> Life | None:
-        """Grant more tries to a job that has used up its retries on hosts that look faulty.  Return
-        the job's new state, or None if no try is granted.
+        """Give a job extra tries if it has run out of them on hosts that look faulty.
 
-        If `obeys_zero_retries` is true, a job with `retries = 0` is never granted a try.  The flag
-        is false only when replaying a trace of version 0.4.0.
+        Return the updated `life` (the job's state), or None if the job gets none.
+
+        A job with `retries = 0` gets none, because it may be unsafe to repeat.  Version 0.4.0
+        lacked that rule, so replays of its traces pass `obeys_zero_retries=False`.
         """
         lifecycle = lifecycle_of(node)
         if life.may_run or lifecycle.restart == "never" or not is_exhausted(node, life):
@@ -220,18 +225,20 @@ def is_judged(node: ManagedNode) -> bool:
 
 
 def unused_host(node: ManagedNode, life: Life) -> str:
-    """Return the physical host of the node's machine if the node has not run its command there yet,
-    and so could move without losing work.  Otherwise return "".
+    """Return the name of the physical host that the node is on, if its command has yet to start.
+
+    Such a node can be moved off a faulty host without losing work.  For any other node, return "".
     """
     is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
     return hardware_of(node) if is_unused else ""
 
 
 def without_failures_on(node: ManagedNode, life: Life, hosts: Collection[str]) -> Life:
-    """Return the job's state without its recorded failures on `hosts`, which are trusted again.
+    """Return the job's state `life` with its failures on `hosts` forgotten, so that the job may use
+    those hosts again.
 
-    A job that waits in a scheduler's queue is marked for resubmission, because its queued request
-    still excludes those hosts.
+    If the job is waiting in a batch scheduler's queue, it is also marked to be submitted again,
+    because it was submitted with those hosts excluded.
     """
     lease = node.record.lease
     is_queued = bool(lease and lease.metadata.is_free and not node.record.connection)

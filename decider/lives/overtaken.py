@@ -25,8 +25,11 @@ _Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 
 def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[LogicalNodeId]:
-    """Return the job nodes that must run again because a `matrix` job that they depend on, directly
-    or not, has changed between `old` and `new`.
+    """Return the jobs that must run again because a change of configuration affects their inputs.
+
+    `old` and `new` are the two configurations.  Only changes to a parameter sweep (`matrix`) count.
+    For example, if a sweep gains a task, every job that has already started and depends on that
+    sweep, directly or indirectly, runs again.
     """
     grids = (job for job in new.followers if new.lives[job].matrix)
     owing = {job: owed for job in grids if (owed := _owed(job, nodes, new))}
@@ -45,8 +48,9 @@ def overtaken(nodes: _Nodes, old: ExpandedShape, new: ExpandedShape) -> list[Log
 
 
 def marked(life: Life | None) -> Life | None:
-    """Return a job's state marked so that the job runs again, because the jobs that it depends on
-    have changed.
+    """Return a copy of a job's state with `is_overtaken` set, or None if `life` is None.
+
+    That flag makes the job run again, because a job that it depends on has changed.
     """
     return life and replace(life, is_overtaken=True)
 
@@ -58,8 +62,10 @@ def _is_open(node: ManagedNode | None) -> bool:
 
 
 def _owed(job: NodeGroupId, nodes: _Nodes, desired: ExpandedShape) -> set[LogicalNodeId]:
-    """Return the tasks of `job` that still have to run: they are not stopped, and have no success
-    that is valid for the desired configuration.
+    """Return the nodes of the group `job` that still have to run.
+
+    A node need not run if the user has stopped it, or if it has already succeeded with the current
+    configuration.
     """
 
     def holds(node_id: LogicalNodeId) -> bool:

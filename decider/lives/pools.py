@@ -36,10 +36,11 @@ _Conditions = frozenset[Condition]
 
 
 class Pool(Struct, frozen=True, gc=False):
-    """Says which task gets which machine in a group whose tasks share machines (`reuse`).
+    """The assignment of tasks to machines, for a group whose tasks take turns on machines
+    (`reuse`).
 
-    It is recomputed for each plan.  That is cheap even with many tasks, because the cost grows only
-    with `parallel`.
+    It is computed afresh for each plan.  That is cheap even for many tasks, because only those that
+    may run at once are examined.
     """
 
     tasks: dict[LogicalNodeId, ManagedNode]
@@ -141,11 +142,12 @@ def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[Logica
 
 
 def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
-    """Return whether the task may run on this reusable machine.
+    """Return whether `task` may be placed on `machine`, an existing machine that tasks take turns
+    on.
 
-    After a suspected host fault, a task avoids the hosts on which it has failed.  Machines created
-    since the task began to wait are always accepted, because the provider has already tried to put
-    them on another host.
+    If the task's failures were blamed on a faulty host, it refuses machines on the hosts where it
+    failed.  The exception is a machine created after the task began to wait: the provider has then
+    already tried to find a different host.
     """
     life = task.life or Life()
     failed = (setback.host for setback in life.setbacks if life.returned)
@@ -172,10 +174,10 @@ def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
 def after_task_change(
     machine: ManagedNode, task: ManagedNode, now: datetime
 ) -> tuple[ManagedNode, float | None]:
-    """Update the state of a reusable machine after `task` was assigned to it or has left it.
+    """Update a machine that tasks use in turn, when `task` arrives on it or leaves it.
 
-    Return the updated machine and the task's cost in dollars.  The cost is None unless the task has
-    just left a paid machine.
+    Return `(machine, cost)`.  When the task leaves a paid machine, `cost` is the dollars spent
+    during its stay.  Otherwise `cost` is None.
     """
     life, cost = machine.life or Life(), machine.bill.cost(now) if machine.bill else None
     if assignment_of(task) is not None:

@@ -37,10 +37,10 @@ _Member = tuple[ManagedNode, Life]
 def result_to_record(
     node: ManagedNode, life: Life, step: GangStep, desired: ExpandedShape
 ) -> JobResult | None:
-    """Return the final result of a job whose command has stopped, or None if the job will run again
-    or must wait for its gang.
+    """Return the final result of a job whose command has stopped, or None if there is none yet.
 
-    `step` is the next step of the node's group.
+    There is none if the job will run again.  Nodes that run together succeed or fail as one, so
+    their result depends only on `step`, the decision about their whole group.
     """
     if lifecycle_of(node).together:
         return _GANG_RESULTS.get(step)
@@ -52,13 +52,13 @@ def result_to_record(
 def results_of(
     nodes: Iterable[ManagedNode], desired: ExpandedShape, until: datetime
 ) -> dict[LogicalNodeId, Result]:
-    """Return the final results of the finished jobs among `nodes`.
+    """Return the final result of each finished job among `nodes`.
 
-    Jobs that were removed from `desired`, or must run again, are left out.  During a shutdown
-    `desired` is empty, and that filter is skipped.
+    A job is left out if it must run again, or is no longer in the configuration `desired`.  Neither
+    rule applies during a shutdown, when `desired` is empty.
 
-    `until` is the time at which the shutdown began.  Later failures are ignored, because the
-    shutdown may have caused them.  A job that succeeds later is still included.
+    `until` is the moment at which the shutdown began.  Failures after that moment are left out,
+    because the shutdown may have caused them.  Successes always count.
     """
     concluded: list[_Member] = []
     gangs: defaultdict[NodeGroupId, list[_Member]] = defaultdict(list)
@@ -97,8 +97,11 @@ def _is_member(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:
 
 
 def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether the node is still part of the desired cluster, and no change makes it run
-    again.  During a shutdown, when `desired` is empty, this is always True.
+    """Return whether the work that the node has done still counts under the configuration
+    `desired`.
+
+    It does not if the node has been removed, or must start over because of a change.  A shutdown
+    removes every group from `desired`, but then all work still counts.
     """
     node_id = node.record.logical_node_id
     if spec := desired.nodes.get(node_id) or desired.stopped.get(node_id):
@@ -109,8 +112,11 @@ def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
 def _concluded(
     members: Sequence[_Member], desired: ExpandedShape, until: datetime
 ) -> list[_Member]:
-    """Return `members` with their final result filled in, or [] if that is not decided yet.
-    `members` is either one job node or all nodes of a gang.
+    """Decide whether a job has succeeded, or has failed with no tries left.
+
+    `members` has a (node, command state) pair for the job's only node, or for each of its nodes if
+    they run together.  Return those pairs with the result filled in, or [] if there is no final
+    result yet.  Failures after the moment `until` are ignored.
     """
     first, life = members[0]
     is_gang = lifecycle_of(first).together

@@ -161,8 +161,10 @@ class LifeRules:
         return self._pools[group]
 
     def _as_pooled_task(self, task: ManagedNode, alone: NodeDecision) -> NodeDecision:
-        """Return the next step of a task that uses one of its group's reusable machines instead of
-        creating its own.  `alone` is the step that it would take without reuse.
+        """Decide the next step of a task in a group whose tasks reuse machines.
+
+        `alone` is what the task would do without reuse.  If that is to create a machine, the task
+        is given a free machine of its group instead, or waits for one.
         """
         group, action = task.record.group_id, alone.action
         if assignment_of(task) is not None:
@@ -181,11 +183,11 @@ class LifeRules:
     def _of_a_pool(
         self, node: ManagedNode | None, spec: LogicalNodeSpec, alone: NodeDecision
     ) -> NodeDecision:
-        """Return the next step for a machine that several tasks use in turn.  `node` represents
-        that machine.
+        """Decide what to do next with a shared machine, on which tasks run one after another.
 
-        `alone` is the step that was decided without looking at the tasks.  This method adjusts it,
-        for example to destroy a machine that no task needs.
+        The machine is tracked as a node of its own, `node`.  `alone` is what would be done with an
+        ordinary node in the same state.  That decision is overridden where the tasks matter: for
+        example, a machine that no task needs is destroyed.
         """
         pool = self.pool(served_by(spec.group_id))
         name, action = spec.logical_node_id, alone.action
@@ -210,8 +212,10 @@ class LifeRules:
     # -- by the node's state ----------------------------------------------------------------------
 
     def _without_life(self, node: ManagedNode | None, spec: LogicalNodeSpec) -> NodeDecision:
-        """Decide the next step of a node that does not exist yet, or that was created before its
-        group was given a `Lifecycle`.
+        """Decide the next step for a node whose command is not tracked in `node.life` yet.
+
+        Either the node is still to be created (`node` is None), or it dates from before its group
+        had `Lifecycle` settings such as `restart` or `setup`.
         """
         observed, desired = self._observed, self._desired
         if node is None or node.record.stage is DESTROYED:
@@ -324,12 +328,13 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether this gang member was meant to restart on the same machine (`restart_on =
-        "same-machine"`), but is giving that machine up although it is healthy.
+        """Return whether a node is losing a healthy machine on which it expected to restart.
 
-        The member's command expects to find its files again, so they must all be copied to the next
-        machine.  `is_released` cannot replace this function, because its answer may change before
-        the files are fetched.
+        This applies to nodes with `together = true` and `restart_on = "same-machine"`.  Their
+        command expects to find its files after a restart, so all files must be copied to the next
+        machine.
+
+        Do not use `is_released` for this: its answer may change before the files are fetched.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):
@@ -339,7 +344,11 @@ class LifeRules:
         return stays and not (has_ended or self._is_unfit(node, spec))
 
     def _is_unfit(self, node: ManagedNode, spec: LogicalNodeSpec) -> bool:
-        """Return whether a changed spec or a requested move needs a new machine for the node."""
+        """Return whether the node needs a new machine.
+
+        It does if its new configuration `spec` cannot be applied on the current machine, or if the
+        node was asked to move.
+        """
         is_other = change_between(node.record.desired, spec) is SpecChange.NEW_MACHINE
         return is_other or is_asked_to_move(node, self._desired.shape)
 
@@ -378,7 +387,11 @@ class LifeRules:
         )
 
     def shared(self, group: NodeGroupId) -> tuple[str, ...]:
-        """Return the folders with each member's checkpoints, if the gang shares checkpoints."""
+        """Return the local folders that hold the saved checkpoints of the group's nodes.
+
+        The result is empty unless the group is configured to give each node the checkpoints of all
+        the others.
+        """
         if group not in self._shared:
             spec = self._desired.lives[group]
             shares = (spec.boot.lifecycle or Lifecycle()).shares_checkpoints

@@ -111,8 +111,11 @@ def _listed(trial: PaidTrial, lease: Lease) -> Machine | None:
 def _run_out(
     trial: PaidTrial, lease: Lease, has_ended: Callable[[Machine | None], bool], otherwise: str
 ) -> float:
-    """Make the machine's shutdown timer expire, and return how many seconds later the machine has
-    shut down.  If it does not, fail the check with the message `otherwise`.
+    """Let a rented machine's shutdown timer expire, and wait for the machine to shut itself down.
+
+    `has_ended` recognises that from the provider's listing of the machine, which is None if it is
+    unlisted.  Return the seconds from expiry to shutdown.  On a timeout, the conformance check
+    fails with the message `otherwise`.
     """
     deadline, limit = trial.subject.now() + DEADLINE_S, min(trial.subject.time_limit, END_S)
 

@@ -49,8 +49,10 @@ class Call:
         call: Callable[[], object],
         go_on: Callable[[], None] = lambda: None,
     ) -> None:
-        """Start running `call` on a new thread.  While `answer()` waits for the result, it calls
-        `go_on` repeatedly, which can abort the wait by raising.
+        """Start `call`, which invokes the provider method `name`, on a new thread.
+
+        Use `answer()` to wait for the result.  `go_on` is polled during that wait, and can abort it
+        by raising an exception.
         """
         self._subject, self._name, self._go_on = subject, name, go_on
         self._future: Future[object] = Future()
@@ -82,8 +84,10 @@ class Call:
         return self.late_answer()
 
     def late_answer(self) -> Any:  # noqa: ANN401  as above
-        """Return the result of the finished provider call, even if it exceeded the time limit.
-        Raise LawBroken if it raised or returned a wrong type.
+        """Return what the provider call returned, no matter how long it took.
+
+        Raises LawBroken, which fails the conformance check, if the provider raised an exception or
+        returned a value of the wrong type.
         """
         if (error := self._future.exception()) is not None:
             raise CallRaised(f"{self._name} raised {describe_error(error)}") from error

@@ -54,9 +54,11 @@ def _destroy_all(trial: Trial) -> list[str]:
 
 
 def _ask_closed_objects(trial: Trial) -> None:
-    """Try to destroy a check's machines through the provider objects that it has already closed.
+    """Try to destroy leftover machines by using the provider instances that a conformance check has
+    closed.
 
-    If a provider keeps its state in memory, only the object that created a machine can destroy it.
+    A provider may keep its state only in memory.  A newer instance then does not know the machines
+    that a closed one created.  Failures are ignored.
     """
     for provider in trial.closed:
         trial.provider = provider
@@ -67,7 +69,11 @@ def _ask_closed_objects(trial: Trial) -> None:
 
 
 def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
-    """Destroy any machine that a create call has made, even if the call failed or was late."""
+    """Wait for the `create_lease` call `order` to end, and destroy the machine that it created.
+
+    A call that failed or timed out may still have created a machine, so the provider is also asked
+    to search for it.
+    """
     trial.until(lambda: order.ended_at is not None, f"create_lease still runs for {identity}")
     created = None
     with suppress(LawBroken):
@@ -83,8 +89,10 @@ def _undo(trial: Trial, identity: AttemptIdentity, order: Call) -> None:
 
 
 def _sweep(trial: Trial) -> None:
-    """Destroy the check's machines that the provider still lists, and raise LawBroken if there were
-    any.
+    """Verify that a conformance check has left no machine behind.
+
+    If the provider still lists any of the check's machines, try to destroy them, and then raise
+    LawBroken.
     """
     left = [
         entry

@@ -33,9 +33,10 @@ class Meter:
     """
 
     def __init__(self, amount: float, ceiling: float, now: Callable[[], float] = time.time) -> None:
-        """Create a meter with `amount` dollars to spend, and at most `ceiling` per machine-hour.
+        """Start tracking costs against a budget of `amount` dollars.
 
-        The clock `now` must keep running while a laptop sleeps.
+        `ceiling` is the highest hourly price to accept for one machine.  `now` must be a clock that
+        keeps counting while this computer sleeps, because rented machines keep costing money.
         """
         self.amount, self.ceiling, self.rented = amount, ceiling, 0
         self._now, self._lock = now, threading.Lock()
@@ -100,8 +101,11 @@ class Meter:
         return True
 
     def share(self, spec: object) -> float:  # noqa: ARG002
-        """Return 0, so that providers bid no more than an offer's current price.  Conformance
-        checks are too short for prices to drift.
+        """Return 0 as the part of the budget that a provider may use to bid above the current
+        price.
+
+        A higher bid protects against rising prices, which do not matter in a short conformance
+        check.
         """
         return 0.0
 
@@ -132,11 +136,11 @@ class Meter:
             self._timers_end_at = math.inf
 
     def seconds_paid(self) -> float:
-        """Return how many seconds the remaining budget for conformance checks lasts in the worst
-        case: `AT_ONCE` machines, all at the highest price.
+        """Return how many seconds the remaining budget would pay for in the worst case.
 
-        A machine's shutdown timer must allow for the worst case from the start.  Shortening the
-        timer later needs a login, and many checks never log in.
+        The worst case is `AT_ONCE` machines, the most that a conformance check rents, all at the
+        highest price.  Each machine's shutdown timer is set from this figure.  It cannot be
+        corrected later without logging in to the machine, which many checks never do.
         """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
         return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600

@@ -24,10 +24,10 @@ _End = BootstrapClosed | BootstrapFailed | CommandEnded
 
 
 class Node:
-    """Records the status reports and output of a node that a conformance check has started, and
-    listens for the connection with which it joins the cluster.
+    """Stands in for the reconciler towards one node in a provider conformance check.
 
-    Other threads only append to its lists.
+    It accepts the node's connection, and collects the node's status reports and output in lists.
+    Background threads append to those lists, but never remove anything.
     """
 
     def __init__(

@@ -354,11 +354,12 @@ def _need_takeover(trial: Trial) -> None:
 
 
 def _left_running(trial: Trial) -> Lease:
-    """Simulate a restart of the reconciler: start a node, then replace the provider object.  Return
-    the machine on which the node still runs.
+    """Start a node, simulate a restart of the reconciler, and return the node's machine.
 
-    The node's command prints `$LAW_TEXT`.  A check can attach with another value of that variable.
-    If the new value is printed, the provider has started the command again.
+    The node keeps running, and `trial` gets a new instance of the provider.
+
+    At startup the node's command prints `$LAW_TEXT`, which is "first".  To detect an unwanted
+    second start, the caller can reconnect with a different value and see whether that gets printed.
     """
     _need_takeover(trial)
     trial.need_lasting_nodes()

@@ -69,8 +69,10 @@ class Stopped(Exception):
 
 
 def least_seconds(settle: float) -> float:
-    """Return the minimum rental time, in seconds, that the remaining budget must be able to pay for
-    before another machine is rented.
+    """Return how many seconds of rent the budget must still cover to rent another machine.
+
+    This is the sum of `settle` (how long a check may wait for the provider), the time to clean up,
+    and the shortest period that is billed.
     """
     return settle + WIND_DOWN_S + BILLED_MIN_S
 
@@ -153,7 +155,12 @@ class PaidTrial(Trial):
                 return created
 
     def _admit(self, provider: Rents, identity: AttemptIdentity, spec: LogicalNodeSpec) -> None:
-        """Wait until the provider and the budget allow another machine, and start its bill."""
+        """Block until the provider is ready to rent a machine for `spec`, then start counting its
+        cost.
+
+        Raises ProviderError if the conformance check ends first.  This method itself ends the check
+        if the budget cannot pay for the machine.
+        """
         meter, price = self.meter, 0.0
         while not (self.halt or self._is_over):
             if meter.seconds_paid() < least_seconds(self.settle):

@@ -141,10 +141,10 @@ def _running(
 
 
 def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
-    """Stop the command once with each of the provider's stop methods, and fail the check unless the
-    command prints exactly the lines in `wanted` each time.
+    """Check that the command in `boot` prints exactly the lines `wanted` when it is stopped.
 
-    A method is skipped if the provider discards the output that is printed while that method runs.
+    A provider can stop a node in several ways, and each is tried on a new node.  A provider may
+    discard output during a stop.  The ways in which it does so are not checked.
     """
     is_checked = False
     for method in _stop_methods(trial):
@@ -160,8 +160,11 @@ def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
 
 
 def _passes_on_output(trial: Trial, method: str) -> bool:
-    """Return whether the provider reliably delivers what a command prints while it is being stopped
-    with `method`.  This is tested three times.
+    """Find out whether the provider delivers the output that a command prints as it is being
+    stopped.
+
+    Three test nodes are started, and stopped with the provider method named `method`.  Return True
+    only if the output of all three arrives.
     """
     boot = trial.boot(f"trap 'sleep 0.2; echo law TERM; exit' TERM; {WAIT}", stop_time=AMPLE)
     for _ in range(3):

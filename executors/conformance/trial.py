@@ -140,10 +140,11 @@ class Trial:
             self.call("expect", lease.identity, spec, lease.facts.lease_id)
 
     def reworded(self, text: str) -> str:
-        """Return a failure message with the method names that the tested plug-in implements.
+        """Translate the method names in a failure message into those that the plug-in's author
+        knows.
 
-        For a `Machines` plug-in, names such as `create_lease` become names such as `create`.  For a
-        `Provider`, the message is unchanged.
+        Messages are written for the `Provider` interface.  If the plug-in implements the simpler
+        `Machines` interface instead, `create_lease` becomes `create`, and so on.
         """
         if not hasattr(self.made, "create_lease"):
             for ours, theirs in _FOR_MACHINES.items():
@@ -177,8 +178,11 @@ class Trial:
             self.subject.sleep(max(0.02, min(waited / 2, 5, limit - waited)))
 
     def identity(self, node: str = "w-0", attempt: int = 1, run: int = 0) -> AttemptIdentity:
-        """Return the identity of a test node, made unique to this check.  `run` is added to the
-        check's run id, to simulate another run.
+        """Build the identity (run id, node name, attempt number) for a node in this conformance
+        check.
+
+        The name `node` gets a prefix that no other check uses.  `run` is an offset to the check's
+        run id, so `run=1` gives a node of a different run.
         """
         name = LogicalNodeId(self.word + node)
         identity = AttemptIdentity(RunId(self.run + run), name, NodeAttemptId(attempt))
@@ -217,7 +221,9 @@ class Trial:
         return lease
 
     def found(self, lease: Lease) -> LeaseFacts:
-        """Wait until `find_lease` finds a machine for the attempt."""
+        """Poll the provider's `find_lease` until it finds the machine `lease`, and return its
+        details.
+        """
         missed = f"find_lease does not find the machine {lease.facts.lease_id}"
         created = self.until(lambda: self.call("find_lease", lease.identity), missed + self._hint)
         return cast("LeaseFacts", created.lease)
@@ -269,8 +275,10 @@ class Trial:
         endpoint: Endpoint | None = None,
         life: LifeSpec | None = None,
     ) -> Node:
-        """Start the command on the machine `lease`, and return a recorder of its reports and
-        output.  `env` adds variables, such as resolved secrets.
+        """Ask the provider to start the configured command on the machine `lease`.
+
+        Return an object that collects the command's output and status reports.  `env` has
+        additional environment variables, such as secrets.
         """
         identity, endpoint = lease.identity, endpoint or self.endpoint(lease)
         session = BootstrapSessionId(7 + len(self.nodes))
@@ -330,8 +338,11 @@ class Trial:
         self.call("cancel_bootstrap", node.identity, node.session)
 
     def stop(self, lease: Lease, life: int) -> LifeEnd | None:
-        """Stop the command with the sequence number `life`, and any earlier one, on this machine.
-        Return how the last command has ended, if known.
+        """Ask the provider to stop the command on the machine `lease`, and return how it ended, if
+        known.
+
+        The starts of a command on one machine are numbered.  The request applies to start number
+        `life` and all earlier ones.
         """
         return cast("LifeEnd | None", self.call("stop_command", lease.identity, lease.facts, life))
 
@@ -377,8 +388,10 @@ class Trial:
         return ended.end
 
     def run_life(self, lease: Lease, number: int, env: dict[str, str] | None = None) -> LifeEnd:
-        """Run the machine's command under the sequence number `number`, and return how it has
-        ended.  Afterwards send a stop request, as the reconciler does.
+        """Start the command on the machine `lease`, wait for it to end, and return how it ended.
+
+        `number` tells this start from other starts on the same machine.  Like the reconciler, this
+        method also sends a stop request once the command has ended.
         """
         end = self.end_of(self.start(lease, env, life=LifeSpec(number)))
         self.stop(lease, number)

@@ -83,7 +83,10 @@ def all_group_keys() -> dict[str, Key]:
 
 
 def remote_group_keys() -> dict[str, Key]:
-    """Return the group keys of the built-in kinds that make sense on any remote machine."""
+    """Return, by name, the group settings that make sense on any remote machine.
+
+    They are collected from the built-in providers that run nodes on other machines.
+    """
     remote = (kind for kind in reversed(built_in().values()) if not kind.local_address({}))
     keys = {name: key for kind in remote for name, key in kind.group_keys.items()}
     # The `disk` key of Kubernetes sets an option that only pods have.

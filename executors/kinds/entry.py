@@ -42,8 +42,10 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return f"ProviderEntry({self.kind!r}, keys={[*self.settings, *self.arguments]})"
 
     def without_defaults(self) -> Self:
-        """Return a copy with only the provider's own settings, without the default values that it
-        passes on to its groups.
+        """Return a copy of this provider configuration without the defaults for its groups.
+
+        A provider's table can hold group settings, such as `image`, which its groups inherit.  The
+        copy keeps only what configures the provider itself.
         """
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         return type(self)(self.kind, settings, self.arguments, self.pinned)
@@ -55,10 +57,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return {**self.pinned, **self.settings}
 
     def pinning(self, earlier: "ProviderEntry | None" = None) -> Self:
-        """Return a copy that records the defaults taken from the environment, such as the kube
-        context, so that they stay fixed for the run.
+        """Return a copy of this provider configuration in which the defaults are fixed.
 
-        Each value comes from `earlier` if that has one, and is looked up now otherwise.
+        Some defaults, such as the kube context, come from the user's environment, which may change
+        during a run.  `earlier` is the previous version of this configuration.  Its values are
+        reused, and only the missing ones are looked up.
         """
         kept = (earlier or self).in_effect()
         pinned: dict[str, Any] = {}
@@ -78,10 +81,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return kind_of(self.kind).place(name, self.settings)
 
     def whereabouts(self) -> dict[str, object]:
-        """Return the settings that must stay the same for the provider to find its machines.
+        """Return the settings that determine where the provider looks for its machines.
 
-        All arguments of a plug-in are included, since any could select a region or account.
-        Secrets are left out, so that they can be rotated.
+        If one of them changed during a run, the existing machines would no longer be found.  For a
+        plug-in every argument counts, since any might select a region or an account.  Secrets never
+        count, so that the user can rotate them.
         """
         keys = kind_of(self.kind).settings
         settings = {name: self.in_effect().get(name) for name in keys if keys[name].locates}
@@ -98,7 +102,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         return {name: self.settings.get(name) for name in keys if keys[name].is_live}
 
     def following(self, new: "ProviderEntry") -> Self:
-        """Return the entry updated with those settings of `new` that can change at run time."""
+        """Return this provider configuration with edits from `new` applied, as far as a running
+        provider can accept them.
+
+        A setting that needs a restart of the provider keeps its old value.
+        """
         live = new.live_settings() if new.kind == self.kind else {}
         return type(self)(self.kind, {**self.settings, **live}, self.arguments, self.pinned)
 
@@ -110,14 +118,22 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         ]
 
     def stored(self) -> dict[str, Any]:
-        """Return the entry as a table for `run.json`.  This is the `enc_hook` for msgspec."""
+        """Return this provider's configuration as a dict, to be saved in the run's `run.json`.
+
+        msgspec cannot encode this class itself, so this method is passed to it as `enc_hook`.
+        """
         settings = {name: self.settings.get(name) for name in kind_of(self.kind).settings}
         pinned = {"pinned": self.pinned} if self.pinned else {}
         return {"kind": self.kind, **settings, "arguments": self.arguments, **pinned}
 
     @classmethod
     def restored(cls, _wanted: type, stored: object) -> Self:
-        """Rebuild an entry from `run.json`, or raise ValidationError.  This is the `dec_hook`."""
+        """Rebuild a provider's configuration from the dict `stored`, as saved in the run's
+        `run.json`.
+
+        The signature is that of a msgspec `dec_hook`.  Raises ValidationError if the data is
+        invalid.
+        """
         table = msgspec.convert(stored, dict[str, Any])
         kind = _stored_kind(table)
         settings = {
@@ -130,11 +146,11 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 
 
 def _stored_kind(table: Values) -> str:
-    """Return a provider's kind, such as "ssh", from the settings that a run has stored.
+    """Return the kind of provider, such as "ssh", given its settings from a run's state file.
 
-    An old run may have used a plug-in whose name now belongs to a built-in kind.  The result then
-    gets the `PLUG_IN` prefix, so that the run keeps using the plug-in.  The keys of `table` reveal
-    this case, because a built-in kind stores all its settings, even unset ones.
+    A built-in kind may have taken the name of a plug-in that an older run uses.  For such a run the
+    name is returned with the prefix `PLUG_IN`, so that the plug-in is still loaded.  The two can be
+    told apart because a built-in kind stores all its settings, even those that are not set.
     """
     kind = msgspec.convert(table.get("kind"), str)
     if kind not in ONCE_FREE:

@@ -37,8 +37,12 @@ def make_provider(
     owner: str = "",
     names_table: bool = True,
 ) -> Provider:
-    """Create the provider that `entry` configures.  On failure, raise a ProviderError in whose
-    message secrets are masked.
+    """Create a provider from `entry`, the `[providers.NAME]` table of the configuration `file`.
+
+    `unattended` is how long its nodes may keep running without a reconciler.
+
+    Raises ProviderError on failure, with secrets redacted.  The message names the table, unless
+    `names_table` is False or this is the default provider.
     """
     kind = kind_of(entry.kind)
     secrets: list[str] = []
@@ -65,7 +69,12 @@ def make_provider(
 
 
 def _resolved(value: Any, key: str, file: str, secrets: list[str]) -> Any:  # noqa: ANN401
-    """Resolve the secret references in a value, and add the texts to mask to `secrets`."""
+    """Return the setting `value` with each reference, such as `file:PATH`, replaced by its secret.
+
+    Lists and dicts are searched recursively.  Each secret is also appended to `secrets`, so that
+    the caller can redact it from messages.  `key` is the setting's name, and `file` is the
+    configuration file.  Raises ProviderError if a reference cannot be resolved.
+    """
     if isinstance(value, dict):
         return {name: _resolved(item, name, file, secrets) for name, item in value.items()}
     if isinstance(value, list):
@@ -133,8 +142,10 @@ def _imported(path: str, file: str, secrets: list[str]) -> Callable[..., object]
 
 @contextmanager
 def _explained(prefix: str, secrets: list[str]) -> Iterator[None]:
-    """Convert any exception from plug-in code into a ProviderError that begins with `prefix`, masks
-    `secrets`, and names the plug-in's file and line.
+    """Wrap a block that calls a plug-in, and re-raise any exception as a ProviderError.
+
+    The new message has `prefix`, then the original message with `secrets` redacted, then the file
+    and line in the plug-in.
     """
     try:
         yield

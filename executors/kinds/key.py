@@ -67,8 +67,10 @@ class Findings(Protocol):
         """Return whether an error was recorded for the setting at `path` or any part of it."""
 
     def was_tried(self, key: str, *tables: Path) -> bool:
-        """Return whether an error that is already recorded explains why `key` is missing from these
-        tables, so that its absence need not be reported too.
+        """Return whether the user tried to set `key`, but made a mistake that is already reported.
+
+        The caller then need not also report the key as missing.  `tables` are the sections of the
+        configuration file in which the key could be.
         """
 
 
@@ -146,8 +148,9 @@ class Key(Struct, frozen=True):
 
     @property
     def destination(self) -> tuple[str, ...]:
-        """Return the path of the spec field that stores this group setting, such as ("shape",
-        "image").
+        """Return where a group's spec stores the value of this configuration key.
+
+        For example, ("shape", "image") stands for `spec.shape.image`.
         """
         return tuple((self.to or self.name).split("."))
 
@@ -156,9 +159,10 @@ Keys = Mapping[str, Key]
 
 
 def declared(table: type, **described: Key) -> dict[str, Key]:
-    """Return the settings that the class `table` declares as `Annotated[type, Key(...)]`, by name.
+    """Collect the configuration settings that the class `table` declares, as a dict by name.
 
-    `described` supplies the `Key` for annotations that have only a type.
+    Each annotated attribute is one setting, written `name: Annotated[type, Key(...)]`.  For an
+    attribute written as plain `name: type`, pass `name=Key(...)` to this function.
     """
     keys = {}
     for name, annotation in table.__annotations__.items():
@@ -187,7 +191,10 @@ def as_text(value: object) -> str:
 
 
 def texts_in(findings: Findings, key_path: Path, value: object) -> Iterable[tuple[Path, str]]:
-    """Return (path, text) for each entry of a list, or a single pair for any other value."""
+    """Return `(location, text)` pairs for a setting that may be either a list or a single value.
+
+    A location is for error messages.  It is `key_path`, followed by the index for a list item.
+    """
     if isinstance(value, tuple):
         return entries(findings, key_path, value)
     return [(key_path, as_text(value))]
@@ -196,18 +203,24 @@ def texts_in(findings: Findings, key_path: Path, value: object) -> Iterable[tupl
 def check_text(
     expected: Callable[[str], str | None], findings: Findings, key_path: Path, value: object
 ) -> None:
-    """Validate a setting's value as text, and add any error to `findings`.
+    """Convert a setting's value to a string, and add an error to `findings` if it is invalid.
 
-    `expected` returns None for valid text, and otherwise describes what is allowed.  Use this as
-    `Key(check=partial(check_text, validator))`.  Unlike `Key.expected`, that also checks values
-    written under `shape.options`.
+    `expected(text)` is the validator.  It returns None for valid text, or else a description of
+    what is allowed.
+
+    Declare a key with `check=partial(check_text, validator)` if users can also set it under
+    `shape.options`.  Plain `expected=validator` does not see values written there.
     """
     if wanted := expected(text := as_text(value)):
         findings.fault(key_path, wanted, quoted(text))
 
 
 def entries(findings: Findings, key_path: Path, texts: Sequence[str]) -> Iterator[tuple[Path, str]]:
-    """Yield (path, text) for each entry of a list, except those already reported as faulty."""
+    """Yield `(location, text)` for each item of the list setting at `key_path`.
+
+    The location is `key_path` plus the item's index.  An empty item is skipped if `findings`
+    already has an error for it.
+    """
     for number, text in enumerate(texts):
         if text or not findings.has_fault((*key_path, number)):
             yield (*key_path, number), text

@@ -22,7 +22,11 @@ Values = Mapping[str, Any]
 
 
 class GroupTable(RunNodeGroupSpec, frozen=True):
-    """A group as written in a shape file, before its shorthand keys are moved into the spec."""
+    """A group of nodes as the user wrote it in the configuration file.
+
+    Shorthand keys, such as `restart` for `boot.lifecycle.restart`, are not expanded yet.  Their
+    values are in `short`.
+    """
 
     short: dict[str, Any] = {}
     kind_restarts_on: RestartOn = "new-machine"
@@ -69,10 +73,13 @@ class Usage(Struct, frozen=True):
     """All groups of the file, including those of other providers."""
 
     def most_at_once(self, counts: Callable[[GroupTable], bool] = lambda _: True) -> int:
-        """Return the peak number of nodes that run together, in the groups that `counts` selects.
+        """Estimate the largest number of nodes that will run on this provider at the same time.
 
-        Jobs at the same depth of the `after` dependencies are assumed to run together, along with
-        all services that have started by then.
+        Only the groups for which `counts(group)` is true are included.
+
+        The `after` dependencies divide the groups into successive stages.  The estimate assumes
+        that all jobs of a stage run together, and that a service keeps running through all later
+        stages.
         """
         jobs, services = Counter[int](), Counter[int]()
         for path, group in self.groups.items():
@@ -167,7 +174,12 @@ class Kind(ABC):
         """Import and make the provider.  Raises ProviderError or ValueError."""
 
     def provider_keys(self) -> Keys:
-        """Return all keys of the provider's table, apart from `kind`."""
+        """Return the settings that a `[providers.NAME]` table of this kind accepts, other than
+        `kind`.
+
+        These are the provider's own settings, plus the group settings for which it can give
+        defaults.
+        """
         return {**self.group_keys, **self.settings}
 
     def completed(self, findings: Findings, key_path: Path, settings: Values) -> Values:
@@ -175,15 +187,20 @@ class Kind(ABC):
         return settings
 
     def compared(self, settings: Values) -> Values:
-        """Prepare a provider's settings for a diff that shows the user what an edit has changed.
+        """Return a provider's settings in the form used to show the user a diff of their edits.
 
-        Defaults taken from the environment (`pinned`) are dropped, because the user did not write
-        them.  A subclass may do more, such as index a list of hosts by name.
+        The entry `pinned` is left out: it holds defaults from the environment, which the user did
+        not write.  A subclass can make the diff clearer, for example by turning a list of hosts
+        into a dict by name.
         """
         return {name: value for name, value in settings.items() if name != "pinned"}
 
     def check(self, findings: Findings, usage: Usage) -> None:
-        """Report conflicts among the keys of a provider and its groups, without connecting."""
+        """Check that a provider's settings and those of its groups fit together.
+
+        `usage` has the settings, and problems are added to `findings`.  An implementation must not
+        connect to anything.
+        """
         if not self.example_image:
             return
         for path, group in usage.groups.items():
@@ -196,10 +213,11 @@ class Kind(ABC):
         """Report conflicts among the keys of one group.  The API's `Group(...)` calls this too."""
 
     def results_wait(self, group: RunNodeGroupSpec) -> str:
-        """Describe where and how long results are kept when jobs finish without a reconciler.
+        """Return a note for the user on what becomes of results if jobs finish while no reconciler
+        runs.
 
-        Return "" if the user needs no such note: keeping the results is free and safe, or the price
-        quote already explains it.
+        The note says where the results are kept, and for how long.  Return "" if keeping them is
+        free and safe, or if the user is already told along with the price.
         """
         return ""
 
@@ -220,8 +238,11 @@ class Kind(ABC):
         return name
 
     def known_providers(self) -> Iterable[str]:
-        """Return the names of the providers of this kind that `gc` searches for leftover machines,
-        even if no shape file names them.  This may raise ProviderError.
+        """Return the names of extra providers in which the `gc` command should look for leftover
+        machines.
+
+        These are providers of this kind that can be found without a configuration file.  An
+        implementation may raise ProviderError.
         """
         return ()
 

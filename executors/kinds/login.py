@@ -80,9 +80,9 @@ class MachinesKind(Kind):
 
 
 def provider_of(machines: Machines, request: Request) -> Provider:
-    """Return the provider that runs nodes on these machines.
+    """Build a full provider around `machines`, which only manages the machines themselves.
 
-    Its errors show no secret of the request.
+    The secrets in `request` are redacted from the provider's error messages.
     """
     from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
     from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
@@ -92,7 +92,7 @@ def provider_of(machines: Machines, request: Request) -> Provider:
 
 
 def provider_arguments(request: Request) -> dict[str, Any]:
-    """Return the keyword arguments of `MachinesProvider`."""
+    """Build the keyword arguments for `MachinesProvider(...)` from a provider's configuration."""
     login = {name: value for name, value in request.settings.items() if name in SETTINGS}
     return {"secrets": request.secrets, "owner": request.owner, **request.common(), **login}
 

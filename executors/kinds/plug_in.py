@@ -29,10 +29,10 @@ def installed() -> dict[str, str]:
 
 
 def _for_any_cloud(key: Key) -> Key:
-    """Adapt the declaration of a built-in setting for plug-in providers, by removing its validation
-    and default.  Other clouds have other valid values, such as image names.
+    """Return a copy of a built-in setting's declaration without its validation and default.
 
-    Settings that the reconciler reads itself, such as `mounts`, are returned unchanged.
+    The copy is for plug-in providers, whose clouds accept other values, such as other image names.
+    A setting that the reconciler itself interprets, such as `mounts`, is returned unchanged.
     """
     if key.name in {"mounts", *login.GROUP_KEYS}:
         return key

@@ -61,10 +61,11 @@ _TEXTS = {Finding: ("text", "advice"), Machine: ("waiting", "cause")}
 
 
 class PlugInProxy:
-    """Wraps a plug-in provider so that it appears under the name given in the shape file, and
-    secrets are masked in its errors.
+    """Forwards calls to a plug-in provider, and redacts secrets from the errors that it raises.
 
-    The proxy has an optional method only if the plug-in has it.
+    The proxy also translates between the plug-in's own name and the name that the user's
+    configuration gives it.  An optional provider method exists on the proxy only if the plug-in
+    implements it.
     """
 
     def __init__(self, inner: object, kind: str, secrets: Sequence[str]) -> None:
@@ -127,7 +128,11 @@ def proxy_of(inner: T, kind: str, secrets: Sequence[str]) -> T:
 
 
 def _renamed(value: object, old: str, new: str) -> object:
-    """Replace the provider's name `old` by `new` in a value.  Leave invalid values unchanged."""
+    """Return an argument or result of a provider call with its `provider` fields changed from `old`
+    to `new`.
+
+    Lists and nested records are handled too.  A value of any other type is returned as it is.
+    """
     if old == new:
         return value
     if isinstance(value, list | tuple):

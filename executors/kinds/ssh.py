@@ -93,9 +93,11 @@ class _Ssh(Kind):
         return SshProvider(owner=request.owner, **request.common(), **settings)
 
     def completed(self, findings: Findings, key_path: Path, settings: Values) -> Values:
-        """Expand ranges and `hosts_file` into one entry per host.
+        """Return the provider's settings with every host listed singly under `hosts`.
 
-        A host without its own settings stays a string, which older releases can read.
+        Numbered ranges of hosts are expanded, and the hosts in `hosts_file` are added.  Errors go
+        to `findings`.  A host that has only a name is listed as a plain string, so that older
+        releases can read it.
         """
         from cluster_reconciler.executors.providers.ssh import host_list
 
@@ -175,17 +177,21 @@ class _Ssh(Kind):
 
 
 def _must_fit(groups: Collection[GroupTable]) -> set[str]:
-    """Return the names of the groups whose nodes must all fit on the hosts at once.
+    """Return the names of the groups for which the hosts need room to run all nodes at once.
 
-    If any group is a service, all groups are returned, because jobs could take the service's slots.
-    Otherwise only gangs are returned, because other jobs can run one after another.
+    Normally those are just the groups with `together = true`, since other jobs can take turns.  But
+    if any group is a long-running service, every group is returned, because jobs could otherwise
+    occupy the room that the service needs.
     """
     has_service = any(group.count and group.of_lifecycle("restart") == "always" for group in groups)
     return {group.group_id for group in groups if has_service or group.of_lifecycle("together")}
 
 
 def _hosts(settings: Values) -> dict[str, SshHost]:
-    """Return the hosts by name, from settings whose ranges are already expanded."""
+    """Return the entries of an ssh provider's `hosts` setting, by host name.
+
+    The caller must already have expanded each numbered range of hosts into single hosts.
+    """
     from cluster_reconciler.executors.providers.ssh.host_list import name_of
 
     given = filter(None, settings.get("hosts") or ())
@@ -198,10 +204,10 @@ def _capacity(names: Collection[str], hosts: Mapping[str, SshHost], settings: Va
 
 
 def _has_no_limit(group: GroupTable, hosts: Mapping[str, SshHost], settings: Values) -> bool:
-    """Return whether the group may use an SSH host on which only the number of GPUs limits how many
-    nodes run.
+    """Return whether the group asks for GPUs, and may use an SSH host that has no `slots` setting.
 
-    That is so if the group asks for GPUs, and neither the host nor its provider sets `slots`.
+    `slots` limits the number of nodes on a host, and is set on the host or in the provider's
+    `settings`.  Without it, such a group can start nodes there until the GPUs run out.
     """
     is_unwritten = any(hosts[name].slots is None for name in _chosen(group, hosts))
     return bool(group.option("gpu", settings)) and is_unwritten and "slots" not in settings
@@ -244,8 +250,10 @@ def _check_words(
 
 
 def _fits(findings: Findings, path: Path, group: GroupTable, capacity: int) -> bool:
-    """Return whether the hosts' `capacity` is enough for the nodes that the group must run at once,
-    as a gang or with `parallel`.  If not, report a configuration error.
+    """Return whether the hosts have room for the group, and add an error to `findings` if not.
+
+    `capacity` is how many of the group's nodes the hosts can run at once.  Only a group that sets
+    `together` or `parallel` can fail this check.
     """
     limit = f"but these hosts have room for {capacity}"
     if group.at_once > capacity and group.of_lifecycle("together"):
