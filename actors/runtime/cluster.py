@@ -318,14 +318,15 @@ class Cluster:
         fit_stops_to_calls(self._providers, policy.operation_timeout)
 
     def restart(self, nodes: str | Iterable[str]) -> None:
-        """Restart the named nodes or groups, and return once the request is accepted.
+        """Restart the named nodes or groups.  This returns once the request is accepted, without
+        waiting for the restarts.
 
-        Each group replaces `max_unavailable` nodes at a time, or one by default.  Nodes that are
-        not running are replaced at once, without their backoff.
+        Within a group, running nodes are replaced `max_unavailable` at a time (default: one).
+        Nodes that are not running are replaced at once, skipping any retry delay.
 
-        A node with a lifecycle, such as a job, restarts its command with the latest code, and its
-        count of tries is reset.  Even a job that has succeeded runs again.  A machine that can
-        never start is replaced.
+        For a job, or any other node with `boot.lifecycle`, the command is restarted with the latest
+        code and a fresh retry count.  That includes jobs that have succeeded.  If the provider says
+        that such a node's machine will never start, the machine is replaced.
 
         Raises ShapeRefused, in which case nothing has changed, or DriverDied.
         """
@@ -382,10 +383,11 @@ class Cluster:
             self.restart(others)
 
     def abandon_outputs(self) -> None:
-        """Give up downloading output files from nodes that are being deleted, so that their
+        """Stop trying to fetch outputs from the nodes that are being removed, so that their
         machines can be destroyed now.
 
-        Providers whose machines cost nothing keep the files.
+        On rented machines, those files are lost.  On machines that cost nothing, the provider
+        leaves them in place.
         """
         # Wait for the driver, so that a drain that was just accepted has had its first pass.
         self._calls.ask(StatusQuery())
@@ -457,21 +459,25 @@ class Cluster:
         return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
 
     def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Return whether the caller should keep waiting before it checks the jobs' results.
+        """Return True while there is no point in checking the jobs' results yet.
 
-        The result is False once the deadline has passed, or there is a sign that all jobs may have
-        ended.
+        Return False once `deadline` has passed, the driver has signalled that the jobs may be
+        finished, or the cluster has no jobs.
         """
         self._calls.refuse_if_over()
         is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
         return not is_news and monotonic() < deadline
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
-        """Wait until the nodes match the accepted shape, and return the status.
+        """Wait until the cluster's nodes match its desired shape, and return its status.
 
         `timeout` is seconds, a timedelta, or None for no limit.  A negative value counts as 0.
-        Raises NotConverged, which names the nodes that do not match, BudgetSpent, DriverDied or
-        ValueError.
+
+        Raises:
+            NotConverged: the time ran out.  The message names the nodes that do not match.
+            BudgetSpent: the run has reached its spending limit.
+            DriverDied: the cluster has crashed.
+            ValueError: `timeout` is invalid.
         """
         deadline, generation = deadline_after(timeout), self._driver.desired.shape.generation
         while True:
@@ -545,8 +551,8 @@ class Cluster:
     def drain_timeout(self) -> timedelta:
         """Return how long `drain()` would wait for all nodes to stop if it were called now.
 
-        This is the `drain_timeout` given to `start`, or else enough for the `stop_time` of all
-        nodes, and at least two minutes.
+        If `start()` was given a `drain_timeout`, that is the answer.  Otherwise it is long enough
+        for every node to use its grace period for stopping (`stop_time`), and at least two minutes.
         """
         return self._drain.timeout()
 

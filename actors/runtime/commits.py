@@ -17,7 +17,11 @@ _STATUS = ("status", "--porcelain=v2", "--branch", "-uno", "--ignore-submodules=
 
 
 def note_commit(folder: str, snapshot: str) -> None:
-    """Record the folder's current git commit beside the snapshot, if it can be determined."""
+    """Save the git commit that `folder` has checked out, in a file next to `snapshot`, the saved
+    copy of that folder.
+
+    Do nothing if the commit is unknown or the file cannot be written.
+    """
     if commit := commit_in(folder):
         with suppress(OSError):
             _file_of(snapshot).write_bytes(msgspec.json.encode(commit))

@@ -42,10 +42,10 @@ def default_limit(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedel
 def time_to_wait(
     limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: Limits
 ) -> timedelta | None:
-    """Return how long a node may keep running during a shutdown, so that the nodes that use its
-    address can stop first.
+    """Return how long a shutdown may delay stopping a node that other nodes depend on.
 
-    `limit` is the timeout of the whole shutdown.  Return None if no node uses another's address.
+    For example, a server waits for the workers that use its address to stop first.  `limit` is the
+    timeout of the whole shutdown.  Return None if there are no such dependencies.
     """
     if not (named := _named(nodes)):
         return None
@@ -62,9 +62,10 @@ def _named(nodes: Collection[LogicalNodeSpec]) -> list[LogicalNodeSpec]:
 
 
 def _time_before_named(nodes: Collection[LogicalNodeSpec], limits: Limits) -> timedelta:
-    """Return the worst-case time to stop all nodes that use another node's address.
+    """Return the longest that the first phase of a shutdown can take.
 
-    These nodes stop first in a shutdown, before the nodes whose addresses they use.
+    That phase stops the nodes that use another node's address, such as the workers of a server.
+    The server is stopped afterwards.
     """
     naming = [node for node in nodes if references_in(node.boot.env)]
     in_between = (node.boot.stop_time + KILL_TIME for node in _named(naming))
@@ -86,8 +87,11 @@ def why_too_short(limit: timedelta, nodes: Collection[LogicalNodeSpec], limits: 
 
 
 def fit_stops_to_calls(providers: Iterable[Provider], operation_timeout: timedelta) -> None:
-    """Cap the default time that each provider gives a command to exit, so that stopping a node
-    never takes longer than `operation_timeout`.
+    """Shorten the providers' default grace period for stopping a command, if it does not fit within
+    `operation_timeout`.
+
+    Stopping a node is a single provider call, which would otherwise time out while it waits for the
+    command to exit.
     """
     for provider in providers:
         _fit_stops(provider, operation_timeout, "operation_timeout")
@@ -99,11 +103,12 @@ def fit_stops_to_drain(
     nodes: Collection[LogicalNodeSpec],
     limits: Limits,
 ) -> None:
-    """Cap the default time that each provider gives a command to exit, so that all nodes stop
-    within the shutdown timeout `limit`.
+    """Shorten the providers' default grace period for stopping a command, so that the whole
+    shutdown fits within `limit`.
 
-    If a provider stops its nodes in batches, each batch gets an equal share of the time.  A node
-    that must wait for its dependants to stop gets the time that remains after that wait.
+    `limits` caps how many nodes a provider stops at once.  If that takes three rounds, for example,
+    each round gets a third of the time.  A node that others depend on stops after them, and gets
+    only the time that is left.
     """
     after_wait = limit - (time_to_wait(limit, nodes, limits) or NO_TIME)
     with_named = {node.provider for node in _named(nodes)}
@@ -130,7 +135,11 @@ def _fit_stops(provider: Provider, timeout: timedelta, setting: str) -> None:
 
 
 def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: timedelta) -> timedelta:
-    """Return the worst-case time to stop all nodes.  `more` is added to each node's `stop_time`."""
+    """Return the longest that stopping all `nodes` can take.
+
+    Each node is assumed to need its whole grace period (`stop_time`) plus `more`.  `limits` says
+    how many nodes each provider can stop at once.
+    """
     calls: dict[ProviderKind, list[timedelta]] = defaultdict(list)
     for node in nodes:
         if node.boot.start_swactor_command:
@@ -146,10 +155,10 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
 
 
 class DrainDeadline:
-    """The deadline for removing all of a cluster's nodes, extended while that makes progress.
+    """The deadline for a cluster's shutdown.
 
-    Nobody knows in advance how long a large fetch or a provider's cleanup takes.  A timeout that
-    the user has chosen is never extended.
+    The default deadline moves back as long as outputs are still arriving or machines are being
+    destroyed, because that can take unpredictably long.  A timeout that the user chose is fixed.
     """
 
     def __init__(self, limit: timedelta, state: Callable[[], ClusterState] | None) -> None:

@@ -37,9 +37,11 @@ class Draining:
         possibly_left: Callable[[], tuple[LeftLease, ...]],
         before: Callable[[], None],
     ) -> None:
-        """Prepare to shut the cluster down later, without stopping any node yet.
+        """Store what is needed to shut the cluster down later.
 
-        `before` is called just before the driver stops accepting changes.
+        `timeout` is the default time allowed for the shutdown.  `possibly_left` returns the
+        machines that may still exist.  `before` is called as the shutdown begins, while all nodes
+        are still there.
         """
         self._assembly, self._driver, self._calls = assembly, assembly.driver, calls
         self._providers, self._possibly_left, self._before = providers, possibly_left, before
@@ -51,15 +53,19 @@ class Draining:
             self._warn_if_short(timeout)
 
     def timeout(self) -> timedelta:
-        """Return the configured drain timeout, or a default based on the nodes' stop times."""
+        """Return how long a shutdown may take.
+
+        Unless the user has set a timeout, it is computed from how long each node is given to stop.
+        """
         if self._fixed is not None:
             return self._fixed
         return default_limit(self._specs(), self._driver.desired.shape.limits)
 
     def _specs(self) -> list[LogicalNodeSpec]:
-        """Return the spec of every existing or wanted node.
+        """Return the specs of all nodes, both those that exist and those still to be created.
 
-        For an existing node this is the spec it was started with, whose stop settings still apply.
+        An existing node is stopped with the settings that it started with, so its original spec is
+        returned even if the shape has changed since.
         """
         present = {name: node.record.desired for name, node in self._assembly.state().nodes.items()}
         return list({**self._driver.desired.nodes, **present}.values())
@@ -72,8 +78,10 @@ class Draining:
             logger.warning("{}", why)
 
     def begin(self, timeout: timedelta | float | None) -> tuple[int, DrainDeadline]:
-        """Begin to remove all nodes.  Return the arguments for `finish`: the version number of the
-        new, empty shape, and the deadline.
+        """Tell the driver to remove all nodes, without waiting for them to go.
+
+        Return `(generation, deadline)`, which the caller passes to `finish()` to wait.
+        `generation` is the version number of the desired state in which no nodes are left.
         """
         limit = self.timeout() if timeout is None else duration("timeout", timeout, least=None)
         self._warn_if_short(limit)
@@ -95,9 +103,10 @@ class Draining:
             provider.limit_rescues(limit.total_seconds())
 
     def finish(self, generation: int, deadline: DrainDeadline) -> None:
-        """Wait for the drain that `begin` started.
+        """Wait until all machines are destroyed or `deadline` passes.  Both arguments come from
+        `begin()`.
 
-        Raises DrainIncomplete if machines may remain.
+        Raises DrainIncomplete if any machine may still exist.
         """
         while True:
             in_time = self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))

@@ -58,7 +58,9 @@ class StrayLease(LeftLease, frozen=True, gc=False):
 
 
 def named_leftover(lease: ListedLease) -> str:
-    """Describe a leftover lease by its node, provider, machine id and the provider's details."""
+    """Describe a leftover machine for the user, as `NODE at provider PROVIDER: MACHINE_ID
+    (DETAILS)`.
+    """
     detail = f" ({lease.detail})" if lease.detail else ""
     machine = f"{lease.lease.provider}: {lease.lease.lease_id}{detail}"
     return f"{lease.identity.node} at provider {machine}"
@@ -87,7 +89,9 @@ class ClusterClosed(ClusterError):
 
 
 class DriverDied(ClusterError):
-    """The cluster has stopped after an internal error.  The leases in `left` may still exist."""
+    """Raised when the cluster has crashed with an internal error.  `left` lists the machines that
+    may still exist.
+    """
 
     def __init__(self, reason: str, left: Sequence[LeftLease] = ()) -> None:
         text = f"internal error: {reason}; please report it; the next start takes over"
@@ -96,8 +100,10 @@ class DriverDied(ClusterError):
 
 
 class NotConverged(ClusterError):
-    """The wait for the cluster timed out while some nodes were still starting, stopping, or waiting
-    for a provider call.
+    """Raised when the cluster has not reached its desired state within the timeout.
+
+    The message lists the nodes that are still starting, stopping or waiting.  The `status`
+    attribute has the details.
     """
 
     def __init__(self, status: ClusterStatus) -> None:
@@ -177,9 +183,10 @@ def why_left(left: Sequence[LeftLease]) -> str:
 def possibly_left(
     state: ClusterState, unanswered: Mapping[OperationId, timedelta] | None = None
 ) -> tuple[LeftLease, ...]:
-    """Return every lease in the state that exists or may exist, sorted by node id.
+    """List the cluster's machines that are not known to be destroyed, sorted by node id.
 
-    `unanswered` gives the age of each operation that may still be running.
+    `unanswered` says how long each pending provider operation has been running.  It is used to
+    explain why a machine is still there.
     """
     ages = unanswered or {}
     leases = (_left_of(node_id, node, ages) for node_id, node in sorted(state.nodes.items()))

@@ -56,8 +56,10 @@ logged in full.
 
 
 class _Seen(Struct):
-    """The failures and progress messages that were already logged for one node, kept to suppress
-    repeats until the node has run for a while without failing.
+    """The failures and progress messages already logged for one node, so that repeats can be
+    skipped.
+
+    They are forgotten once the node has been healthy for a while.
     """
 
     failures: set[tuple[object, ...]]
@@ -160,6 +162,10 @@ def _without_numbers(text: str) -> str:
 
 
 def _key(event: ClusterEvent) -> tuple[object, ...]:
-    """Return a key that is equal for failures that differ only in retry time, output or ids."""
+    """Return a key for recognising repeats of a failure event.
+
+    The key leaves out what varies between repeats: ids, the time of the next retry, and the
+    command's output.
+    """
     command, _ = command_and_output(event.details)
     return (event.node, event.kind, _IDENTITY.sub("#", f"{event.cause or event.text} {command}"))

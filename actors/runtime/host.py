@@ -153,7 +153,9 @@ class RuntimeHost:
             self._log(event)
 
     def pass_done(self, generation: int, converged: bool) -> None:
-        """Wake the threads that wait for convergence."""
+        """Tell waiting threads the outcome of a reconcile pass: whether the nodes now match version
+        `generation` of the desired shape.
+        """
         self.news.publish(generation, converged)
 
     def _log(self, event: ClusterEvent) -> None:
@@ -186,9 +188,10 @@ class RuntimeHost:
         return self._asked(ExecutorCall.WITHDRAW, operation, self._executors.withdraw)
 
     def expire(self, operation: OperationId) -> bool:
-        """Ask the executors to cancel a timed-out operation, and record their answer in the trace.
+        """Try to cancel a provider operation that has timed out.  Return True if it was cancelled
+        before it began.
 
-        Return True if the operation had not begun and never will.
+        The result is also written to the trace file, so that the run can be replayed.
         """
         return self._asked(ExecutorCall.EXPIRE, operation, self._executors.expire)
 
@@ -199,7 +202,9 @@ class RuntimeHost:
         return self._recording.ask(call, operation, ask) if self._recording else ask(operation)
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Forget an attempt whose machine is destroyed, and refuse any later connection from it."""
+        """Clean up after a node's machine has been destroyed, and refuse any later connection that
+        presents this `identity`.
+        """
         self._sent.pop(identity.attempt, None)
         self._executors.retire(identity.attempt)
         self._attempt_over(identity)

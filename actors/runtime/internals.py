@@ -81,15 +81,19 @@ class ClusterInternals:
         return self._driver.state.nodes.get(LogicalNodeId(name))
 
     def providers_that_avoid(self, host: str) -> list[str]:
-        """Return the providers of the groups that avoid this host because jobs failed there."""
+        """Return the names of the providers that are keeping a group off `host`, because the
+        group's jobs failed there.
+        """
         groups = self._driver.desired.shape.groups
         avoiding = self._driver.hosts.groups_that_avoid(host)
         return sorted({group.provider for group in groups if group.group_id in avoiding})
 
     def moment(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
-        """Return a snapshot of the cluster's desired shape and nodes.
+        """Return a snapshot of the cluster: its desired shape, its nodes and the result of
+        `status()`.
 
-        Once a shutdown has begun, return the snapshot that was taken just before it.
+        A shutdown removes the nodes, so during or after a shutdown this returns the last snapshot
+        from before it began.
         """
         if self.before_drain is not None:
             return self.before_drain
@@ -103,7 +107,9 @@ class ClusterInternals:
         return {name for name, result in results.items() if result.outcome is JobResult.SUCCEEDED}
 
     def last_nodes(self) -> dict[LogicalNodeId, ManagedNode]:
-        """Return the last known state of every node, including nodes that a drain has removed."""
+        """Return the last known state of every node, even of those that the cluster's shutdown has
+        already removed.
+        """
         # The present nodes are read first, because a node may yet be removed.
         return self.state().nodes | self._driver.last_seen
 

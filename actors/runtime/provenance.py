@@ -123,11 +123,11 @@ class Provenance:
     # -- copies of checkpoints --------------------------------------------------------------------
 
     def stamp_of(self, node: ManagedNode) -> Stamp:
-        """Return an object that labels a downloaded checkpoint folder with the run, node and
-        command that produced it.
+        """Return a `Stamp`, which labels a folder of fetched checkpoints with the run, node and
+        command that produced them.
 
-        Raises ProviderError before the node has started, because the secrets to mask are not yet
-        known.
+        Secrets are redacted from the label.  They are only known once the node's command has
+        started, so an earlier call raises ProviderError.
         """
         secrets = self._secrets.get(node.record.logical_node_id)
         if secrets is None or node.life is None:
@@ -135,10 +135,11 @@ class Provenance:
         return Stamp(partial(self._origin, node, node.life, secrets()))
 
     def prune_copies(self, node: ManagedNode, *newest: str) -> None:
-        """Delete the node's downloaded checkpoint folders, except `newest` and those that the run's
-        state file refers to.
+        """Delete the old checkpoints that were fetched from a node, keeping the folders in
+        `newest`.
 
-        The next reconciler would need the latter if this one were killed now.
+        Any checkpoint that the state file on disk still names is kept too, because the job would
+        resume from it after a crash of the reconciler.
         """
         try:
             stored = self._store.read() if self._store else None
@@ -150,17 +151,22 @@ class Provenance:
         )
 
     def make_room(self, node: ManagedNode, error: BaseException | None, newest: str) -> None:
-        """Delete older checkpoint copies if `error` was caused by a full disk."""
+        """Free local disk space if fetching a node's checkpoint failed because the disk or quota is
+        full.
+
+        `error` is that failure.  `newest` is the folder of the last checkpoint that was fetched
+        successfully.  It is kept, and the node's earlier checkpoints are deleted.
+        """
         while error and getattr(error, "errno", None) not in {errno.ENOSPC, errno.EDQUOT}:
             error = error.__cause__ or error.__context__
         if error and os.path.isdir(newest):
             self.prune_copies(node, newest)
 
     def _set_aside(self, node: ManagedNode) -> None:
-        """Clear away a job's old checkpoint folders when it starts from scratch.
+        """Remove the checkpoints of an earlier run, for a job that is starting from scratch.
 
-        The newest folder is renamed rather than deleted, since it may be all that is left of an
-        earlier run.
+        The newest checkpoint folder is only renamed, because it may be all that is left of that
+        run.
         """
         for folder in self._copies_of(node)[-1:]:
             home, name = os.path.split(folder)
@@ -172,9 +178,11 @@ class Provenance:
                 logger.warning(text, node.record.logical_node_id, kept)
 
     def _clear_copies(self, node: ManagedNode, life: Life) -> None:
-        """Delete unfinished checkpoint copies before the node's machine is destroyed.
+        """Tidy the checkpoints that were fetched from a node whose machine is about to be
+        destroyed.
 
-        Complete copies are deleted too once the job has succeeded and its outputs are fetched.
+        Half-fetched checkpoints are deleted.  If the job has succeeded and its final outputs have
+        been fetched, the complete checkpoints are deleted too.
         """
         if not lifecycle_of(node).outputs:
             return
@@ -194,7 +202,10 @@ class Provenance:
             staging.remove_copy(folder)
 
     def _copies_of(self, node: ManagedNode) -> list[str]:
-        """Return this job's checkpoint copies, oldest first, ignoring folders that others made."""
+        """Return the local folders that hold checkpoints fetched from this node, oldest first.
+
+        Folders that belong to another run or job are skipped.
+        """
         home, names = copies_folder(node), []
         with suppress(OSError):
             names = sorted(name for name in os.listdir(home) if re.fullmatch(COPY_NAME, name))
@@ -204,12 +215,11 @@ class Provenance:
     # -- what a start gets ------------------------------------------------------------------------
 
     def _with_own_folders(self, node: ManagedNode, life: Life, asked: LifeSpec) -> LifeSpec:
-        """Return a copy of `asked`, the settings for starting a command, with up-to-date paths to
-        its inputs and checkpoints.
+        """Correct the input and checkpoint paths in `asked`, a request to start the node's command,
+        and return the corrected request.
 
-        Another run that uses the same outputs folder may have moved those files.  A missing input
-        is an error only at the first start on a machine, because later the machine already has a
-        copy.
+        The files may have been moved by another run that shares the outputs folder.  Raises
+        CallFailed if an input is gone, unless the machine already received it at an earlier start.
         """
         name = node.record.logical_node_id
         workdir = node.record.desired.shape.options.get("workdir")
@@ -254,11 +264,11 @@ class Provenance:
         return replace(asked, inputs=tuple(inputs), resumes=resumes, origins=known)
 
     def _gang_folders(self, node: ManagedNode, folders: Collection[str]) -> Iterator[str]:
-        """Yield the current paths of the checkpoint folders in `folders`, which may have been
-        moved.
+        """Locate the checkpoints that the nodes of a distributed job share when they resume.
 
-        A folder is skipped if it is gone, or if it does not come from a node in the same group as
-        `node`.
+        `folders` are the paths that those checkpoints were fetched to.  Yield where each is now,
+        since another run may have moved it.  Skip any that is gone, or that does not come from the
+        group of `node`.
         """
         for name, member in [*self._state().nodes.items()]:
             if (life := member.life) and member.record.group_id == node.record.group_id:
@@ -269,14 +279,14 @@ class Provenance:
                         yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """Return the id of the fetch that filled `folder`, if the folder holds this node's outputs
-        from this run.  Otherwise return "".
+        """Check whether `folder` holds outputs that this run fetched from `node`.  Return the id of
+        that fetch if so, and "" if not.
 
-        It need not be the node's latest fetch: the user may have restored an old folder, or a crash
-        may have lost the latest id.
+        An older fetch counts too, because the user may have restored an old folder, or a crash may
+        have lost the latest id.
 
-        A run with neither a name nor a shape file cannot be sure that a folder is its own, so it
-        always gets "".  Pass `is_named=False` to accept a matching folder even then.
+        Runs are told apart by their name and shape file.  For a run that has neither, the result is
+        "" unless the caller passes `is_named=False` to match on the run id and node alone.
         """
         origin = origins.read(folder)
         if origin is None or (is_named and not (self._run or self._file)):
@@ -307,9 +317,11 @@ class Provenance:
         return folder if origin is None or (origin.run_id, origin.node) == expected else None
 
     def _named_like(self, folder: str, target: str) -> str:
-        """Return a temporary link to `target` that has the same base name as `folder`.
+        """Create a temporary symlink to `target`, named like the last component of `folder`, and
+        return its path.
 
-        Providers name an input after the last component of its path.
+        An input's name on the node comes from its local path.  The link preserves that name for an
+        input that has moved from `folder` to `target`.
         """
         try:
             with self._lock:
@@ -368,12 +380,12 @@ class Provenance:
         )
 
     def _value(self, written: str, life: Life) -> str:
-        """Return an environment variable's value in a form that is safe to save with a job's
-        outputs.
+        """Return the text to record for an environment variable in the metadata of a job's outputs,
+        without revealing secrets.
 
-        `written` is the value in the shape.  A reference to a secret, such as "env:TOKEN", is
-        returned as written.  "plain-env:NAME" is not secret, so it is looked up if this process
-        started the command.
+        `written` is the value as the shape gives it.  "env:TOKEN" refers to a secret, and stays as
+        it is.  "plain-env:NAME" is replaced by the value of NAME, unless an earlier reconciler
+        started the job, whose environment may have differed.
         """
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
             return environment().get(written.removeprefix(references.PLAIN_ENV), written)

@@ -48,12 +48,14 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy]) -> None:
-        """Make sure that adding a shape file to one of these code folders does not count as a code
-        edit.
+        """Keep a change in the set of shape files from looking like an edit of the source folders
+        `copies`.
 
-        Known shape files are left out of a folder's hash, so the hash can change when another file
-        becomes known as a shape file.  This method records that the old and new hash mean the same
-        code.  Call it at startup, and before hashing the folders.
+        A folder's hash skips the shape files that runs were started from.  Starting a run from
+        another file in the folder therefore changes the hash.  This method records the old and the
+        new hash as equivalent.
+
+        Call it at startup, and before each hashing of the folders.
         """
         if not copies:
             return
@@ -70,7 +72,11 @@ class SameCode:
                 self._keep(_FingerprintHistory(now, self._record.successors), pairs)
 
     def changed_between(self, old: str, latest: str) -> tuple[str, ...]:
-        """Return the paths of the files that differ between two fingerprints, if they are known."""
+        """Return the paths of the files that changed between two versions of a code folder.
+
+        `old` and `latest` are the hashes of those versions.  The result is empty if the changes are
+        unknown.
+        """
         successors = self._record.successors if self._record else {}
         return fingerprints.changed_between(successors.get(old, old), latest)
 
@@ -105,10 +111,11 @@ class SameCode:
 def _before_and_after(
     copy: Copy, before: frozenset[str] | None, now: frozenset[str]
 ) -> list[tuple[str, str]]:
-    """Hash a code folder twice: once without the shape files in `before`, and once without the
-    shape files in `now`.
+    """Work out how a code folder's hash changes when a different set of shape files is excluded
+    from it.
 
-    Return `[(old_hash, new_hash)]`, or `[]` if the two hashes are known to be equal.
+    Shape files are not code, so the hash skips them.  `before` and `now` are the old and the new
+    set.  Return `[(old_hash, new_hash)]`, or `[]` if the hash is known not to change.
     """
     folder, left_out = os.path.realpath(copy[0]), copy[1]
     paths = copied_files.paths_in(copy[0], left_out)

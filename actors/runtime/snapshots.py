@@ -44,14 +44,18 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 
 class Snapshots:
-    """Stores snapshots of the code folders (`copy`) that a cluster sends to its nodes.
+    """Keeps snapshots of the source folders that the `copy` setting sends to nodes.
 
-    Hold `lock` from taking a snapshot until the driver has accepted it, so that it is not deleted
-    as unused in between.
+    A snapshot that the cluster does not refer to may be deleted at any time.  So hold `self.lock`
+    while you take a snapshot and hand it to the driver.
     """
 
     def __init__(self, store: Path | None, *, is_resumed: bool = False) -> None:
-        """Keep code snapshots beside the state file `store`, or else in a temporary folder."""
+        """Choose where snapshots of source folders are kept: next to the state file `store`, or in
+        a temporary folder if `store` is None.
+
+        `is_resumed` says that the run was started by an earlier reconciler.
+        """
         self._folder = None if store is None else f"{store}.code"
         self.are_stored = store is not None
         self.images = None if store is None else Path(f"{store}.code", "images.json")
@@ -63,17 +67,22 @@ class Snapshots:
         self.same_code = SameCode(record, is_resumed=is_resumed)
 
     def completed(self, shape: ClusterShape, kept: Mapping[NodeGroupId, str]) -> ClusterShape:
-        """Return the shape with a code snapshot for each group that needs one.
+        """Return `shape` with its `code` field filled in: the path of a snapshot of each group's
+        source folder.
 
-        Snapshots in `kept` are reused if they still exist, and the others are taken now.  Raises
-        ShapeError.
+        `kept` has earlier snapshots by group, which are reused if they are still on disk.  Other
+        groups that need a snapshot get a new one.  Raises ShapeError.
         """
         usable = {group: path for group, path in kept.items() if code.is_saved(path)}
         others = {group.group_id for group in shape.groups} - usable.keys()
         return replace(shape, code=usable | self.take(shape, others))
 
     def take(self, shape: ClusterShape, names: Collection[str]) -> dict[NodeGroupId, str]:
-        """Take new snapshots for the named groups, and return their paths.  Raises ShapeError."""
+        """Save a snapshot of the source folder (`copy`) of each group in `names`, and return the
+        snapshots' paths by group.
+
+        Raises ShapeError if a snapshot cannot be made.
+        """
         self.same_code.look(_copies(shape))
         taken = {}
         for group in shape.groups:
@@ -119,10 +128,10 @@ def has_snapshots(group: RunNodeGroupSpec) -> bool:
 def with_later_steps(
     groups: Collection[str], shape: ClusterShape, nodes: Sequence[NodeStatus]
 ) -> set[str]:
-    """Return `groups`, plus the groups that depend on jobs in `groups` and have queued or skipped
-    nodes.
+    """Return the groups that should get new code when `groups` are restarted with it.
 
-    When a job reruns with new code, the jobs that follow it must get the new code too.
+    These are `groups` themselves, and the later steps of the pipeline that have yet to run.  Such a
+    step depends on a job in `groups`, and still has queued or skipped nodes.
     """
     needs = {group.group_id: {*group.after} for group in shape.groups}
     for name, references in shape.references().items():
@@ -178,11 +187,10 @@ class Edit(Struct, frozen=True):
     """The files that were edited, added or removed, as far as that is known."""
 
     def words(self, files: str) -> str:
-        """Describe the edit for the user, such as "FILES (train.py) and the image app was built
-        anew".
+        """Describe for the user what changed: the source files, the container image, or both.
 
-        The text in `files` takes the place of FILES.  Only the parts that have changed are
-        mentioned.
+        `files` is the phrase to use for changed files.  With "the code was edited", the result may
+        be "the code was edited (train.py) and the image app was built anew".
         """
         image = [f"the image {self.image} was built anew"] if self.image else []
         files += f" ({listed(self.paths)})" if self.paths else ""
@@ -196,9 +204,12 @@ def edits(
     images: Images,
     same_code: SameCode,
 ) -> dict[NodeGroupId, Edit]:
-    """Return the changes of each group whose `copy` folder was edited or whose image was rebuilt.
+    """Find the groups whose code has changed since their nodes started, and return what changed for
+    each.
 
-    `nodes()` must include provider details.  Raises ShapeError.
+    Code changes when the source folder named by `copy` is edited, or when the container image is
+    rebuilt.  `nodes()` must return statuses that include the providers' details.  Raises
+    ShapeError.
     """
     latest = images.latest()
     if not (latest or any(group.shape.options.get(COPY) for group in shape.groups)):

@@ -109,7 +109,10 @@ class Subscriptions:
         return _read_gathered(self.reader(past=True))
 
     def reader(self, *, past: bool) -> "Reader":
-        """Subscribe and return a `Reader`, which can be polled without blocking."""
+        """Subscribe to the cluster's events, and return a `Reader` that can be polled for them.
+
+        If `past` is true, the reader starts with the earlier events that are still buffered.
+        """
         lanes = _lanes(self._events_max)
         reader = Reader(lanes)
         with self._lock:
@@ -164,9 +167,11 @@ class _Lane:
         self.unread += 1
 
     def take(self) -> tuple[ClusterEvent, ...]:
-        """Remove and return the oldest event, preceded by a DROPPED event if older ones were lost.
+        """Pop the oldest event, and return it in a tuple.
 
-        The two are returned together so that a slow reader gets more than just DROPPED events.
+        If the queue has overflowed, a DROPPED event that counts the lost events comes first in the
+        tuple.  Were it returned alone, a reader that keeps falling behind would never see a real
+        event.
         """
         missing = self.unread - len(self.events)
         _, event = self.events.popleft()
@@ -221,10 +226,11 @@ class Reader:
         return self._closed or any(lane.events for lane in self._lanes)
 
     def gather(self) -> bool:
-        """Wait for a batch of events, and return False if no more will come.
+        """Block until there are events to read.  Return False if the subscription has ended and no
+        event is left.
 
-        During a burst this returns only every GATHER_S or after GATHER_MAX events, because waking a
-        thread costs more than an event.
+        Waking a thread for each event is expensive.  So when events arrive quickly, this waits for
+        `GATHER_S` seconds or `GATHER_MAX` events, whichever comes first.
         """
         with self._changed:
             self._wanted = GATHER_MAX

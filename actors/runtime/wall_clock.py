@@ -31,8 +31,9 @@ class WallClock:
     """
 
     def __init__(self, clock: Clock) -> None:
-        """Begin to track the offset between the wall clock and `clock`, a monotonic clock that must
-        show the same time now.
+        """Start tracking how far the system time drifts from the monotonic `clock`.
+
+        The two must agree at the time of this call.
         """
         self._clock = clock
         self._lock = threading.Lock()
@@ -77,7 +78,10 @@ class WallClock:
         )
 
     def _differs(self, now: datetime) -> bool:
-        """Record any new jump of the wall clock at `now`, and return whether it has ever jumped."""
+        """Return whether the system clock has ever jumped relative to the monotonic clock.
+
+        If this call discovers a new jump, the jump is recorded as having happened at `now`.
+        """
         if abs(time.time() - time.monotonic() - self._lead) >= STEP_S:
             with self._lock:
                 self._note(now, _exact_lead())

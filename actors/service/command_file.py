@@ -73,10 +73,12 @@ def _write(file: Path, content: str) -> None:
 
 
 def _refuse_taken(name: str, file: Path, content: str) -> None:
-    """Raise RequestRefused if another run or the current project already has this name.
+    """Raise RequestRefused if `name`, given as `run --name`, is already used by another run or by
+    the current project.
 
-    Locking the generated shape file cannot detect that, because background runs do not hold that
-    lock.
+    `file` and `content` are the shape file that `run` is about to generate.  An existing run of
+    that same file is no conflict if the content is unchanged, or if the run is idle or has no
+    reconciler.
     """
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
     for folder in run_folders():

@@ -62,7 +62,9 @@ class ConformanceReport(Struct, frozen=True, tag_field="type", tag="conformance"
 
 
 class Prepared(Struct, frozen=True):
-    """A conformance run that is ready to start, with its price quote.  Nothing is rented yet."""
+    """Everything needed to run the conformance checks against a paid provider, and their estimated
+    cost.  No machine has been rented yet.
+    """
 
     run: PaidRun
     meter: Meter
@@ -95,9 +97,11 @@ class Prepared(Struct, frozen=True):
 def prepare(
     loaded: LoadedShape, name: str | None, amount: float, laws: Sequence[str], time_limit: timedelta
 ) -> Prepared:
-    """Set up a conformance run on the machines of group `name`, limited to `amount` dollars.
+    """Prepare to test a provider on real rented machines, without renting any yet.
 
-    Raises RequestRefused, ShapeError or ProviderError.
+    `laws` names the conformance checks to run.  The machines will be like those of the group
+    `name`, and may cost `amount` dollars in total.  Raises RequestRefused, ShapeError or
+    ProviderError.
     """
     row = _row(loaded, name)
     [group] = [group for group in loaded.shape.groups if group.group_id == row.group]

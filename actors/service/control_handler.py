@@ -68,11 +68,13 @@ class ControlHandler:
         watched: str | None,
         is_detached: bool,
     ) -> None:
-        """Create the handler for a run's control requests.  It calls `down()` to begin ending the
-        run.
+        """Create the handler for requests that commands such as `status` and `scale` send to a run.
 
-        `watched` is the shape file that `--watch` follows.  If `is_detached` is true and the
-        shutdown gets stuck, the `down` subcommand may replace this reconciler with a new process.
+        Args:
+            down: called to begin shutting the run down.
+            watched: the shape file that `--watch` follows, if any.
+            is_detached: the reconciler runs in the background.  If its shutdown gets stuck, it may
+                then exit so that a new reconciler can try.
         """
         self._is_detached = is_detached
         self.unread: set[AttemptIdentity] = set()
@@ -114,7 +116,9 @@ class ControlHandler:
         self._journal.add(RunEvent(datetime.now(UTC), kind, None, None, text))
 
     def note_unread(self, identity: AttemptIdentity) -> None:
-        """Add a note to the attempt's log that its last lines could not be collected."""
+        """Append a line to a node's log, saying that whatever the node printed after the previous
+        reconciler exited is missing here.
+        """
         text = "[any output after the reconciler's end is only in the node's own log files]"
         self._add_output(identity, "stderr", None, text)
 
@@ -128,9 +132,10 @@ class ControlHandler:
         self._journal.add_output(replace(event, stream=stream, line_number=number, line=line))
 
     def _is_job(self, node: str) -> bool:
-        """Return whether the node is a job.
+        """Return whether the node is a job rather than a service, which decides how much of its log
+        is kept.
 
-        An unknown node counts as a job, because more of a job's log is kept.
+        Jobs keep more, so the safe answer for an unknown node is True.
         """
         desired = self._desired
         if desired and (generation := desired.cluster.internals.generation) != self._generation:
@@ -269,10 +274,11 @@ class ControlHandler:
             self._down()
 
     def _is_stuck(self) -> bool:
-        """Return whether the shutdown is stuck because rented machines cannot be removed.
+        """Return whether the shutdown keeps failing to remove rented machines, so that a fresh
+        reconciler process is worth a try.
 
-        A new reconciler may then do better.  Downloading outputs does not count as being stuck.
-        Nor does waiting for an unreachable SSH host, since a new reconciler would have to wait too.
+        A shutdown that is fetching outputs, or waiting for an unreachable SSH host, is only slow.
+        A fresh process would be no faster.
         """
         latest = self._latest.copy().values()
         record = self._run.record
@@ -285,8 +291,9 @@ class ControlHandler:
         return is_rented and any(event.kind is EventKind.RETRY for event in latest)
 
     def _give_way(self) -> NoReturn:
-        """Exit this process immediately, so that `down` can start a new reconciler to finish the
-        shutdown.
+        """Exit this reconciler process at once, because it has failed to remove the run's machines.
+
+        The `down` command then starts a fresh reconciler to try again.
         """
         self.note("the reconciler cannot remove the machines, and makes way for a new one")
         self._run.update(error=None, left=(), keeps_trying=False)
@@ -357,11 +364,11 @@ class ControlHandler:
         return protocol.Done()
 
     def _if_warm(self, request: protocol.Again | protocol.Down) -> protocol.Done:
-        """Handle a request to rerun the jobs or end the run.  Raise RequestRefused if the run's
-        jobs have been restarted in the meantime.
+        """Carry out a request that is only valid while the run is idle: to run its jobs again, or
+        to shut it down.
 
-        Two `up` commands may find the same idle run, and the second must not disturb the jobs that
-        the first has started.
+        Raises RequestRefused if the jobs are running again by now.  That happens when two `up`
+        commands find the same idle run, and the other one got there first.
         """
         if (desired := self._desired) is None:
             raise RequestRefused("the reconciler is starting or ending; try again")
@@ -454,7 +461,12 @@ class _QueueEvents:
         self._queued: set[str] = set()
 
     def news(self, status: RunStatus) -> list[RunEvent]:
-        """Return events for the jobs that have entered the queue, or left it without starting."""
+        """Compare `status` with that of the previous call, and return events for the changes to the
+        job queue.
+
+        Jobs are reported when they become queued, and when they are skipped, stopped or removed
+        while queued.
+        """
         before, self._queued = self._queued, {n.node for n in status.nodes if n.state == "queued"}
         changes: dict[tuple[Step, str], list[str]] = defaultdict(list)
         for node in status.nodes:

@@ -36,7 +36,7 @@ class DetachedCaller(Protocol):
         """Report that a new reconciler has started for the run."""
 
     def found(self, folder: RunFolder, run: RunInfo) -> None:
-        """Report that the run already had a reconciler."""
+        """Report that a reconciler is already managing this run, so no new one was launched."""
 
 
 class DetachedStart:
@@ -51,9 +51,10 @@ class DetachedStart:
         only_failed: bool,
         timeout: timedelta | None,
     ) -> None:
-        """Find the run's folder, first completing any unfinished `down`.
+        """Prepare to start a run in the background.  If an earlier `down` of that run was
+        interrupted, finish it first.
 
-        `RunSettings` describes the keyword arguments.
+        The keyword arguments mean the same as the fields of `RunSettings` with those names.
         """
         self._loaded, self._caller, self._takes_over = loaded, caller, takes_over
         try:
@@ -99,7 +100,12 @@ class DetachedStart:
 
 
 def launch_in(folder: RunFolder, arguments: Sequence[str], ask: Callable[[Quote], None]) -> bool:
-    """Start a reconciler for this folder.  Return False if another process started one first."""
+    """Launch a background reconciler process, with these command-line `arguments`, for the run in
+    `folder`.
+
+    `ask` is called if the user must accept a price.  Return True once it has started, or False if
+    another reconciler got there first.  Raises RequestRefused for any other failure.
+    """
     try:
         launch = Launch(arguments)
     except OSError as failure:

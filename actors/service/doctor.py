@@ -225,9 +225,11 @@ def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Fin
 def _offers(
     prices: OffersReport | None, provider: str, earlier: Sequence[Finding]
 ) -> list[Finding]:
-    """Return `doctor` findings on whether the provider has machines on offer for its groups.
+    """Report, for the `doctor` command, whether `provider` has machines to rent for each group that
+    uses it.
 
-    If the `earlier` findings already cover the offers, return only problems.
+    `earlier` has the findings made so far.  If they already mention availability, only groups with
+    a problem are reported.
     """
     findings = []
     is_reported = any(is_about_offers(finding.topic) for finding in earlier)

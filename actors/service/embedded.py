@@ -84,10 +84,10 @@ def from_file(
 
 
 def _with_own_id(cluster: C) -> C:
-    """Make the cluster keep its run id across shape updates, and return the cluster.
+    """Make `cluster` put its own run id into the shapes that it is given later, and return it.
 
-    This is needed when the id was derived from a run name or a shape file.  Shapes that the user's
-    program builds later do not contain that id.
+    An id that was derived from a run name or a shape file is not known to the user's program, so
+    the shapes that the program builds lack it.
     """
     cluster.internals.keeps_run_id = True
     return cluster
@@ -114,11 +114,12 @@ def started(
     store: RunStore | Path | None,
     name: object,
 ) -> C:
-    """Start a cluster for `Cluster.start`, optionally making it visible to commands such as
-    `status`.
+    """Start a cluster by calling `start(shape)`, and implement the `serve` argument of
+    `Cluster.start`.
 
-    `name` is the user's `serve` argument: False for invisible, True for visible, or a name for the
-    visible run.
+    `name` is the value of that argument.  With True, commands such as `status` can reach the
+    cluster by its run id.  With a string, they can reach it by that name.  With False, they cannot
+    reach it.
     """
     path = store.path if isinstance(store, RunStore) else store
     path = path if isinstance(path, Path) else None  # `start` refuses what is no store.
@@ -149,10 +150,11 @@ def started(
 
 
 def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredRun:
-    """Lock the state folder for a run that a Python program manages.
+    """Lock and return the on-disk state of a run that is started through the Python API.
 
-    Raises RunLocked if any other run has the same id.  A program's provider settings are not
-    recorded, so the two runs might claim the same machines.
+    Raises RunLocked if another run has the same `run_id`.  Sharing an id is safe only with
+    different providers, and that cannot be checked here, because a program's provider settings are
+    not saved.
     """
     folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
     for other in folders_with_id(run_id):

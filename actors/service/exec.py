@@ -25,7 +25,11 @@ from cluster_reconciler.messages import AttemptIdentity, LogicalNodeId, NodeStag
 
 
 class ExecRouter:
-    """Opens exec sessions on a cluster's nodes.  Methods raise ControlError and cluster errors."""
+    """Serves the `exec` subcommand, by finding the requested node and opening a session on it
+    through its provider.
+
+    Its methods may raise ControlError or ClusterError.
+    """
 
     def __init__(self, cluster: Cluster, folder: RunFolder) -> None:
         self._cluster, self._folder = cluster, folder

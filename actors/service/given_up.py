@@ -38,11 +38,11 @@ def try_hosts(
 
 
 def check_given_up(folder: RunFolder, listed: Iterable[HostView] = ()) -> list[str]:
-    """Try to clean up the nodes that this run abandoned on unreachable hosts, and return messages
-    about what remains there.
+    """Retry removing the nodes that the run had to leave behind when their hosts became
+    unreachable.  Return messages about what is still there.
 
-    Hosts are not contacted if a reconciler runs, or if `listed` shows that they have just failed to
-    answer.
+    A host is skipped if `listed`, the result of a recent check, shows that it is still down.  All
+    hosts are skipped while the run has a live reconciler.
     """
     record = folder.record()
     if record is None:
@@ -73,8 +73,10 @@ class Search:
             self._thread.start()
 
     def end(self, *, tries: bool) -> None:
-        """Stop trying to clean up abandoned nodes, after one last try if `tries` is set.  Later
-        calls do nothing.
+        """Stop the background thread that cleans up nodes left behind on unreachable hosts.
+
+        If `tries` is true, contact the remaining hosts before returning.  Only the first call has
+        any effect.
         """
         if not self._stop.is_set():
             self._stop.set()
@@ -84,12 +86,14 @@ class Search:
                 self.kept.update(try_hosts(self._untried()))
 
     def unchecked(self) -> list[Unchecked]:
-        """Return warnings that abandoned nodes may still be running on unreachable hosts.
+        """Return warnings about nodes that were left on unreachable hosts, and may still be running
+        there.
 
-        A node is skipped if a provider already warns about it.
+        Nodes that belong to one of the run's providers are skipped, because that provider reports
+        them.
 
-        If the run has no name, the warnings are only informational.  Unnamed runs share an id, so
-        the nodes may belong to another project.
+        For a run without a name, the warnings do not count as a failed cleanup.  All unnamed runs
+        share one id, so the nodes could be another project's.
         """
         nodes = given_up(self._run_id)
         others = (node for node in nodes if not any(p.owns(node) for p in self._providers))

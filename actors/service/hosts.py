@@ -46,10 +46,11 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
 
 
 def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
-    """Put hosts back into use, and return the updated list of hosts.
+    """Carry out `hosts resume`: let nodes run on the requested hosts again.  Return the hosts' new
+    state.
 
-    At providers with a fixed host list, this clears the user's "drained" or "gone" mark.  At any
-    provider, the run also stops avoiding the hosts because of failed jobs.
+    This undoes an earlier `hosts drain` or `hosts gone`.  It also applies to hosts that the run has
+    been avoiding because jobs failed there.
     """
     inner, run_id = cluster.internals, cluster.shape.run_id
     fleets = by_kind(inner.providers, lambda can: can.hosts)

@@ -42,8 +42,9 @@ _CLOSE_TIMEOUT = timedelta(seconds=5)
 
 
 class ListedOffer(Offer, frozen=True):
-    """A rentable machine that fits a group, with its rank and how many of it the group
-    would rent.
+    """A provider's offer as the `offers` command lists it for one group.
+
+    It adds where the offer ranks, and how many machines the group would rent from it.
     """
 
     machines: int = 0
@@ -99,14 +100,16 @@ def offers_for(
     providers: Mapping[str, Provider] | None = None,
     spent: float = 0.0,
 ) -> OffersReport:
-    """Return the rentable machines that fit these groups, or all groups, at most `limit` for each.
+    """Ask the providers, in parallel, which machines can be rented for each group.
 
-    The providers are queried concurrently, and their errors go into the report.  If `providers` is
-    not given, they are created and closed here.  A provider that rations search results is asked
-    for only a few more than are needed, unless `is_whole` is set.
+    Provider errors go into the report.  An unknown group raises ShapeError.
 
-    An offer with a variable (spot) price shows the maximum bid that the budget allows after `spent`
-    dollars.  Raises ShapeError for an unknown group.
+    Args:
+        groups: the groups to ask about.  The default is all of them.
+        limit: the most offers to list for a group.
+        is_whole: search all offers, even where a provider could stop after the first few.
+        providers: providers to use, instead of creating and closing them here.
+        spent: dollars already spent, which lowers the highest bid shown for spot machines.
     """
     asked = _selected(loaded, groups)
     to_make = (group.provider for group in asked if providers is None)
@@ -168,9 +171,11 @@ def _ask(
     timeout: timedelta,
     shown: int | None,
 ) -> tuple[dict[str, Sequence[Offer]], dict[str, str]]:
-    """Query the providers, and return the offers and the errors, each by group.
+    """Ask the providers which machines are for rent for each group.  Return two dicts keyed by
+    group name: the offers, and the error messages.
 
-    Groups that want the same machine share one query.
+    Groups with identical requirements share one query.  `shown` is how many offers will be
+    displayed, which lets a provider stop searching early.  None asks for all offers.
     """
     calls: dict[tuple[str, bytes], _Answer] = {}
     answers: dict[str, _Answer] = {}

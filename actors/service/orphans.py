@@ -41,10 +41,10 @@ AT_ONCE = 32
 
 
 def find_orphans(files: list[str], *, removes: bool, named: Collection[str] = ()) -> GcReport:
-    """Find orphaned machines at the providers of these files and of all stored runs.
+    """Find the machines that no known run owns, and destroy them if `removes` is true.
 
-    With `removes`, destroy them.  `named` lists machines of other owners to destroy as well.
-    Raises RequestRefused.
+    This searches the providers that are used by the shape files `files` or by any saved run.  A
+    machine with another owner is destroyed only if its id is in `named`.  Raises RequestRefused.
     """
     sources = [*_sources(files)]
     try_hosts(abandoned.given_up())
@@ -91,10 +91,11 @@ def _sources(files: list[str]) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
-    """Return whether a known run with this id may own machines at this provider location.
+    """Return whether machines labelled `run_id` may belong to a run that is recorded on this
+    computer, and so are not orphans.
 
-    The answer is True if the run's locations are unknown, because its record is unreadable or a
-    Python program manages it.
+    `place` identifies where the provider found them.  When in doubt, for example because a run's
+    record is unreadable, the answer is True.
     """
     if is_kept_elsewhere(run_id):
         return True
@@ -128,11 +129,11 @@ class _Search(NoNotices):
         self._errors += filter(None, [text])
 
     def run(self, sources: list[tuple[LoadedShape, dict[str, str]]], files: int) -> GcReport:
-        """Search the providers of all shapes in `sources` for orphaned machines, and return the
-        report.
+        """Search for orphaned machines, and return the report of the `gc` command.
 
-        `files` is the number of leading entries that came from the command line.  Only those are
-        also searched for other owners' machines.
+        Each entry of `sources` is a shape file and the environment variables that its providers
+        need.  The first `files` entries were named on the command line.  For those, the report also
+        lists matching machines that have another owner.
         """
         threads, seen = [], []
         run_ids = {loaded.shape.run_id for loaded, _ in sources}
@@ -188,10 +189,11 @@ class _Search(NoNotices):
             begin_call(timedelta(seconds=5), who, "close", provider.close)()
 
     def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
-        """Record the machines of an unknown run at this provider, and remove them if requested.
+        """Record the machines that `provider` has for `run_id` as orphans, and destroy them if the
+        user asked for that.
 
-        Raises RunHeld if the run turns out to be locked by a live process, such as a Python program
-        that `ps` does not list.
+        Nothing happens if the state directory has this run at `place`, the provider's location.
+        Raises RunHeld if a live process holds the run's lock, because the machines are then in use.
         """
         who = f"provider {provider.kind}"
         listing = partial(checked_listing, provider, run_id)

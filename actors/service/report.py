@@ -87,7 +87,7 @@ class RunListener:
         """Handle an event of the cluster."""
 
     def converged(self, event: ClusterEvent) -> None:
-        """Handle the event that all nodes of a shape without jobs are ready."""
+        """Report that all nodes are ready.  This is called only for runs that have no jobs."""
 
     def running(self, status: ClusterStatus) -> None:
         """Report that all nodes are running and that the run stays up."""
@@ -123,7 +123,10 @@ class Reporter:
         self.report = replace(self.report, **fields)
 
     def observe(self, status: ClusterStatus) -> None:
-        """Record this status as the final state of the nodes in the report."""
+        """Copy the nodes, counts and warnings of `status` into the final report.
+
+        If the run has no jobs, also pass `status` to the listener for display.
+        """
         same = ("generation", "converged", "counts", "nodes", "warnings")
         self.note(**{name: getattr(status, name) for name in same})
         if not any(node.is_job for node in status.nodes):  # Jobs have their results.

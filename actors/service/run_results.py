@@ -47,10 +47,11 @@ def has_results(shape: ClusterShape) -> bool:
 
 
 def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
-    """Convert the run's live status into the results to save when it begins to shut down.
+    """Turn the live status of a run that is about to shut down into a first version of its results.
 
-    An ended job whose outputs may still be on its machine gets the state `finishing`.  Nodes
-    without a result get the state `stopped`.
+    Unfinished nodes are shown as `stopped`.  Jobs that have ended, but whose outputs may not have
+    been fetched yet, are shown as `finishing`.  `before` is a snapshot of the nodes from before the
+    shutdown, if one was taken.
     """
     views = tuple(view if view.result else view.at_rest("stopped") for view in status.nodes)
     status = replace(status, nodes=views, converged=False)
@@ -83,9 +84,10 @@ def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
 
 
 def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStatus:
-    """Return `status` with the latest job results, outputs and checkpoints from `nodes` filled in.
+    """Bring a status that was taken before a shutdown up to date with what the jobs did during it.
 
-    Only jobs that `status` shows as `stopped` or `finishing` are updated.
+    Return a copy of `status` with the results, outputs and checkpoints now found in `nodes`.  Jobs
+    that `status` already shows as succeeded or failed are unchanged.
     """
     results = results_of(nodes.values(), before.desired, before.at)
     versions = Versions(before.desired)
@@ -114,11 +116,11 @@ def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
 
 
 def _with_fetched_folders(status: RunStatus) -> RunStatus:
-    """Add to the status the output folders that were fetched before the reconciler was killed
-    during shutdown.
+    """Look on disk for outputs that a killed reconciler fetched but did not get to record, and
+    return `status` with them added.
 
-    A folder is accepted if it was written after its node started, and its metadata, if it has any,
-    names this run and node.
+    A folder is ignored if it is older than the node's start, or is labelled as coming from another
+    run or node.
     """
     destinations = {group.group: group.outputs_to for group in status.groups}
     outdated = set(status.outdated)
@@ -157,10 +159,10 @@ def _losses(before: Nodes, last: Nodes) -> Iterator[tuple[LogicalNodeId, str]]:
 
 
 def _with_losses(status: RunStatus, reasons: Mapping[LogicalNodeId, str]) -> RunStatus:
-    """Return the status with a "lost outputs" message for each node in `reasons`.
+    """Return `status` updated to show that the outputs of some nodes could not be fetched.
+    `reasons` says why, for each node.
 
-    A successful job whose outputs were lost becomes a failed job.  The saved node states are not
-    consulted, because a killed reconciler may have left them incomplete.
+    Any of those nodes that had succeeded is now shown as failed.
     """
     texts: dict[str, str] = {name: lost_outputs(reason) for name, reason in reasons.items()}
     views = (
@@ -214,8 +216,9 @@ class RunResults:
         return at_the_end(replace(status, nodes=tuple(views)), self._stored)
 
     def begin(self, status: RunStatus | None) -> None:
-        """Store `status` as the run's preliminary results, and note the jobs that have already
-        finished completely.
+        """Save the run's status at the start of its shutdown, as the basis of the final results.
+
+        Also remember which jobs already have their final result at this point.
         """
         self.status = status
         self._resting = {n.node for n in status.nodes if n.state == n.result} if status else set()

@@ -125,17 +125,21 @@ class RunService:
 
     @property
     def _is_sealed(self) -> bool:
-        """Return whether the run is shutting down and its job results have been saved.
+        """Return whether the shutdown has reached the point where the jobs' results are saved and
+        nodes may be removed.
 
-        This is true from the start in a reconciler that was launched only to carry out `down`.
+        A reconciler that the `down` command launched just to clean up begins at that point.
         """
         return self.phase.now is Phase.SEALED
 
     def start(self, loaded: LoadedShape | None, start_cluster: Start) -> DesiredShape:
-        """Lock the run's folder, resume any stored state, and start the cluster.
+        """Lock the run's folder, and call `start_cluster` to start the run or resume it from its
+        saved state.
 
-        If `loaded` is None, only tear down the run in `RunSettings.finish`.  Raises RequestRefused,
-        and whatever `start_cluster` raises.
+        Pass `loaded=None` to start a cluster that only removes the machines of an existing run.
+        `RunSettings.finish` then says which run.
+
+        Raises RequestRefused, and whatever `start_cluster` raises.
         """
         settings = self._settings
         if (run := self._locked(loaded)) is None:
@@ -278,7 +282,11 @@ class RunService:
         return self.desired
 
     def hint(self, verb: str, *words: str) -> str:
-        """Format a subcommand for this run so that it works in any directory."""
+        """Return a command line to suggest to the user: the subcommand `verb` with the arguments
+        `words`.
+
+        The command names this run, so it works from any directory.
+        """
         return hint(self._run.folder, verb, *words, anywhere=True) if self._run else f"`{verb}`"
 
     def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:
@@ -400,7 +408,11 @@ class RunService:
                 self._run.folder.mark_unreported()
 
     def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
-        """Finalize, store and return the results.  `left` names the nodes whose machines remain."""
+        """Complete the run's results after its shutdown, save them and return them.  Return None if
+        the run has no results.
+
+        `left` names the nodes whose machines could not be removed.
+        """
         if self.desired is not None and self.desired.is_spent:
             self.seal(self.desired)  # A program may have closed the cluster at once.
         if self.outcome.status is None:
@@ -451,8 +463,10 @@ class RunService:
         self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
-        """Return what may remain after the run's shutdown: the hosts and providers that could not
-        be checked for machines, and the folders with unfetched outputs.
+        """Report the loose ends of a run that has shut down, as a pair.
+
+        The first item lists the hosts and providers that could not be checked, and so may still
+        have machines.  The second lists the folders that still hold outputs which were not fetched.
         """
         unchecked = []
         kept = {*cluster.internals.kept_outputs()}

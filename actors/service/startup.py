@@ -32,12 +32,12 @@ def once_timeout(shape: ClusterShape) -> timedelta:
 
 
 class TimeLimit:
-    """Tracks a run's deadline for starting all its nodes, or for finishing all its jobs.
+    """Tracks the deadline by which a run's nodes must have started, or its jobs must have finished.
 
-    `up --once` has a default deadline, which covers only the start of services.  That countdown
-    starts over while a service waits in a scheduler's queue.
+    If the user gives `up --once` no timeout, a default applies, but only to starting services.  The
+    default deadline keeps being postponed while a service is queued in a scheduler such as Slurm.
 
-    The method `hear` may be called from another thread.
+    `hear()` may be called from another thread.
     """
 
     def __init__(self, limit: timedelta | None, *, is_default: bool = False) -> None:
@@ -47,10 +47,10 @@ class TimeLimit:
         self._were_ready: set[str | None] = set()
 
     def begin(self, *, for_jobs: bool) -> None:
-        """Start the countdown when a shape is applied.
+        """Start the countdown.  Call this each time a shape is applied.
 
-        A deadline for starting services is reset by each new shape, but a deadline for finishing
-        jobs is not.
+        `for_jobs` says that the deadline is for jobs to finish, rather than for services to start.
+        A later call restarts the countdown for services, but never extends the one for jobs.
         """
         if not self.is_for_jobs:
             self._deadline, self.is_for_jobs = monotonic() + self._seconds, for_jobs
@@ -86,10 +86,10 @@ class TimeLimit:
         return True
 
     def is_missed(self, status: ClusterStatus, shape: ClusterShape) -> bool:
-        """Return whether a run with jobs should be ended now that its deadline has passed.
+        """Decide whether to abort a run that has jobs, once its deadline has passed.
 
-        If the user set the timeout, the answer is always True.  With the default timeout, it is
-        True only if a service has failed to start.
+        A timeout that the user set always aborts it.  The default timeout does not limit jobs, so
+        it aborts the run only if one of its services has not started.
         """
         if not self.is_default:
             return True

@@ -91,7 +91,9 @@ class Caller(Protocol):
         """
 
     def started(self, desired: DesiredShape) -> None:
-        """Handle the moment when the cluster runs and other processes can reach it."""
+        """Tell the caller that the cluster has started, and now accepts commands from other
+        processes.
+        """
 
     def stopped(self) -> None:
         """Clean up after the cluster has stopped, while the run is still locked."""
@@ -201,7 +203,12 @@ class Supervisor:
     # -- in a process of its own ------------------------------------------------------------------
 
     def run(self, caller: Caller) -> RunEnd:
-        """Start the run, watch it until it should end, and end it.  Call `release` afterwards."""
+        """Start the run, supervise it, and shut it down.  Block until then, and return how it
+        ended.
+
+        The run's folder may still be locked on return, so the caller must call `self.release()`
+        afterwards.
+        """
         try:
             ending = self._start(caller) or self._follow()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a drain must follow any error
@@ -255,10 +262,11 @@ class Supervisor:
         return self._settings.background or self._leaves_jobs
 
     def lose_terminal(self) -> None:
-        """Record that the reconciler must exit involuntarily, as when its terminal closes, so that
-        jobs with `unattended = "finish"` are left running.
+        """Note that the coming exit is not the user's choice, for example because the terminal was
+        closed.
 
-        Call it before `stop` or `interrupt`.
+        Jobs with `unattended = "finish"` will then be left running.  Call this before `stop()` or
+        `interrupt()`.
         """
         desired = self.service.desired
         if desired is not None and self._phase.now is Phase.RUNNING:
@@ -397,9 +405,10 @@ class Supervisor:
         return future
 
     def _hear_events(self) -> None:
-        """Pass each cluster event to its handlers, on a worker thread.
+        """Read the cluster's events in a loop, and dispatch each to its handlers.  This runs on a
+        worker thread.
 
-        When the events end, raise an error that says why the cluster has stopped.
+        It never returns normally: once the cluster stops, it raises an error that gives the reason.
         """
         cluster = self._cluster
         failures = Failures()
@@ -440,8 +449,10 @@ class Supervisor:
             self._converging = self._submit(self._converged, self._cluster.wait_converged)
 
     def _jobs_may_be_gone(self) -> None:
-        """Go back to waiting for all nodes to be running, if `apply` or `scale` has removed the
-        run's last job.
+        """Handle a change of the shape that may have removed the run's last job.
+
+        A run with only services reports when all of its nodes are ready, so start waiting for that,
+        unless such a wait is in progress.
         """
         if self._converging is None:
             self._await_convergence()

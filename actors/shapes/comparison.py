@@ -61,7 +61,11 @@ _SIGNS = {"kept": "=", "added": "+", "removed": "-", "replaced": "~"}
 
 
 def node_lines(report: plans.PlanReport) -> Iterator[str]:
-    """Yield a plan's text: a line for each range of nodes with the same change, and the reasons."""
+    """Yield the lines that tell the user what a plan would do to each node.
+
+    Consecutive nodes with the same change share a line, such as `web-0..web-3: replaced`.  Indented
+    lines below it give the reasons.
+    """
     groups = {group.group_id: group for group in report.groups}
 
     def series(item: tuple[int, NodePlan]) -> tuple[str, NodeChange, int]:
@@ -134,9 +138,10 @@ def _changed_fields(change: ValueChange) -> list[str]:
 
 
 def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:  # noqa: ANN401
-    """Yield the path and value of each leaf of a JSON value.
+    """Flatten a JSON value into `(path, leaf)` pairs, with `path` as the prefix.
 
-    List entries are identified by `name` where possible, so an insertion changes no other path.
+    An object in a list is addressed by its "name" field where possible, as in
+    `.volumes[data].size`.  Inserting an object then does not make the later ones look changed.
     """
     if isinstance(value, dict) and (value or not path):
         for key, item in value.items():
@@ -217,7 +222,11 @@ def succession_faults(old: LoadedShape, new: LoadedShape) -> tuple[Fault, ...]:
 def _groups(
     old: ClusterShape, new: ClusterShape, short: dict[Path, Path]
 ) -> tuple[tuple[GroupPlan, ...], tuple[NodePlan, ...]]:
-    """Return the changes of all groups and nodes.  Removed groups come last."""
+    """Compare two shapes, and return what would happen to each group and to each node.  Removed
+    groups come last.
+
+    `short` maps the full key paths of settings to the shorthand names under which to show them.
+    """
     before = {group.group_id: group for group in old.groups}
     after = {group.group_id: group for group in new.groups}
     removed = [group for name, group in before.items() if name not in after]
@@ -291,8 +300,9 @@ def _keeps_successes(old: RunNodeGroupSpec, new: RunNodeGroupSpec) -> bool:
 
 
 def _with_keys(group: GroupPlan, file: LoadedShape) -> GroupPlan:
-    """Return the group's plan with each provider-specific change labelled by the key that users
-    write, such as `time` for `shape.options.time`.
+    """Return the group's plan with changed provider settings named as the user would write them.
+
+    For example, a change of `shape.options.time` is shown as a change of `time`.
     """
     providers = (g.provider for g in file.shape.groups if g.group_id == group.group_id)
     if not (group.changes and file.is_short):
@@ -315,7 +325,11 @@ def _spelt_out(group: RunNodeGroupSpec) -> RunNodeGroupSpec:
 
 
 def _waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> tuple[dict[str, object], ...]:
-    """Return the plan's destroy, create and restart steps, grouped into successive waves."""
+    """Arrange a plan's actions (destroy a machine, create a machine, restart a command) into
+    rounds, in the order in which they would happen.
+
+    The actions within a round do not depend on each other.
+    """
     waves = _create_waves(groups, nodes)
     gone = [node.node for node in nodes if node.change in {"removed", "replaced"}]
     restarted = {node.node for node in nodes if node.restarted}
@@ -367,9 +381,12 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
 def _changes(
     old: object, new: object, short: dict[Path, Path], live: Collection[Path] = ()
 ) -> tuple[ValueChange, ...]:
-    """Return the values that differ between two tables or Structs, with secrets hidden.
+    """Compare two versions of some settings, and return the values that differ, with secrets
+    redacted.
 
-    `live` has the paths of the settings that can change without a new start.
+    `short` maps full key paths to the shorthand names under which to show them.  `live` lists
+    settings that take effect at once, although others in their table need a restart of the
+    reconciler.
     """
     before, after = dict(_values(old)), dict(_values(new))
     for key_path, default in _CHECK_DEFAULTS.items():
@@ -417,10 +434,11 @@ _CHECK_DEFAULTS = dict(_values({"ready": ReadyCheck(), "verify_time": VERIFY_TIM
 def _with_named_nodes(
     groups: Sequence[GroupPlan], nodes: Sequence[NodePlan], shape: ClusterShape
 ) -> tuple[GroupPlan, ...]:
-    """Return the group plans with their dependencies on other nodes' addresses filled in.
+    """Return the group plans with two fields filled in, for groups that use other nodes' addresses.
 
-    `waits_for` lists the nodes whose addresses a group uses.  `may_restart_with` is the subset
-    whose addresses may change.
+    `waits_for` names the nodes whose addresses the group needs before it can start.
+    `may_restart_with` names those of them that may get a new address, which would restart the
+    group.
     """
     names: dict[str, list[str]] = {
         group: sorted({node for _, node in pairs}) for group, pairs in shape.references().items()
@@ -438,10 +456,11 @@ def _with_named_nodes(
 
 
 def _create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dict[str, int]:
-    """Return the order in which new and restarted nodes start, as a round number (from 0) per node.
+    """Work out the order in which a plan's new and restarted nodes would start.  Map each node's
+    name to a step number, counted from 0.
 
-    A node starts after its old machine is gone, after the nodes whose addresses it uses, and after
-    the jobs in `after`.
+    A node has to wait for three things: the removal of the machine that it replaces, the nodes
+    whose addresses it uses, and the jobs in its `after` setting.
     """
     starting = [node for node in nodes if node.change in _NEW or node.restarted]
     waves = {node.node: int(node.change == "replaced") for node in starting}
@@ -463,7 +482,11 @@ def _create_waves(groups: Sequence[GroupPlan], nodes: Sequence[NodePlan]) -> dic
 
 
 def _address_lines(group: GroupPlan, fate: NodeChange) -> Iterator[str]:
-    """Yield the plan's lines about the nodes and jobs that this group depends on."""
+    """Yield the lines of a plan that explain a group's dependencies, such as "started after
+    server-0".
+
+    `fate` is what the plan does to the nodes being described, such as "added" or "kept".
+    """
     if fate in _NEW and group.waits_for:
         yield printable(f"    started after {', '.join(group.waits_for)}")
     if (fate in _NEW or (fate == "kept" and group.restarted)) and group.after:

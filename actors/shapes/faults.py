@@ -73,10 +73,10 @@ class Notice(Caution, frozen=True, gc=False):
 
 
 class LoggedNotice(Notice, frozen=True, gc=False):
-    """A notice about a group's settings that the Python API logs, rather than passing it to
-    `warnings.warn`.
+    """A notice about a group's settings that must not become a Python warning.
 
-    A new Python warning would break existing programs that run with `-W error`.
+    The Python API logs it instead of calling `warnings.warn`, which would break existing programs
+    that run with `-W error`.
     """
 
 

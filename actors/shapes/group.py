@@ -97,9 +97,11 @@ def _judge(document: Document, checked: Checked) -> None:
 
 
 def _as_written(value: object, path: Path, positions: dict[Path, int]) -> object:
-    """Convert a Python value to the dicts, lists and scalars that parsing a shape file would give.
+    """Convert an argument of `Group(...)` to plain dicts, lists and scalars, so that it can be
+    validated like a parsed shape file.
 
-    The path of every key and entry is added to `positions`.
+    The checks use `positions` to tell which keys were set, so each key's path is added there with a
+    dummy offset.
     """
     positions[path] = 0
     if isinstance(value, Struct):
@@ -122,6 +124,8 @@ def _text(value: object) -> str:
 
 
 def _in_the_call(finding: _Finding, name: str) -> _Finding:
-    """Return the fault or warning with the `Group(...)` call as its location."""
+    """Make a validation error or warning point at the Python call `Group(name, ...)`, instead of at
+    a line in a shape file.
+    """
     path = finding.path.removeprefix(f"{format_path(('groups', _text(name)))}.")
     return replace(finding, file=f"Group({quoted(name)})", path=path, line=None, column=None)

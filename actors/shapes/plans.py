@@ -93,7 +93,9 @@ class NodePlan(Struct, frozen=True, gc=False):
 
 
 class WaitingNode(Struct, frozen=True, gc=False):
-    """A lost node that waits for its turn to be restarted."""
+    """A node that is down and has not been restarted yet, with why it went down and what it is
+    waiting for.
+    """
 
     node: str
     cause: str

@@ -71,9 +71,10 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
     """
 
     def where_results_wait(self) -> tuple[str, ...]:
-        """Return notices that say where job results are kept while no reconciler runs.
+        """Return messages that tell the user where a job's results will be kept if it finishes
+        while no reconciler is running.
 
-        They apply to `unattended = "finish"`; see `Kind.results_wait`.
+        That can happen with `unattended = "finish"`.  The location depends on the provider.
         """
         groups: dict[str, list[str]] = {}
         for group in self.shape.groups:
@@ -102,7 +103,10 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
         return made
 
     def make_provider(self, name: str, *, names_table: bool = True) -> "Provider":
-        """Create the provider with this name.  Raises ProviderError."""
+        """Create the provider that the shape file calls `name`.  Raises ProviderError.
+
+        If `names_table` is true, an error message says which provider in the file it is about.
+        """
         from cluster_reconciler.executors.kinds.factory import make_provider  # noqa: PLC0415  # slow
 
         entry, unattended = self.providers[ProviderKind(name)], self.unattended or timedelta(0)
@@ -137,11 +141,14 @@ def load_shape(path: str | os.PathLike[str]) -> LoadedShape:
 def load(
     file: str, *, starts: bool = False, has_own_store: bool = False, is_from_options: bool = False
 ) -> Loading:
-    """Read and validate a shape file, and return its content or its errors without raising.
+    """Read and validate a shape file.  Errors are returned in the result, not raised.
 
-    Set `starts` if a run will start from the file, which allows writing to the state directory.
-    Set `has_own_store` if the caller may keep the run's state outside that directory, so that the
-    run may already exist.  Set `is_from_options` if the `run` subcommand generated the file.
+    Args:
+        starts: a run is about to start from the file.  This adds checks, and allows writing to
+            the state directory.
+        has_own_store: the caller may save the run's state outside the state directory, so
+            finding no state there does not prove that the run is new.
+        is_from_options: the `run` subcommand generated the file from its command-line options.
     """
     document = read_document(file)
     document.is_from_options = is_from_options
@@ -176,7 +183,9 @@ def load(
 
 
 def _stored_kinds(file: keys.ShapeFile) -> set[tuple[str, str]]:
-    """Return the name and kind of each provider in the stored runs with this file's run id."""
+    """Return the providers that existing runs of this shape file were started with, as `(name,
+    kind)` pairs.  Runs are matched by run id.
+    """
     kinds = set()
     for path in _run_files(file, "run.json"):
         # A damaged record is reported by the command that needs it.
@@ -188,9 +197,11 @@ def _stored_kinds(file: keys.ShapeFile) -> set[tuple[str, str]]:
 
 
 def _run_files(file: keys.ShapeFile, name: str) -> list["Path"]:
-    """Return the files called `name` in the folders of all runs with this shape file's run id.
+    """Find the file `name`, such as "store.json", in the state folder of each run that has the
+    shape file's run id.
 
-    The paths repeat those of `control.run_dir.folder`, which this package must not import.
+    The folder layout is duplicated from `control.run_dir.folder`, because this package may not
+    import that module.
     """
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.providers.state_dir import default_state_dir  # noqa: PLC0415
@@ -206,9 +217,11 @@ def _position_of(finding: Fault | Caution) -> tuple[int, int, str]:
 
 
 def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
-    """Return the shape of the file `new`, with its generation (version number) filled in.
+    """Return the shape of the file `new`, with the version number (`generation`) that it needs to
+    replace `old`.
 
-    Unless the file sets one, it is the generation of `old`, plus one if the content has changed.
+    A number that the file sets explicitly is kept.  Otherwise an unchanged shape gets
+    `old.generation`, and a changed shape gets the next number.
     """
     if new.generation != NEXT_GENERATION:
         return new.shape
@@ -254,11 +267,12 @@ def _run_id(file: keys.ShapeFile, *, starts: bool) -> RunId:
 
 
 def run_id_of(name: str, *, create: bool, owner: str = "") -> RunId:
-    """Derive a run id from the run's name and its owner.  Raises ShapeRefused.
+    """Compute a run's id by hashing its name with its owner, so that two users can choose the same
+    name.
 
-    The owner is included because two users may choose the same name.  If `owner` is empty, a random
-    value stored in the user's state directory takes its place.  `create` allows generating that
-    value if it is missing, and is set only when a run starts.
+    If `owner` is empty, the user is identified by a random value kept in their state directory.
+    Pass `create=True` when starting a run, to generate that value if it is missing.  Raises
+    ShapeRefused if that fails.
     """
     from hashlib import blake2b  # noqa: PLC0415  # slow, like the next imports
 

@@ -99,14 +99,18 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def stopped_price(self) -> float | None:
-        """Return the hourly price of the machine while it is stopped, if the lease gives one."""
+        """Return what the machine costs per hour while it is powered off, or None if its provider
+        did not say.
+        """
         return self.lease.metadata.stopped_price if self.lease else None
 
     def cost_alone(self, now: datetime, lasts: timedelta | None) -> float:
-        """Estimate the machine's total cost in US dollars, including the time without a reconciler.
+        """Estimate what the machine has cost up to `now`, in US dollars, when no reconciler has
+        been tracking it.
 
-        `lasts` is the longest that the machine can keep running without a reconciler.  No running
-        time is added if the machine was already being destroyed and its billing had stopped.
+        The machine is assumed to have kept running since the state was saved, but for at most
+        `lasts`, after which it shuts itself down.  No running time is added for a machine that was
+        being destroyed and was no longer billed.
         """
         if self.bill is None:
             return 0.0
@@ -149,10 +153,11 @@ class Stored(Struct, frozen=True):
     """
 
     def lasts(self, lasts: timedelta | None) -> timedelta | None:
-        """Return how long the run's rented machines keep running without a reconciler.
+        """Return how long the run's rented machines would stay up if the reconciler went away.
 
-        `lasts` is the duration of their shutdown timers.  The result is shorter if the total budget
-        runs out first, and None if there are no timers.
+        Each machine has a timer that shuts it down after `lasts`.  Return that duration, or the
+        time until the total budget is spent if that is shorter.  If `lasts` is None (no timers),
+        return None.
         """
         bills = [entry.bill for entry in self.attempts if entry.bill is not None]
         total = self.shape.budget.total if self.shape.budget else None
@@ -184,9 +189,9 @@ class Stored(Struct, frozen=True):
         )
 
     def nodes_with_lives(self, now: datetime) -> dict[LogicalNodeId, ManagedNode]:
-        """Rebuild the state of each job, or other node with a lifecycle, from the state file.
+        """Return the saved nodes whose command is tracked, such as jobs, as `ManagedNode` objects.
 
-        Each node has its latest spec and command state, but no information about its machine.
+        Only each node's spec and the progress of its command are filled in, not its machine.
         """
         attempts = sorted((*self.resting, *self.attempts), key=lambda entry: entry.attempt)
         return {
@@ -198,7 +203,11 @@ class Stored(Struct, frozen=True):
         }
 
     def spec_of(self, attempt: StoredAttempt) -> LogicalNodeSpec:
-        """Return the attempt's full spec, with its node id and matrix values filled in."""
+        """Rebuild the full spec of the node that `attempt` records.
+
+        Similar nodes share one spec in the state file, so this adds the node's own id and `matrix`
+        values.
+        """
         return replace(spec_for(attempt.node, self.specs[attempt.spec]), values=attempt.values)
 
 
@@ -243,7 +252,10 @@ class _Written(Struct):
 
 
 def encoded(stored: Stored, series: str = "") -> bytes:
-    """Serialise the state as one line of JSON, with its format version and checksum."""
+    """Serialise a run's state as one line of JSON, with a format version and a checksum.
+
+    `series` is an id that ties a state file to the lines in its log of changes.
+    """
     run = msgspec.json.encode(stored)
     file = _File(version_of(stored), crc32(run + series.encode()), msgspec.Raw(run), series)
     return msgspec.json.encode(file) + b"\n"
@@ -283,10 +295,11 @@ def decoded(content: bytes, name: object) -> Stored:
 
 
 def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | None]:
-    """Parse the log of updates that accompanies a state file.
+    """Parse `content`, the log of changes made since the state file was last written in full.
 
-    For each line, yield its state and the id of the state file that it continues, or None if the
-    line is damaged.  Raises StoreTooNew.
+    Yield `(change, series)` for each valid line, and None for each damaged one.  `series`
+    identifies the state file that the change applies to.  `name` is the file name for error
+    messages.  Raises StoreTooNew.
     """
 
     def valid(line: bytes) -> tuple[Stored, str] | None:
@@ -307,10 +320,10 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 
 
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
-    """Apply the updates from the `.changes` file to a run's stored state, and return the new state.
+    """Replay the log of `changes` on top of the saved state `stored`, and return the result.
 
-    A damaged update is passed as None, and its job results are taken from the update before it.
-    This works because each result is written twice: before and after the job's machine is
+    None in `changes` stands for a damaged entry.  The job results in it are recovered from the
+    previous entry, because each result is logged twice: before and after the job's machine is
     destroyed.
     """
     resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape
@@ -374,9 +387,10 @@ class RunStore:
     """Reads and writes a run's state file.  Anyone may read, but only the run's cluster writes."""
 
     def __init__(self, path: Path | str, *, run: str = "", file: str = "") -> None:
-        """Use the state file at `path`.
+        """Create an accessor for the state file at `path`, without reading it.
 
-        `run` and `file` are the run's name and shape file, which are recorded on fetched folders.
+        `run` is the run's name and `file` is the path of its shape file.  They are used to label
+        fetched outputs with the run that they came from.
         """
         self.path, self.run, self.file = Path(path).absolute(), run, file
         self.notes: dict[str, Any] = {}
@@ -460,7 +474,10 @@ class RunStore:
         return next(name for name in names if not os.path.lexists(name))
 
     def move_to(self, aside: Path) -> None:
-        """Move a damaged state file and its changes file to `aside`.  Raises OSError."""
+        """Rename a damaged state file to `aside`, so that a new file can take its place.
+
+        The log of changes that belongs to the file becomes `<aside>.changes`.  Raises OSError.
+        """
         self.path.rename(aside)
         self._changes.rename(f"{aside}.changes")
 

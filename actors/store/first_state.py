@@ -67,8 +67,8 @@ machine that is not listed is assumed to be gone, but only for estimating costs.
 
 
 class Listing(Struct, frozen=True):
-    """The machines that one provider lists when a cluster starts, and how long that provider keeps
-    machines running without a reconciler.
+    """What a starting reconciler learns from one provider: which of the run's machines exist, and
+    how long they survive without a reconciler.
     """
 
     leases: tuple[ListedLease, ...] | None
@@ -145,8 +145,10 @@ class FirstState(Struct, frozen=True):
 
     @property
     def leases(self) -> dict[NodeAttemptId, LeaseFacts | None]:
-        """Map each attempt that an earlier reconciler left to its machine, or to None if no machine
-        is known.
+        """Return the machines that are taken over from the previous reconciler, keyed by attempt
+        id.
+
+        The value is None for a node that is not known to have got a machine.
         """
         return {earlier.identity.attempt: earlier.lease for earlier in self.attempts}
 
@@ -158,9 +160,12 @@ def first_state(
     *,
     refused: bool = False,
 ) -> FirstState:
-    """Combine the stored state, all providers' listings and the shape into the initial state.
+    """Work out the state that a reconciler starts with, including which existing machines it takes
+    over.
 
-    `refused` means that there was a state file, but it could not be used.
+    `stored` is the content of the state file, if any.  `listings` has the machines that each
+    provider reports, and `shape` is what should run.  Set `refused` if a state file existed but was
+    unusable.
     """
     if stored is not None and not (shape.stopped or shape.restarts):
         shape = shape.with_orders_of(stored.shape).canonical()
@@ -215,11 +220,14 @@ def first_state(
 def _in_turns(
     attempts: Iterable[EarlierAttempt], turns: Iterable[Turn], desired: ExpandedShape
 ) -> list[EarlierAttempt]:
-    """Return `attempts`, correcting which task runs on which shared machine (groups with `reuse`).
+    """Work out which task is on which machine when taking over a run, for groups whose tasks take
+    turns on shared machines (`reuse`).
 
-    The state file may be out of date, so the providers' reports in `turns` take priority.  If the
-    file has no record of a shared machine, that machine's setup is unknown, so it is released after
-    its current task.
+    `attempts` comes from the state file, which may be stale.  `turns` is what the providers report
+    now.  Return `attempts` corrected to match `turns`.
+
+    A shared machine that is missing from the state file gets no further task, because nobody knows
+    how it was set up.
     """
     every = {earlier.identity: earlier for earlier in attempts}
     tasks_by_machine: dict[LogicalNodeId, list[EarlierAttempt]] = {}
@@ -255,10 +263,11 @@ def _in_turns(
 def _overtaken(
     slots: Mapping[LogicalNodeId, InheritedNode], old: ExpandedShape, new: ExpandedShape
 ) -> dict[LogicalNodeId, InheritedNode]:
-    """Return the nodes that must run again because a job that they depend on differs between the
-    shapes `old` and `new`.  Each returned node is flagged for the rerun.
+    """Find the nodes that must run again because a job that they depend on was edited while no
+    reconciler was running.
 
-    The shape file may have been edited while no reconciler was running.
+    `slots` has the nodes that are being taken over.  `old` and `new` are the shape before and after
+    the edit.  Return copies of the affected nodes, flagged for a rerun.
     """
     nodes = {
         slot: replace(fresh_node(node.attempt, node.spec, END_OF_TIME), life=node.life)
@@ -268,10 +277,11 @@ def _overtaken(
 
 
 def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
-    """Return the money already spent according to the state file, or None to count from zero.
+    """Return the spending to carry over from the state file, or None to start from zero.
 
-    Spending starts from zero if the previous run has shut down completely.  The old total is still
-    kept if that run had used up its budget, or if `shape` has no groups and so only cleans up.
+    Spending is carried over when a run is resumed.  It is reset when a new run follows one that
+    shut down completely, unless that run had used up its budget.  A `shape` without groups only
+    cleans up, so it never resets the spending.
     """
     if stored is None or (
         shape.groups and stored.draining and not (stored.attempts or stored.used_up)
@@ -284,8 +294,16 @@ def _account(stored: Stored | None, shape: ClusterShape) -> Account | None:
 
 
 def _fate(earlier: EarlierAttempt, listing: Listing | None, wanted: LogicalNodeSpec | None) -> str:
-    """Classify a machine that an earlier reconciler left as "kept", "replaced", "removed", "gone"
-    or "unknown".
+    """Say what will happen to a machine that a previous reconciler left behind.
+
+    `wanted` is the node's spec in the current shape, or None if the node was dropped.  The result
+    is one of:
+
+    - "kept": the node continues on this machine.
+    - "replaced": the node needs a new machine.
+    - "removed": the node is no longer wanted.
+    - "gone": the provider no longer has the machine.
+    - "unknown": there is no list of machines from the provider.
     """
     if listing is None or listing.leases is None:
         return "unknown"
@@ -354,11 +372,12 @@ def _with_end(
     entry: StoredAttempt,
     machines: list[ListedLease],
 ) -> EarlierAttempt:
-    """Avoid overcharging for a machine that stopped or vanished while no reconciler was running.
+    """Correct the cost estimate for a machine that stopped or vanished while no reconciler was
+    running.  Return the updated `earlier`.
 
-    Return `earlier`, changed so that the machine counts as running only until its shutdown timer
-    would have expired.  A machine that had stopped before the state file was written keeps its
-    stored hourly rate.
+    Nobody saw when the machine stopped, so assume that it ran until its automatic shutdown timer
+    expired.  If the state file already recorded the stop, the hourly rate saved there still
+    applies.
     """
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
     if (bill := earlier.node.bill) is None or listing is None or is_live:
@@ -408,10 +427,11 @@ def _only_listed(
 
 
 def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
-    """Return the command state to assume for a machine that exists but is not in the state file.
+    """Guess the state of the command on a machine that the provider reports but the state file does
+    not mention.
 
-    The command is assumed to be running.  The reconciler then attaches to it, or reports that a
-    different command runs there.  Return None for a plain service (one without `boot.lifecycle`).
+    The guess is "running", which makes the reconciler try to reattach to the command.  Return None
+    if the node has no `boot.lifecycle`, because no command state is tracked for such nodes.
     """
     if (lifecycle := spec.boot.lifecycle) is None:
         return None
@@ -420,10 +440,11 @@ def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
 
 
 def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:
-    """Return whether the spec digest recorded on a machine matches `spec`.
+    """Return whether an existing machine was created from `spec`, judging by the hash of the spec
+    that the machine is labelled with.
 
-    A digest in an unknown format counts as a match, since the provider still compares the command
-    when it reconnects to the machine.
+    If the hash has an unknown format, assume that it was.  The provider will still notice a
+    different command when it reconnects.
     """
     is_comparable = machine.digest.startswith((VERSION, OF_THE_MACHINE))
     return not is_comparable or machine.digest == digest_of(spec)
@@ -436,7 +457,12 @@ def _joined(
     machines: list[ListedLease],
     listing: Listing | None,
 ) -> EarlierAttempt:
-    """Combine an attempt's stored entry with the machines that its provider lists for it."""
+    """Reconstruct a node that a previous reconciler started, so that this reconciler can take it
+    over.
+
+    `entry` is what the state file says about the node.  `machines` are the node's machines
+    according to its provider, and `listing` is the provider's whole answer, if there is one.
+    """
     matching = [
         listed
         for listed in machines

@@ -45,10 +45,11 @@ class EarlierJob(Struct, frozen=True):
 def continued(
     shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime, spent: float = 0.0
 ) -> Stored:
-    """Build the stored state from which a new run continues the jobs of an ended run.
+    """Build the initial state for a new run that picks up where an ended run left off.
 
-    Jobs whose name and matrix values are not in the shape are ignored.  New attempts are numbered
-    above the earlier ones, whose logs are kept.  `spent` is the cost of the ended run.
+    `jobs` says how each job of the old run ended, and `spent` is what that run cost.  A job is
+    carried over only if `shape` has a job with the same name and `matrix` values.  Attempt numbers
+    continue from the old run's, so that its logs are not overwritten.
     """
     desired = expand_shape(shape)
     keys = {name: key for key, name in enumerate(desired.lives, 1)}

@@ -153,8 +153,9 @@ class StoredStateTracker:
     def stored(self, *, is_last: bool = False) -> Stored:
         """Return the content to write to the state file.
 
-        Its next attempt id is set ahead of the real one, so that no id is reused after a crash.
-        The final write (`is_last`) needs no such gap.
+        Each new machine for a node gets an attempt id from a counter.  The counter is saved with
+        some headroom, so that ids handed out just before a crash are not reused.  Pass
+        `is_last=True` for the final write, which saves the exact value.
         """
         attempts = (*map(self._billed, self._attempts.values()), *self._without_provider)
         resting = tuple(self._resting.values())
@@ -196,11 +197,11 @@ class StoredStateTracker:
         return replace(entry, bill=replace(bill, since=self._to_wall_time(bill.since)))
 
     def timeout_for(self, slot: LogicalNodeId) -> timedelta | None:
-        """Return how long to keep a succeeded job's machine while the state file cannot be written.
+        """Return how long to postpone destroying the machine of the node `slot` if the state file
+        cannot be written.
 
-        Until the file is written, that machine has the only record of the job's success.  `slot` is
-        the node's id.  Return None if the node is not a succeeded job, or if the run is shutting
-        down.
+        This protects a job that has succeeded, because its machine then holds the only proof of
+        that.  Return None, meaning no delay, for any other node and during a shutdown.
         """
         entry, node = self._attempts.get(slot), self._driver.state.nodes.get(slot)
         if self._run[1] or node is None or entry is None or entry.life is None:

@@ -86,11 +86,12 @@ class StoreWriter:
                 self._work.notify()
 
     def before(self, effect: PlannedEffect) -> None:
-        """Block until the node's latest state is on disk, so that the provider operation `effect`
-        can safely run.
+        """Wait until a node's latest state is saved to disk.  Call this before running `effect`, a
+        provider operation on that node.
 
-        Raises CallFailed if the state cannot be written and the operation would destroy a succeeded
-        job's machine.  A crash would then lose the result, and the job would run again.
+        If saving fails, most operations may go ahead anyway.  The exception is destroying the
+        machine of a job that succeeded, for which this raises CallFailed.  With the machine gone
+        and the success unsaved, a crash would make the job run again.
         """
         if not must_be_stored(effect):
             return
@@ -111,7 +112,8 @@ class StoreWriter:
     def close(self, seconds: float) -> None:
         """Write the final state and stop the writer thread, waiting at most `seconds`.
 
-        The caller must have closed the executors, so that no provider operation follows.
+        Call this only when no more provider operations can start, because nothing would record
+        them.
         """
         with self._lock:
             self._is_closed = True

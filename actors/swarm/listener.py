@@ -75,7 +75,7 @@ class SwarmSource(Protocol):
         """
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Close an ended attempt's connections, and refuse its token from now on."""
+        """Disconnect a node whose machine has been removed, and refuse its token from now on."""
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
         """Return whether the attempt's node has joined the cluster and is still alive."""
@@ -85,9 +85,9 @@ class SwarmSource(Protocol):
 
 
 def token_of(secret: bytes, identity: AttemptIdentity) -> str:
-    """Return the token with which a node authenticates: an HMAC of its run, attempt and name.
+    """Return the token with which a node authenticates: an HMAC of "RUN_ID:ATTEMPT:NODE".
 
-    The name comes last in the signed text, so that a colon in it cannot make two texts equal.
+    Only the node's name can contain a colon.  It comes last, so that the string is unambiguous.
     """
     text = f"{identity.run_id}:{identity.attempt}:{identity.node}"
     return hmac.digest(secret, text.encode("utf-8", "surrogatepass"), "sha256").hex()
@@ -174,12 +174,12 @@ class SwarmListener:
         )
 
     def report_doubts(self, doubted: LostCallback) -> None:
-        """Register a callback for nodes that miss their heartbeats but may only have a network
-        problem.
+        """Treat missed heartbeats as a suspicion at first, rather than as the loss of the node.
+        Call this before `start()`.
 
-        Such a node is passed to `doubted`, so that the caller can check its machine directly.  It
-        is reported as lost only after `TIMEOUT_GRACES` more grace periods, or later if most nodes
-        are silent.  Call this before `start`.
+        When a node has been silent for the grace period, the listener calls `doubted`, which can
+        check the machine by other means.  The node is declared lost only after `TIMEOUT_GRACES`
+        more grace periods.  If most nodes are silent, the listener waits longer still.
         """
         self._suspected = doubted
         self._members.timeout = self._timeout
@@ -209,9 +209,10 @@ class SwarmListener:
         logger.info("nodes connect to {}", self.address)
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """Return the address that this attempt's node must connect to, and its secret token.
+        """Allow a node to connect, and return what it needs for that: this listener's address, a
+        secret token and the heartbeat interval.
 
-        This also allows the node to join, unless the attempt has already ended.
+        An identity that was passed to `retire()` is still refused.
         """
         with self._lock:
             self._members.expect(identity)

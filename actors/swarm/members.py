@@ -59,7 +59,9 @@ class Lost(Struct, frozen=True):
 
 
 class Suspected(Struct, frozen=True):
-    """The event that a member has been silent beyond its grace period, but may still be healthy."""
+    """An event saying that a node has sent no heartbeat for longer than its grace period.  The node
+    is not yet considered dead.
+    """
 
     identity: AttemptIdentity
     reason: str
@@ -150,9 +152,10 @@ class Members:
             self._expected.add(identity)
 
     def retire(self, identity: AttemptIdentity) -> ConnectionId | None:
-        """Remove an ended attempt and refuse it from now on, without reporting its node as lost.
+        """Forget a node whose machine has been removed, and refuse future connections with this
+        identity.  No `Lost` event results.
 
-        Return its open connection, if any, for the caller to close.
+        Return the node's open connection, if any, which the caller must close.
         """
         slot = (identity.run_id, identity.node)
         self._retired[slot] = max(identity.attempt, self._retired.get(slot, identity.attempt))
@@ -165,25 +168,32 @@ class Members:
         return member.connection
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt's node has joined and has not timed out.
+        """Return whether the node has connected, and its heartbeats are not overdue.
 
-        A node that is still within its time to reconnect counts as alive.
+        A node that has just lost its connection counts as alive while it is still allowed to
+        reconnect.
         """
         return identity in self._members and not self._members[identity].is_suspected
 
     def suspected(self) -> list[AttemptIdentity]:
-        """Return the attempts whose heartbeats are overdue, but which do not count as lost yet."""
+        """Return the nodes whose heartbeats are overdue, but that have not been declared lost
+        yet.
+        """
         return sorted(identity for identity, member in self._members.items() if member.is_suspected)
 
     def is_outage(self) -> bool:
-        """Return whether so many nodes fell silent together that a network outage is assumed, and
-        some of them will therefore not be declared lost at their usual timeout.
+        """Return whether nodes are being spared their heartbeat timeout because of a suspected
+        network outage.
+
+        An outage is suspected when many nodes go silent at once.
         """
         may_go = 0 if self._open_since is None else 1
         return sum(member.cut_off for member in self._members.values()) > may_go
 
     def expects(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt may join: it was given a token and has not ended."""
+        """Return whether a node with this identity may connect, meaning that it was issued a token
+        that is still valid.
+        """
         return identity in self._expected
 
     def admit(
@@ -194,7 +204,12 @@ class Members:
         connection: ConnectionId,
         now: datetime,
     ) -> Admitted | NotAdmitted:
-        """Accept or refuse a new connection whose hello has a valid token."""
+        """Decide whether a node may join or reconnect, and register its connection if so.  The
+        caller has already checked its token.
+
+        `session_id` grows with each start of the node's command, and older sessions are refused.
+        `swactor_id` identifies the connecting process, and must stay the same within a session.
+        """
         if identity not in self._expected:
             over = "is over" if self._is_retired(identity) else "is not known here"
             return NotAdmitted(f"{identity} {over}: its token is stale")
@@ -241,18 +256,26 @@ class Members:
         return self._lose(identity, reason or "it left")
 
     def disconnected(self, connection: ConnectionId, now: datetime) -> None:
-        """Record that a connection has ended, which starts its member's time to reconnect."""
+        """Record that a node's connection closed at `now`.  The node has a limited time from then
+        to reconnect.
+        """
         identity = self._of_connection.pop(connection, None)
         if identity is not None:
             member = self._members[identity]
             member.connection, member.disconnected_at = None, now
 
     def process_dead(self, identity: AttemptIdentity, reason: str) -> Lost | None:
-        """Remove a member whose process has ended, and return its `Lost` event."""
+        """Remove a node whose process has exited, and return the `Lost` event to publish.  Return
+        None if the node is not a current member.
+        """
         return self._lose(identity, reason) if identity in self._members else None
 
     def begin_anew(self, now: datetime) -> None:
-        """Restart every member's grace period, after the listener itself was paused."""
+        """Reset every node's heartbeat timeout, as if each had been heard from at `now`.
+
+        Call this after the listener itself was paused, because the silence was then not the nodes'
+        fault.
+        """
         for member in self._members.values():
             member.heard_at = now
             if member.disconnected_at is not None:
@@ -291,20 +314,24 @@ class Members:
         return events
 
     def _way_proven_at(self) -> datetime | None:
-        """Return the latest time at which the network is known to have worked, or None.
+        """Return when a node last made a connection that turned out to be stable, or None if no
+        healthy node has.
 
-        That is the latest time at which a node connected and then stayed in contact for `timeout`.
+        A connection is stable once it has lasted for `self.timeout`.  It proves that the network
+        was working at that time.
         """
         present = (member for member in self._members.values() if not member.is_suspected)
         stayed = (m.arrived_at for m in present if m.heard_at - m.arrived_at >= self.timeout)
         return max(stayed, default=None)
 
     def _gives_up(self, member: _Member, proven_at: datetime | None, now: datetime) -> bool:
-        """Return whether to declare a silent node lost although the network itself may be down.
+        """Decide whether to declare a silent node lost during a suspected network outage.
 
-        `proven_at` is the latest time at which the network is known to have worked.  If the network
-        worked after the node fell silent, the node is lost.  Otherwise only one of the silent nodes
-        is declared lost, so that its replacement tests the network.
+        `proven_at` is when the network was last known to work.  If that was after the node went
+        silent, the node is at fault, and the answer is True.
+
+        Otherwise the answer is True for just one of the silent nodes.  Whether its replacement can
+        connect then shows whether the network works.
         """
         if proven_at and member.suspected_at and proven_at >= member.suspected_at:
             return True
@@ -314,10 +341,11 @@ class Members:
         return True
 
     def _most_are_silent(self, now: datetime) -> bool:
-        """Return whether most members are silent, which suggests a broken tunnel or an overload.
+        """Return whether most nodes have stopped sending heartbeats.  That points to a broken
+        tunnel or an overload, rather than to dead nodes.
 
-        Half the grace period counts as silence, because their last heartbeats came at different
-        times.
+        A node counts after only half of the grace period.  Heartbeats are staggered, so when the
+        first node times out, the others have not quite done so yet.
         """
         half = self._grace / 2
         silent = sum(now - member.heard_at >= half for member in self._members.values())

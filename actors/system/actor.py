@@ -152,11 +152,10 @@ class ActorSystem:
         )
 
     def stop(self, timeout: timedelta) -> tuple[str, ...]:
-        """Stop all actors, newest first, and return the names of those still running after
-        `timeout`.
+        """Stop all actors, newest first, and allow no new ones.  Return the names of those that are
+        still running after `timeout`.
 
-        Each actor is waited for with an equal share of the remaining time, so that a hanging actor
-        cannot use it all.  No actor can be started afterwards.
+        The timeout is divided among the actors, so that one that hangs leaves time for the others.
         """
         deadline = time.monotonic() + max(0.0, timeout.total_seconds())
         with self._lock:

@@ -113,12 +113,12 @@ class FoldedLog:
 
 
 def _hide_details_from_the_first_sink() -> None:
-    """Hide this package's messages below WARNING while loguru has only its default sink.
+    """Keep this package's log messages below WARNING out of loguru's default stderr sink.
 
-    They appear once the program adds a sink or sets LOGURU_LEVEL.
+    A program that adds its own sink or sets LOGURU_LEVEL sees them again.
 
-    loguru can't change a sink that exists, and a new one would have another id: the program's
-    `logger.remove(0)` would fail.  So this sets the sink's private filter.
+    This has to set a private attribute, because loguru has no API for changing a sink.  Replacing
+    the sink would change its id, and break programs that call `logger.remove(0)`.
     """
     if not sys.__stderr__ or os.environ.keys() & {"LOGURU_AUTOINIT", "LOGURU_LEVEL"}:
         return  # Sink 0 is the program's own, or has a level that somebody chose.

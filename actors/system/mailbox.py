@@ -27,7 +27,9 @@ class Correlation(NamedTuple):
 
 
 class MailboxRecord(Struct, frozen=True, gc=False):
-    """One handled message without its content, which may be secret."""
+    """A log entry saying that an actor handled a message.  The message's content is left out,
+    because it may contain secrets.
+    """
 
     sequence: int
     """The message's position among all messages that the system's actors have handled."""
@@ -72,9 +74,10 @@ class Delivery(Struct, frozen=True):
 
 
 def correlate(message: object) -> Correlation:
-    """Return the node, attempt and operation that a message concerns.
+    """Extract the node, attempt and operation ids from an actor message, for logging.  Ids that do
+    not apply are None.
 
-    The executors' internal messages give these in an `effect` or `identity` field.
+    If the message has an `effect` or `identity` field, the ids are taken from that field.
     """
     fields = getattr(type(message), "__struct_fields__", ())
     about = message

@@ -30,7 +30,7 @@ class BehaviourActor(ContainedActor):
         super().__init__(system, name)
 
     def on_receive(self, message: object) -> None:
-        """Let the behaviour handle the message."""
+        """Pass the message to the `handle()` method of the object that this actor wraps."""
         self._behaviour.handle(message)
 
 

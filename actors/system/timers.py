@@ -78,7 +78,8 @@ class ManualTimers:
     def take_due(self, now: datetime, before_order: int) -> _Entry | None:
         """Remove and return the earliest timer that is due at `now`, or None if there is none.
 
-        Only timers whose creation number is below `before_order` are considered.
+        Timers are numbered in the order in which they are set.  Those numbered `before_order` or
+        higher are skipped, which lets the caller ignore timers that its callbacks have just set.
         """
         due = [e for e in self.current.values() if e.at <= now and e.order < before_order]
         return self.current.pop(min(due, key=_TURN).key) if due else None

@@ -53,11 +53,11 @@ class RunCheckpoints:
         self._is_closed = False
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """Start or stop the periodic download of checkpoints for the nodes in `touched`, according
-        to whether their command is running.
+        """Start fetching checkpoints from nodes whose command has started, and stop for those whose
+        command has ended.
 
-        This runs in the driver's thread, so a download is cancelled before the final fetch of the
-        node's outputs begins.
+        `touched` names the nodes whose state has changed.  Call this in the driver's thread, so
+        that a checkpoint fetch is cancelled before the node's final outputs are fetched.
         """
         for name in touched if self._providers else ():
             node = self._driver.state.nodes.get(name)
@@ -84,7 +84,12 @@ class RunCheckpoints:
         return (identity, life.number) if record.desired.provider in self._providers else None
 
     def _follow(self, node: ManagedNode, start: _Start, cancelled: threading.Event) -> None:
-        """Copy one command's new checkpoints whenever they are due, until `cancelled` is set."""
+        """Periodically fetch the new checkpoints that a node's command writes, until `cancelled` is
+        set.
+
+        `start` identifies which execution of the command to follow.  Failed fetches are retried,
+        with a warning if they keep failing.
+        """
         identity, life = start
         provider = self._providers[node.record.desired.provider]
         last = node.life.saved_to if node.life else ""

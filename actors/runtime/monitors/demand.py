@@ -34,9 +34,10 @@ class RunDemand:
             provider.watch_demand(self._desired().shape.run_id, self)
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """Return the groups that need machines.
+        """Return the run's groups, from which a provider can tell how many machines are needed.
 
-        A group whose tasks share machines (`reuse`) is represented by its pool of machines.
+        In a group with `reuse`, many tasks share a few machines.  Such a group is replaced by one
+        that has a node for each shared machine.
         """
         return [group.pool or group for group in self._desired().shape.groups]
 
@@ -65,11 +66,11 @@ class RunDemand:
         return is_due and not self._is_queued(managed, group)
 
     def _is_done(self, job: RunNodeGroupSpec) -> bool:
-        """Return whether all tasks of the job have succeeded, ignoring failed tasks that the user
-        has stopped.
+        """Return whether all of the job's tasks have succeeded.  A task that failed and was then
+        stopped by the user is left out.
 
-        The result can be True while the job's machines still exist.  That allows their capacity on
-        the hosts to be reserved for the groups that run next.
+        This does not wait for the job's machines to be destroyed, so that the groups that run next
+        can reserve the capacity before it is released.
         """
         stopped = self._desired().stopped
         others = [node for node in self._members(job) if _outcome(node) is not JobResult.SUCCEEDED]

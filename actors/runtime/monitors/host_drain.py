@@ -49,7 +49,9 @@ as "hosts resume" and a host name.
 
 
 class HostDrain:
-    """Moves nodes off drained, removed and unreachable hosts.  It is thread-safe."""
+    """Moves nodes away from hosts that are unreachable, or that the user has taken out of use.  It
+    is thread-safe.
+    """
 
     def __init__(
         self,
@@ -87,13 +89,12 @@ class HostDrain:
             threading.Thread(target=self._run, args=[closed], name="hosts", daemon=True).start()
 
     def serve(self, hint: Hint, is_hurried: Callable[[], bool]) -> None:
-        """Set the two callbacks that are available when the run is controlled from the command
-        line.
+        """Register two callbacks, for a run that is controlled from the command line.
 
-        `hint` formats the commands that warnings suggest, such as `hosts gone gpu1`.
-
-        `is_hurried` returns whether a new run is waiting for this one to shut down.  If so, the
-        shutdown does not wait for unreachable hosts.
+        Args:
+            hint: formats a command for warnings to suggest, such as `hosts gone gpu1`.
+            is_hurried: returns whether a new run is waiting for this run to shut down.  If so,
+                the shutdown does not wait for unreachable hosts.
         """
         self._hint, self._is_hurried = cache(hint), is_hurried
 
@@ -111,9 +112,11 @@ class HostDrain:
 
     @contextmanager
     def changing(self) -> Iterator[None]:
-        """Pause the periodic host checks while the `with` block edits, drains or resumes hosts.
+        """Hold off the background check of hosts while the `with` block changes which hosts are in
+        use.
 
-        One check runs right after the block, so no check sees a change that the block rolls back.
+        This keeps the check from moving nodes because of a change that the block then undoes.  The
+        check runs once when the block exits.
         """
         with self._lock:
             try:
@@ -151,7 +154,9 @@ class HostDrain:
     def _nodes_on(
         self, hosts: Collection[HostKey], state: ClusterState
     ) -> dict[LogicalNodeId, ManagedNode]:
-        """Return the active nodes on these hosts, except those that are already leaving."""
+        """Return the nodes that still have work to do on these hosts.  Nodes that are already being
+        removed or moved elsewhere are left out.
+        """
         desired = self._driver.desired
         return {
             name: node
@@ -161,12 +166,13 @@ class HostDrain:
         }
 
     def _move_nodes(self) -> dict[str, tuple[LogicalNodeId, ...]]:
-        """Move nodes off the hosts that the user has drained or removed from the configuration.
+        """Move nodes off the hosts that the user has taken out of use.
 
-        Return, for each drained host, the service nodes that stay because no other host has room.
+        On a host marked with `hosts drain`, a service moves only if another host has room for it.
+        Return the services that have to stay, by host.
 
-        Nodes leave a removed host even if no other host has room.  The host may only have been
-        renamed, in which case leaving frees the capacity that the nodes need.
+        On a host deleted from the configuration, nodes always leave.  The host may just have been
+        renamed, and then their leaving makes the room that they need.
         """
         fleets, run_id = self._fleets.items(), self._driver.desired.shape.run_id
         removed = {(kind, host) for kind, fleet in fleets for host in fleet.removed_hosts()}
@@ -200,10 +206,10 @@ class HostDrain:
         return dict(staying)
 
     def _fitting(self, services: Sequence[LogicalNodeId], state: ClusterState) -> set[str]:
-        """Return the names of the nodes that the hosts have room for.
+        """Ask the providers which nodes would fit on the available hosts, and return their names.
 
-        Nodes that are already waiting for a host are placed first, and then `services`, the running
-        nodes that should move.
+        `services` are running nodes that need to move to another host.  They compete with the nodes
+        that have no host yet, which get priority and may be in the result too.
         """
         desired = self._driver.desired
         seeking = (name for name, node in state.nodes.items() if _seeks_slot(node))
@@ -259,11 +265,11 @@ class HostDrain:
         return self._warnings(waiting, finishing)
 
     def _unblock(self, released: set[AttemptIdentity]) -> set[AttemptIdentity]:
-        """Retry at once to remove the machines of the attempts in `released`, which had been
-        waiting for an unreachable host.
+        """Skip the retry delay for removing the nodes in `released`, which are no longer held up by
+        an unreachable host.
 
-        Return the attempts that still have a provider call in progress.  That call may yet fail, so
-        check them again later.
+        A node with a provider call in flight cannot be retried yet.  Return those nodes, so that
+        the caller can pass them in again later.
         """
         pending = set()
         for identity in released:

@@ -48,7 +48,11 @@ class Images:
     def __init__(
         self, providers: Iterable[Provider], shape: Callable[[], ClusterShape], file: Path | None
     ) -> None:
-        """Load the pinned images from `file`, where they are also saved for the next reconciler."""
+        """Load the record of which container image build each group uses.
+
+        The record is kept in `file`, so that it survives a restart of the reconciler.  If `file` is
+        None, it is kept only in memory.
+        """
         self._providers = by_kind(providers, lambda can: can.images)
         self._shape, self._file = shape, file
         self._lock = threading.RLock()
@@ -77,9 +81,10 @@ class Images:
         return latest
 
     def adopt(self, group: NodeGroupId, used: ImageId) -> None:
-        """Make the group keep using the image `used`, which one of its existing containers runs.
+        """Pin the group to the container image `used`, because one of its existing containers runs
+        that image.
 
-        This does nothing if an image is already recorded for the group.
+        Do nothing if the group is already pinned to an image.
         """
         with self._lock:
             if group not in self._pins:
@@ -100,18 +105,23 @@ class Images:
     def rebuilt(
         self, latest: dict[NodeGroupId, Image], nodes: Iterable[NodeStatus]
     ) -> dict[NodeGroupId, Rebuilt]:
-        """Return the groups that use an outdated image.  `nodes` must include provider details."""
+        """Find the groups whose container image has been rebuilt, and their nodes that still run an
+        older build.
+
+        `latest` has each group's newest image.  `nodes` must come from `status(details=True)`,
+        which says what image each node runs.
+        """
         return _rebuilt(latest, {group: self._pinned(group) for group in latest}, nodes)
 
     @contextmanager
     def renewed(
         self, groups: Collection[str], nodes: Callable[[], Iterable[NodeStatus]]
     ) -> Iterator[tuple[LogicalNodeId, ...]]:
-        """Switch these groups to their latest container images, and yield the nodes that need a new
-        container.
+        """Switch `groups` to the newest builds of their container images.  Use this as a context
+        manager.
 
-        The switch is undone if the `with` block raises.  Plain services (groups without
-        `boot.lifecycle`) are not affected.
+        The `with` block receives the ids of the nodes that still run an older build.  If the block
+        raises, the switch is undone.  Groups without `boot.lifecycle` are skipped.
         """
         latest = {g: image for g, image in self.latest(groups).items() if self._command_of(g)}
         before = {group: self._pinned(group) or image.id for group, image in latest.items()}
@@ -130,8 +140,10 @@ class Images:
         return pin.image if pin and pin.command == self._command_of(group) else None
 
     def _command_of(self, group: NodeGroupId) -> str:
-        """Return a hash of the group's command, or "" for a plain service (a group without
-        `boot.lifecycle`).
+        """Return a hash of the command that the group runs.
+
+        Return "" if the group does not exist, or is a simple service with no `boot.lifecycle`
+        settings.
         """
         for spec in self._shape().groups:
             if spec.group_id == group and spec.boot.lifecycle is not None:

@@ -121,10 +121,12 @@ class MissingLeases:
         listed: Iterable[AttemptIdentity],
         is_alive: Callable[[AttemptIdentity], bool],
     ) -> Verdict:
-        """Compare a provider's list of machines with the expected ones, and return those that have
-        been absent often enough to count as missing.
+        """Find the machines that have vanished from their provider.
 
-        `known` has the machines that existed before the list was requested.
+        `listed` is what the provider reported when asked at `asked_at`.  `known` is what the
+        cluster had before it asked.  A machine counts as missing once it is absent from several
+        lists in a row.  If `is_alive` says that its node still responds, it is returned as disputed
+        instead.
         """
         known, listed = frozenset(known), frozenset(listed)
         self._known_since = {i: self._known_since.get(i, asked_at) for i in known}
@@ -162,7 +164,9 @@ class MissingLeases:
 
 
 class UnknownLeases:
-    """Finds the leases that a provider lists but that belong to no node."""
+    """Detects stray machines: those that exist at the provider, but that no node of the cluster
+    owns.
+    """
 
     def __init__(self, settle_time: timedelta) -> None:
         self._settle_time = settle_time
@@ -172,11 +176,12 @@ class UnknownLeases:
         self._asked_at: datetime | None = None
 
     def take_in(self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]) -> None:
-        """Record which machines in a provider's list belong to no node, unless a newer list is
-        already recorded.
+        """Remember which of the machines that a provider has `listed` belong to no node.
 
-        `known` must combine the leases from before the request and after the answer, so that it
-        covers those created or destroyed in between.
+        `asked_at` is when the list was requested.  A list older than the previous one is ignored.
+
+        `known` holds the machines that do belong to nodes.  The caller must include those that were
+        created or destroyed while the request was in flight.
         """
         if self._asked_at is not None and asked_at < self._asked_at:
             return
@@ -195,10 +200,11 @@ class UnknownLeases:
     def judge(
         self, asked_at: datetime, known: Known, listed: Sequence[ListedLease]
     ) -> tuple[ListedLease, ...]:
-        """Record a provider's list of machines, and return those to report as belonging to no node.
+        """Return the stray machines to warn about: those that the provider has `listed`, but that
+        are not `known` to the cluster.
 
-        A machine must be in two lists that are at least the provider's `settle_time` apart, because
-        one list may still show a recently destroyed machine.
+        A destroyed machine can linger in the list.  So a machine is returned only once it has been
+        stray for the provider's `settle_time`.  `asked_at` is when this list was requested.
         """
         settle_time = self._settle_time
         settled = {key for key, at in self._since.items() if later(at, settle_time) <= asked_at}
@@ -218,11 +224,13 @@ def _unknown_in(listed: Sequence[ListedLease], known: Known) -> list[ListedLease
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
-    """Return whether a machine that the provider lists belongs to one of the cluster's attempts.
+    """Return whether the cluster knows about `lease`, a machine that the provider says exists.
 
-    The machine may carry a known attempt's name but an unexpected id.  If the expected id is listed
-    too, this machine is a duplicate, and the result is False.  Otherwise the result is True,
-    because the provider may use two ids for one machine.
+    `known` maps each attempt to start a node to the id of its machine.  `listed` has the ids of all
+    machines that the provider reported.
+
+    A machine is matched by its attempt, not its id, because a provider may use two ids for one
+    machine.  But if the provider reports both ids, `lease` is a duplicate and counts as unknown.
     """
     known_id = known.get(lease.identity)
     second = known_id is not None and known_id != lease.lease.lease_id and known_id in listed
@@ -250,16 +258,16 @@ class LeaseCheck:
         reported: Collection[AttemptIdentity] = (),
         counts: CallCounts | None = None,
     ) -> None:
-        """Prepare to compare the provider's list of machines with the cluster's, once per
-        `interval`.  The checks do not start yet.
+        """Set up a comparison of the provider's machines with the cluster's, which runs every
+        `interval` once `start()` is called.
 
-        `known()` returns the machines that the cluster expects.  `missing(identity, reason)` is
-        called for an expected machine that is not listed.
-
-        `warn(topic, text)` shows a warning, or clears it if the text is None.  `reported` has the
-        leftover machines that the user was already warned about.
-
-        `named(names)` receives the provider names that the listed machines carry.
+        Args:
+            known: returns the machines that the cluster expects to exist.
+            is_alive: returns whether a node still sends heartbeats.
+            missing: called with the node and a reason when an expected machine has vanished.
+            warn: `warn(topic, text)` shows a warning, and `warn(topic, None)` clears it.
+            named: called with the `provider` field of each machine, to detect wrong values.
+            reported: leftover machines that the user was already warned about.
         """
         self._provider, self._can = provider, Capabilities.of(provider)
         self._counts = counts or CallCounts()
@@ -342,8 +350,9 @@ class LeaseCheck:
         )
 
     def unchecked(self) -> list[Unchecked]:
-        """Return the reasons why it is not certain that the shutdown has removed all of the run's
-        machines at this provider.
+        """Return what could not be checked for leftover machines after the shutdown, and why.
+
+        That may be the provider as a whole, or some of its hosts.
         """
         reasons = [reason for of_topic in self._unchecked.copy().values() for reason in of_topic]
         if self._can.outages is not None:
@@ -351,7 +360,9 @@ class LeaseCheck:
         return reasons
 
     def ended(self, identity: AttemptIdentity, lease_id: ProviderLeaseId) -> None:
-        """Record that the provider confirmed the end of this lease.  Any thread may call this."""
+        """Record that the provider has confirmed destroying this machine, which may still appear in
+        its lists for a while.  Any thread may call this.
+        """
         with self._lock:
             now = self._clock.now()
             self._ended.append((now, identity, lease_id))
@@ -359,9 +370,11 @@ class LeaseCheck:
                 self._ended.popleft()
 
     def begin_last(self, seconds: float) -> Callable[[], None]:
-        """Start the final listing of machines after a drain, in a thread because it may hang.
+        """After a shutdown, start asking the provider whether any of the run's machines still
+        exist.
 
-        Return a function that waits for it, for about `seconds` or until `stop` is called.
+        The request runs in a thread, because it may hang.  Return a function that waits for the
+        answer, and gives up after about `seconds` or when `stop()` is called.
         """
         if self._stop.is_set():
             self._warn_unchecked("the cluster was closed before the answer")
@@ -434,11 +447,11 @@ class LeaseCheck:
         self._warn_late(late)
 
     def _listing_without_lag(self, deadline: float) -> Sequence[ListedLease]:
-        """Return the provider's list of machines, asking again until destroyed rented machines have
-        disappeared from it or the deadline is near.
+        """List the provider's machines, retrying while the list still has rented machines that were
+        just destroyed.
 
-        Clouds list a destroyed machine a little longer, and users would learn to ignore a warning
-        that follows every drain.
+        Cloud providers take a moment to drop such machines.  Without the retries, every shutdown
+        would end in a false warning.  Shortly before `deadline`, the list is returned as it is.
         """
         while True:
             began, leases = monotonic(), self._listing()
@@ -450,9 +463,10 @@ class LeaseCheck:
                 return leases
 
     def _is_newest(self) -> bool:
-        """Return whether the calling thread runs the most recent check for leftover machines.
+        """Return False if the calling thread's check for leftover machines has been superseded.
 
-        Older checks that finish late must not update the warnings.
+        Each check runs in its own thread.  One that finishes late must not overwrite the warnings
+        of a newer check.
         """
         return self._last is not None and self._last[0] is threading.current_thread()
 
@@ -532,11 +546,11 @@ def watch_name_collisions(
     warn: Callable[[str, str | None], None],
     closed: threading.Event,
 ) -> None:
-    """Start a thread that warns while the provider has machines with this run's name but a
-    different owner id.
+    """Start a thread that warns about machines that have this run's name but another owner's id.
 
-    If the user has lost their state directory, these machines are their own, and would otherwise
-    keep costing money unnoticed.
+    A user who loses their state directory gets a new owner id.  Their old machines then look like
+    somebody else's, and would go on costing money unnoticed.  The thread ends when no such machine
+    is left, or when `closed` is set.
     """
 
     def look() -> bool:

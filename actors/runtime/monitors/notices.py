@@ -46,7 +46,12 @@ class ProviderNotices:
         self._publish(ClusterEvent(self._clock.now(), EventKind.PROGRESS, None, None, text))
 
     def waits(self, identity: AttemptIdentity, wait: Wait | None) -> None:
-        """Record what an attempt is waiting for, or clear that if `wait` is None."""
+        """Record what a provider says a node is waiting for, such as its turn in a scheduler's
+        queue.  None means that the wait is over.
+
+        An event is published when the node enters or leaves a queue, or turns out to be unable to
+        start.
+        """
         with self._lock:
             before, now = self._waits.pop(identity, None), self._clock.now()
             if wait is None:  # The attempt may be over.  If not, its next step is an event.
@@ -66,8 +71,9 @@ class ProviderNotices:
             self._publish(ClusterEvent(now, EventKind.STAGE, node, attempt, text, step=step))
 
     def added_to(self, status: ClusterStatus) -> ClusterStatus:
-        """Return `status` with each node's reason for waiting replaced by the more specific reason
-        from its provider, where there is one.
+        """Return `status` with the providers' explanations of what their nodes are waiting for.
+
+        Where a provider has given such an explanation, it replaces the cluster's generic one.
         """
         with self._lock:
             waits = {

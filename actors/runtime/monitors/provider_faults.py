@@ -51,10 +51,10 @@ class ProviderFaults:
             return (*self._misnamed.values(), *dropped)
 
     def look(self, nodes: _Nodes, changed: Iterable[LogicalNodeId]) -> None:
-        """Check the nodes in `changed` for a provider bug, and warn about it: a machine labelled
-        with a provider name other than the one that was asked to create it.
+        """Warn if a provider has put the wrong provider name on a machine that it created, which is
+        a bug in that provider.
 
-        This runs in the driver's thread.
+        Only the nodes in `changed` are checked.  This runs in the driver's thread.
         """
         for node_id in changed:
             node = nodes.get(node_id)
@@ -67,9 +67,11 @@ class ProviderFaults:
                 self.named(kind, [lease.provider])
 
     def named(self, kind: ProviderKind, names: Collection[ProviderKind]) -> None:
-        """Warn if the provider `kind` labels its machines with a name other than its own.
+        """Warn about a provider bug: the provider `kind` has put a wrong name in
+        `LeaseFacts.provider`.
 
-        `names` has the provider names found on those machines.
+        `names` are the values of that field in the machines that it returned.  Each should equal
+        `kind`.
         """
         for name in set(names) - {kind}:
             wrong_name = one_line(name, _NAME_LENGTH_MAX)
@@ -86,7 +88,9 @@ class ProviderFaults:
                 self._report(text)
 
     def dropped(self, identity: AttemptIdentity, text: str) -> None:
-        """Warn that a provider's message about an attempt was discarded.  `text` says why."""
+        """Warn the user that a provider's report about a node was ignored.  `text` says what was
+        wrong with it.
+        """
         shown = f"{identity.node}: {text}"
         with self._lock:
             self._dropped[identity.node] = identity.attempt, shown

@@ -74,7 +74,7 @@ class RunSpending:
         return None if left is None else left.total_seconds()
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
-        """Report the hourly price of an attempt's machine to the driver."""
+        """Tell the cluster that the machine of this node now costs `per_hour` dollars an hour."""
         self._observed(identity, RateObserved(per_hour))
 
     def affords(self, identity: AttemptIdentity, per_hour: float) -> bool:
@@ -100,19 +100,24 @@ class RunSpending:
         return price_share(self._shape(), spec, paid, alone, spent)
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Report a correction of a machine's billing to the driver."""
+        """Let a provider correct the cost that the cluster has counted for a node's machine.
+        `observed` has the new billing data.
+        """
         self._observed(identity, observed)
 
     def doubts(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt's bill includes a charge that is not confirmed yet."""
+        """Return whether part of the cost counted for this node's machine is an assumption that its
+        provider has yet to confirm.
+        """
         node = self._state().nodes.get(identity.node)
         return bool(node and node.attempt == identity.attempt and node.bill and node.bill.doubt)
 
     def note_lag(self, lag: Callable[[], timedelta]) -> None:
-        """Charge rented machines for the time that this computer was asleep.
+        """Add to the run's cost estimate the time that its rented machines ran while this computer
+        was asleep.
 
-        `lag()` returns how far the driver's clock, which stops during sleep, is behind the wall
-        clock.
+        Costs are normally counted on a monotonic clock, which stops during sleep.  `lag()` returns
+        how far that clock has fallen behind real time.
         """
         if not self._renting:
             return

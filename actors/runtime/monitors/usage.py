@@ -202,9 +202,10 @@ def _cores_since_start(first: Reading) -> float | None:
 
 
 def _cores(old: Reading, new: Reading) -> float | None:
-    """Return the mean number of CPU cores used between two readings, or None if it is unknown.
+    """Return the average number of CPU cores that a node used between two readings.
 
-    The CPU counter can fall when a process ends and nothing in the node reaps it.
+    Return None if a reading has no CPU time, or if the CPU time went down.  It can go down when a
+    process exits and is not reaped within the node.
     """
     if old.cpu_seconds is None or new.cpu_seconds is None:
         return None
@@ -224,9 +225,11 @@ class RunUsage:
         nodes: Nodes,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Create a usage sampler for each provider that can measure its nodes.
+        """Set up measuring of resource usage, such as CPU and memory, for each provider that
+        supports it.
 
-        `nodes` returns the driver's own dict of nodes, which another thread may be changing.
+        `nodes()` returns the cluster's current nodes.  Another thread may modify that dict, so it
+        must be copied before iterating.
         """
         self._nodes, self._now = nodes, now
         self._heard_at: dict[LogicalNodeId, float] = {}

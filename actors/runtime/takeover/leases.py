@@ -111,7 +111,9 @@ def lock_run(providers: Sequence[Provider], run_id: RunId, locks: ExitStack) -> 
 def begin_listing(
     provider: Provider, run_id: RunId, timeout: timedelta = LISTING_TIMEOUT
 ) -> Callable[[], tuple[ListedLease, ...]]:
-    """Start listing the provider's leases, and return a function that waits for the result."""
+    """Ask the provider for the run's machines in a background thread.  Return a function that waits
+    for the answer and returns it.
+    """
     listing = partial(checked_listing, provider, run_id)
     return begin_call(timeout, f"provider {provider.kind}", "list its machines", listing)
 

@@ -83,7 +83,8 @@ def finishes_jobs(provider: Provider) -> bool:
 
 
 def resume(providers: Sequence[Provider], shape: ClusterShape, store: RunStore) -> Takeover:
-    """Lock the run, and recover its state from the store and the providers' listings.
+    """Lock a run and work out where it left off, by reading its state file and asking the providers
+    which machines exist.
 
     Raises RunLocked or StartFailed, in which case nothing has changed.
     """
@@ -178,10 +179,11 @@ def _read(
 def _listings(
     providers: Sequence[Provider], run_id: RunId, *, are_needed: bool
 ) -> dict[ProviderKind, Listing]:
-    """List the run's machines at all providers concurrently.
+    """Ask all providers, in parallel, which machines they have for the run.
 
-    If a provider fails, log a warning, or raise StartFailed if `are_needed` is true.  Set that flag
-    when there is no state file, since existing machines could then be created a second time.
+    If a provider fails to answer, raise StartFailed when `are_needed` is true, and otherwise only
+    log a warning.  The answers are needed when there is no state file, because nothing else then
+    prevents creating the same machines twice.
     """
     timeout = LISTING_TIMEOUT if are_needed else SHORT_TIMEOUT
     answers = [begin_listing(provider, run_id, timeout) for provider in providers]

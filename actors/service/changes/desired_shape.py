@@ -49,11 +49,10 @@ def with_counts(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
 
 
 def with_scales(new: ClusterShape, old: ClusterShape, running: ClusterShape) -> ClusterShape:
-    """Return the shape `new`, keeping the node counts that the user has set with the `scale`
-    command.
+    """Carry the node counts set with the `scale` command over to an edited shape file.
 
-    `old` and `new` are the shape file before and after an edit.  A group whose count is the same in
-    both gets its count from `running`.
+    `old` and `new` are the file before and after the edit, and `running` is what the cluster runs
+    now.  Return `new` with the counts of `running`, except for groups whose count the edit changed.
     """
     same = dict(counts_of(new).items() & counts_of(old).items())
     return with_counts(new, {g: count for g, count in counts_of(running).items() if g in same})
@@ -103,10 +102,10 @@ class DesiredShape:
     def __init__(
         self, cluster: Cluster, phase: RunPhase, file: LoadedShape, start: LoadedShape | None = None
     ) -> None:
-        """Track a cluster that was started from the shape file `file`.
+        """Begin tracking what `cluster` is supposed to run.
 
-        `start` is the same file with the settings that were resolved at startup filled in, such as
-        the providers' defaults.
+        `file` is the shape file as the user wrote it.  `start` is the configuration that the
+        cluster actually started with, including values chosen at startup such as provider defaults.
         """
         self.cluster, self._phase, self._start = cluster, phase, start
         self._providers = (start or file).providers
@@ -143,10 +142,10 @@ class DesiredShape:
         return self.cluster.internals.is_spent
 
     def refuse_if_ending(self) -> None:
-        """Raise RequestRefused if the run is ending.
+        """Raise RequestRefused if the run has begun to shut down.
 
-        Hold `lock` when calling this.  The final results are captured under the same lock, so no
-        change is silently lost.
+        The caller must hold `self.lock` from this check until its change is made.  Otherwise a
+        shutdown could begin in between, and the change would be silently lost.
         """
         if self._phase.is_ending:
             raise RequestRefused("the run is ending, so it cannot be changed")
@@ -158,9 +157,11 @@ class DesiredShape:
         return replace(updated, seed=written.seed) if updated else written
 
     def compare(self, loading: Loading, *, keeps_scales: bool) -> PlanReport:
-        """Return the plan that leads from the running cluster to this file.
+        """Work out what would change if the shape file in `loading` were applied to the running
+        cluster.
 
-        Raises RequestRefused.
+        With `keeps_scales`, node counts that were set by the `scale` command are preserved.  Raises
+        RequestRefused for a change that cannot be made to a running cluster.
         """
         new, running = loading.loaded, self.cluster.shape
         if new is None or succession_faults(self.file, new):
@@ -179,8 +180,10 @@ class DesiredShape:
         return self._with_successes(live_settings.with_moves(report, displaced, shape))
 
     def _with_successes(self, report: PlanReport) -> PlanReport:
-        """Return the plan with successful jobs listed as kept instead of replaced, if the change
-        does not make them run again.
+        """Correct a plan for the jobs that have already succeeded.
+
+        Some edits do not make such jobs run again.  In that case, the returned plan lists them as
+        "kept" rather than "replaced".
         """
         groups = {group.group_id: group for group in report.groups if group.keeps_successes}
         nodes = self.cluster.status(details=False).nodes if groups else ()
@@ -333,7 +336,11 @@ class DesiredShape:
         )
 
     def _edited_code(self, report: PlanReport) -> dict[str, Edit]:
-        """Map each kept group whose code was edited to the edit and the nodes that it restarts."""
+        """Find the nodes that the plan `report` would keep, but that must restart because their
+        source code was edited.
+
+        Return an `Edit` for each affected group, which lists those nodes.
+        """
         kept = {node.node for node in report.nodes if node.change == "kept"}
         groups = {node.group_id for node in report.nodes if node.node in kept}
         try:

@@ -19,8 +19,8 @@ from cluster_reconciler.messages import ShapeError
 
 
 def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
-    """Return a warning that `restart` does not apply edits to the shape file, or "" if it
-    has none.
+    """If the shape file has unapplied edits, return a warning that `restart` will not pick them up.
+    Otherwise return "".
     """
     if _edited(desired) is None:
         return ""
@@ -58,11 +58,11 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
 
 
 def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder) -> RunStatus:
-    """Add unapplied source code edits to the status, and flag the nodes that still have the old
-    code.
+    """Return `status` with a note for each group whose source code was edited but not yet rolled
+    out.
 
-    Nodes are flagged individually, because some nodes copy the source whenever they start, so one
-    group may run two versions.
+    Each node that still runs the old code gets `has_old_code`.  This is set per node, because a
+    node that started after the edit may already have the new code.
     """
     try:
         edited = desired.cluster.internals.edits()

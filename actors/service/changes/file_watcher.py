@@ -186,9 +186,11 @@ class FileWatcher:
         return quote
 
     def _withdrawn(self, plan: PlanSummary, moved: int) -> str:
-        """Give the user time to undo an edit that would remove or move most nodes.
+        """Warn and pause before applying a file edit that would take down more than half of the
+        nodes, so that the user can undo it.
 
-        Returns the reason for not applying the edit, or "" to go ahead.
+        `moved` counts the nodes that must leave their hosts, on top of those that `plan` removes.
+        Return "" to go ahead, or the reason to drop the edit.
         """
         total = plan.kept + plan.replaced + plan.removed
         if (ended := plan.removed + moved) * 2 <= total:

@@ -36,15 +36,14 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 def update_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
-    """Tell the providers when an edit of the shape file turns `unattended = "finish"` on or off.
-    That setting lets jobs run to their end without a reconciler.
+    """Apply an edit that turns `unattended = "finish"` on or off to the running providers.  That
+    setting lets jobs run to completion without a reconciler.
 
-    `old` and `new` are the file before and after the edit.  `start` has the settings in effect,
-    including any `--unattended` option.  Return an updated copy of `start`, or `start` itself if
-    `unattended` was not edited.
+    `old` and `new` are the shape file before and after the edit.  `start` holds the settings in
+    effect, and the result is `start` with the edit applied.
 
-    Raising the `unattended` duration needs a restart of the reconciler.  So "finish" stays on if
-    the edit replaces it with a longer duration than `start` has.
+    One edit is not applied: replacing "finish" with a duration longer than `start.unattended`.  A
+    longer duration only takes effect once the reconciler restarts, so "finish" stays on.
     """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start
@@ -59,9 +58,11 @@ def update_finishing(
 def refuse_to_move(
     providers: Mapping[ProviderKind, ProviderEntry], running: ClusterShape, new: LoadedShape
 ) -> None:
-    """Raise RequestRefused if the new file changes the kind or location of a provider in use.
+    """Raise RequestRefused if the edited file `new` points a provider that is in use at a different
+    place, or changes its `kind`.
 
-    The running `providers` cannot move, so new machines would be created in the old location.
+    A running provider cannot follow such an edit, and would go on creating machines where it did
+    before.
     """
     used = {group.provider for group in (*running.groups, *new.shape.groups)}
     for name in sorted(used & providers.keys() & new.providers.keys()):
@@ -77,11 +78,11 @@ def refuse_to_move(
 
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
-    """Return the name of an edited setting that would keep the provider from finding its existing
-    machines, or None if there is none.
+    """Check whether an edit points a provider somewhere else, where it would not find its existing
+    machines.  Return the name of the setting responsible, or None.
 
-    For plug-ins and the kinds of version 0.2.0, only `kind` is compared.  Their other settings take
-    effect when the reconciler restarts.
+    A change of `kind` always counts.  Other settings count only for built-in providers that set
+    `machines_stay`.  For the rest, such edits wait until the reconciler restarts.
     """
     if old.kind != new.kind:
         return "kind"
@@ -123,10 +124,11 @@ def _hosts(file: LoadedShape) -> set[tuple[str, str]]:
 
 
 def with_moves(report: PlanReport, nodes: Displaced, shape: ClusterShape) -> PlanReport:
-    """Return the plan, updated to replace the nodes whose hosts are removed from the shape file.
+    """Add to a plan the nodes that must move because their host was removed from the shape file.
 
-    Only nodes that the plan would have kept are affected.  The other members of their gangs are
-    listed as restarted or replaced too.
+    `nodes` lists those nodes by host.  Any that the plan already removes or replaces are skipped.
+    If a moved node is in a group whose nodes must start together, the rest of that group is
+    restarted or replaced too.
     """
     kept = {node.node for node in report.nodes if node.change == "kept"}
     moves = {host: [node for node in names if node in kept] for host, names in nodes.items()}

@@ -27,9 +27,11 @@ class _ProvisioningError(Struct, frozen=True):
 
 
 class ProvisioningErrors:
-    """Tracks the nodes that cannot get a machine, and decides whether that ends the run.
+    """Tracks the nodes for which no machine can be created, and decides whether to abort the run or
+    carry on without them.
 
-    `hear` and `look` must each be called from a single thread.  `why_stalled` is thread-safe.
+    One thread may call `hear()`, and one thread may call `look()`.  Any thread may call
+    `why_stalled()`.
     """
 
     def __init__(self) -> None:
@@ -55,10 +57,10 @@ class ProvisioningErrors:
             )
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
-        """Return a message that says why some nodes cannot get a machine, or None if no node has
-        that problem.
+        """Explain why some nodes cannot get a machine, in a run that carries on without them.
 
-        The result is also None until it is decided that the run continues despite such errors.
+        Return None if no node is blocked, or if the run may still be aborted because of these
+        errors.
         """
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
@@ -118,8 +120,10 @@ def _why(blocked: dict[str, _ProvisioningError]) -> str:
 
 
 def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
-    """Return whether the error is obsolete: it was about a machine that failed to start, and the
-    node has since given up that machine.
+    """Return whether a "this machine will never start" error no longer applies, because the node
+    has abandoned that machine.
+
+    For any other kind of error, return False.
     """
     is_kept = node.attempt == error.attempt and node.intent is NodeIntent.ACTIVE
     return error.step is Step.NEVER_STARTS and not is_kept
@@ -132,9 +136,10 @@ def _has_machine(node: NodeStatus) -> bool:
 
 
 def _may_get_machine(status: ClusterStatus, groups: set[NodeGroupId]) -> bool:
-    """Return whether the run has a machine or may still get one.
+    """Return whether any node of the run has a machine, or has requested one and may still get it.
 
-    `groups` names the groups that cannot get machines, so their pending requests do not count.
+    Requests from `groups` are ignored, because those groups are known to be failing to get
+    machines.
     """
     billed = (node for node in status.nodes if node.price is not None)
     stuck = sum(node.wait_kind is WaitKind.NEVER_STARTS for node in billed)

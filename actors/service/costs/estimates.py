@@ -58,8 +58,9 @@ def per_hour_of(wanted: Sequence[tuple[RunNodeGroupSpec, int]], offers: Offers) 
 
 
 def highest_per_hour(shape: ClusterShape, offers: Offers) -> float | None:
-    """Return the run's peak hourly price, counting only groups that can run at the same time, or
-    None if a price is unknown.
+    """Return the most that the run will cost per hour at any point, or None if a price is unknown.
+
+    The prices of groups that run one after another are not added together.
     """
     stages = ([(g, g.at_once) for g in groups] for groups in at_the_same_time(shape.groups))
     prices = [per_hour_of(wanted, offers) for wanted in stages]
@@ -67,10 +68,10 @@ def highest_per_hour(shape: ClusterShape, offers: Offers) -> float | None:
 
 
 def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | None:
-    """Return how long the total budget lasts at this hourly price, or None without a total or a
-    price.
+    """Return how long `budget.total` lasts when the run costs `per_hour` dollars an hour.
 
-    If `budget.per_hour` is lower than the price, that rate is used instead.
+    The rate is capped at `budget.per_hour`, since the run never spends faster.  Return None if
+    there is no total budget, or if the rate is zero or unknown.
     """
     if shape.budget is None or shape.budget.total is None or not per_hour:
         return None
@@ -79,9 +80,10 @@ def time_paid_for(shape: ClusterShape, per_hour: float | None) -> timedelta | No
 
 
 def over_budget(shape: ClusterShape, offers: Offers) -> Iterator[Finding]:
-    """Yield errors for the groups that are too expensive to start under `budget.per_hour`.
+    """Check the prices in `offers` against `budget.per_hour`.
 
-    If all groups can start, yield a warning if that limit forces jobs to take turns.
+    Yield an error for each group that could never start within that limit.  If there is none, but
+    the limit is too low for all jobs to run at once, yield a warning.
     """
     if shape.budget is None or (limit := shape.budget.per_hour) is None:
         return

@@ -56,8 +56,8 @@ than this.
 
 
 class _Known(Struct, frozen=True, gc=False):
-    """An existing node that may need no new rental, because it has a machine or its job has
-    finished.
+    """What a price quote needs to know about an existing node: what its machine costs, and whether
+    its job has finished.
     """
 
     spec: LogicalNodeSpec
@@ -99,10 +99,13 @@ def quote_start(
     reruns: bool,
     background: bool,
 ) -> Quote | None:
-    """Return the price quote for starting the run, or None if nothing has a price.
+    """Estimate what the run will cost, before it starts.  Return None if it rents nothing.
 
-    Raises RequestRefused if a group has no offers or exceeds the budget.  Those checks are skipped
-    when taking over existing machines, which must not be left unmanaged.
+    `stored` is the saved state of a run that is being resumed.
+
+    Raises RequestRefused if no machine is on offer for a group, or if the budget is too low.  A
+    resumed run that already has machines skips both checks, because a refusal would leave those
+    machines unmanaged.
     """
     shape = loaded.shape
     if not (groups := _rented(shape, providers)):
@@ -133,7 +136,11 @@ def quote_start(
 
 
 def refuse_unlimited(shape: ClusterShape, providers: Sequence[Provider], *, finishes: bool) -> None:
-    """Raise RequestRefused if a job could keep an unattended rented machine running forever."""
+    """Raise RequestRefused if a hung job could run up an unlimited bill.
+
+    `finishes` says that jobs keep running without a reconciler.  A job on a rented machine then
+    needs a `time_limit`, unless the run has a `budget.total`.
+    """
     if finishes and (shape.budget is None or shape.budget.total is None):
         for group in _rented(shape, providers):
             if _left_alone(group, providers) and not lifecycle_of(group).time_limit:
@@ -199,10 +206,11 @@ def _per_hour(price: float | None) -> str:
 
 
 def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
-    """Ask the providers which rented machines still exist, and return the updated run state.
+    """Check the saved state against the providers, and return a copy in which the rented machines
+    that are gone are marked `ending`.
 
-    Machines that have ended are marked as `ending`.  A machine that has powered off to keep a job's
-    results has not ended.  If a provider cannot be asked, its machines are left unchanged.
+    A machine that is powered off, but keeps a job's results on its disk, is not gone.  If a
+    provider does not answer, its machines are assumed to exist.
     """
     run_id = stored.shape.run_id
     rented = {stored.spec_of(attempt).provider for attempt in stored.attempts if attempt.bill}
@@ -231,11 +239,11 @@ def _as_listed(stored: Stored, providers: Sequence[Provider]) -> Stored:
 
 
 def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> Iterator[_Known]:
-    """Yield the nodes in the run's saved state that still have a machine or have finished their
-    job.
+    """Yield the saved nodes that may need no new machine when the run resumes, because they still
+    have one or their job is finished.
 
-    A machine last seen before the time `gone` is assumed to have destroyed itself.  With `reruns`,
-    failed jobs do not count as finished.
+    `gone` is a cutoff: a machine last seen before that moment is assumed to have shut itself down.
+    If `reruns` is true, failed jobs will run again, so they do not count as finished.
     """
     for attempt in (*stored.attempts, *stored.resting) if not stored.draining else ():
         result = attempt.life.result if attempt.life else None
@@ -298,7 +306,9 @@ def _needs_of(
 
 
 class _Bill:
-    """Prices the machines that groups need at current offers, and writes the quote."""
+    """Estimates what a run's machines will cost at the providers' current prices, checks that
+    against the budget, and builds the quote shown to the user.
+    """
 
     def __init__(
         self,
@@ -396,8 +406,11 @@ class _Bill:
                     yield name, f"{subject} costs {_per_hour(price)}, {above}; {advice}"
 
     def margin_too_long(self, spent: float) -> str | None:
-        """Return an error message if the remaining budget would not outlast `budget.margin`, the
-        time reserved for shutting down.  Otherwise return None.
+        """Return an error message if `budget.margin` is so long that the run would stop at once, or
+        else None.
+
+        A run begins to shut down `budget.margin` before its money runs out.  `spent` is the money
+        used so far.
         """
         total, margin = self._budget.total, self._budget.margin
         if total is None or margin is None or not self._rate or total <= spent:
@@ -490,9 +503,10 @@ class _Bill:
         yield from self._low_credit(0.0 if total is None else total - spent)
 
     def _low_credit(self, wanted: float) -> Iterator[str]:
-        """Yield a warning for each provider account whose credit is too low for the run.
+        """Yield a warning for each provider whose prepaid balance would run out during the run.
 
-        A credit that cannot be read is skipped; `doctor` reports that.
+        The balance must cover `wanted`, the dollars left in the budget.  If that is 0, it must last
+        for `CREDIT_HOURS_MIN` hours.  A provider whose balance cannot be read is skipped.
         """
         for name, answer in self._credits.items():
             credit = None

@@ -135,7 +135,11 @@ class Alerts:
             yield Alert("crash_loop", lines, counts, (*looping,))
 
     def of_kept(self, status: RunStatus) -> Iterator[Alert]:
-        """Yield an alert with the jobs' outcome if they have ended and the run stays up."""
+        """Yield an alert with the jobs' results if all jobs have ended, but the run is not shutting
+        down.
+
+        A run that does shut down gets that alert from `of_end()` instead.
+        """
         if (status.finished and not status.ends_with_jobs) or warm_machines(status):
             yield self._outcome(status, None)
 

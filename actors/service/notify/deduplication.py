@@ -39,17 +39,19 @@ class Deduplicator(Struct):
     settles_at: datetime | None = None
 
     def take_over(self, now: datetime) -> None:
-        """Start a grace period after a reconciler restart, in which alerts that were already sent
-        are not treated as resolved.  This prevents duplicates while the problems are detected
-        again.
+        """Avoid resending alerts after a reconciler restart at `now`.
+
+        The new reconciler needs a while to notice ongoing problems.  During that time, a problem
+        that seems to be gone is not treated as resolved.
         """
         self.settles_at = now + SETTLING
 
     def passed(self, alerts: Iterable[Alert], now: datetime) -> Passed:
-        """Given all alerts that apply now, yield those that are new and not rate-limited.
+        """Filter `alerts`, all the conditions that hold now, down to those that should be sent.
 
-        Each comes with the number of its occurrences that rate limiting has suppressed since it was
-        last sent.
+        An alert is dropped if it was already sent, and held back if its kind was sent too recently.
+        Yield `(alert, suppressed)` pairs, where `suppressed` counts the occurrences held back since
+        the last message of that kind.
         """
         holding = {alert.event: alert for alert in alerts}
         if self.settles_at is None or now >= self.settles_at:

@@ -76,7 +76,11 @@ def deliver(
     file: LoadedShape,
     is_given_up: Callable[[], bool] = lambda: False,
 ) -> Failure | None:
-    """Try once to deliver the notification.  Return the failure, or None on success."""
+    """Send a notification by calling the target's webhook or running its command, without retrying.
+
+    Return None on success, and a `Failure` otherwise.  The delivery is aborted when the target's
+    timeout expires, or when `is_given_up()` becomes true.
+    """
     body = msgspec.json.encode(notification)
     deadline = monotonic() + target.timeout.total_seconds()
 

@@ -77,7 +77,11 @@ class Notifier:
         self._events = desired.cluster.internals.subscriptions.reader(past=True)
 
     def begin(self, *, watches: bool) -> None:
-        """Send pending notifications, and start watching the run if `watches` is set."""
+        """Start delivering the notifications that are already queued.
+
+        If `watches` is true, also start a thread that checks the run for new things to notify
+        about.
+        """
         self.outbox.use(self._desired.file)
         self.outbox.send()
         if watches:
@@ -102,10 +106,13 @@ class Notifier:
         lasts: float | None,
         down: str,
     ) -> None:
-        """Send the final notifications, and wait for their delivery.  Later calls do nothing.
+        """Send the run's final notifications, and wait for their delivery.  Only the first call has
+        any effect.
 
-        `left` lists the machines that could not be removed, or is None if no removal was attempted.
-        `down` is the command to suggest for ending the run.
+        Args:
+            left: the machines that could not be removed, or None if no removal was attempted.
+            lasts: the seconds until those machines shut themselves down, if they do.
+            down: the command that the user can run to retry removing them.
         """
         with self._lock:
             if self._ended.is_set():

@@ -36,11 +36,14 @@ class Outbox:
         save: Callable[[], None],
         warn: Callable[[str, str | None], None],
     ) -> None:
-        """Create an outbox that keeps its undelivered notifications in `waiting`.
+        """Create an outbox for the notification targets of the shape file `file`.
 
-        It holds `lock` when it changes `waiting`, and when it calls `save` to persist it.  `warn`
-        is called with a target's key and its delivery error, or with None once the error has
-        cleared.
+        Args:
+            waiting: the queues of undelivered notifications, which the outbox updates in place.
+            lock: held while changing `waiting` or calling `save`.
+            save: writes `waiting` to disk.
+            warn: called as `warn(target, error)` when a delivery fails, and as
+                `warn(target, None)` to withdraw that warning.
         """
         self._file, self._waiting, self._lock = file, waiting, lock
         self._save, self._warn = save, warn

@@ -70,15 +70,16 @@ def complete_ending(
     reruns: bool,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
-    """Finish shutting down the shape file's previous run, and return its results if the user has
-    not seen them.
+    """Deal with the previous run of a shape file before a new run starts.
 
-    This is needed if the reconciler was killed after the jobs ended or the budget ran out.  The
-    caller must show any returned results, and then call `mark_reported`.  If there are no results
-    to show, the user is warned about any finished jobs that a new start would repeat.
+    If that run was over but its reconciler died before cleaning up, finish the cleanup now.
 
-    `reruns` is set for `up --failed`, and the result is then always None.  `named` is the run that
-    the user has asked to take over.  Raises ControlError.
+    Return the run's results if the user has not seen them.  The caller must then show them and call
+    `mark_reported`.  Otherwise return None, and warn about finished jobs that the new run would
+    repeat.
+
+    `reruns` is true for `up --failed`, which always gets None.  `named` is the run that the user
+    asked to take over, if any.  Raises ControlError.
     """
     try:
         folder = run_identity.folder_of(loaded)
@@ -192,9 +193,14 @@ def carry_over(
     shape: ClusterShape,
     inform: Callable[[str], None],
 ) -> ClusterShape:
-    """Copy the results, spend and logs of earlier runs into a new run's folder, for `--failed`.
+    """Set up the new run in `folder` so that `up --failed` can skip the jobs that already
+    succeeded.
 
-    Returns the shape, renumbered so that earlier tasks keep their names.  Raises RequestRefused.
+    This copies in the job results, costs and logs of the earlier `runs`.  `last` is the status of
+    the most recent run.
+
+    Returns `shape` with its `matrix` rows numbered as before, so that each task keeps its name.
+    Raises RequestRefused if outputs that a job needs are gone, or if `folder` cannot be written.
     """
     results, spared = with_spared(runs, last, shape)
     shape = with_rows_of(results, shape)
@@ -251,20 +257,22 @@ def carry_over(
 
 
 def _copy_of(job: NodeView) -> str:
-    """Return the checkpoint folder from which an unfinished job resumes, or "" if none exists.
+    """Return the local folder that has the job's latest checkpoint, so that a rerun can resume from
+    it.
 
-    A job without a checkpoint resumes from its fetched outputs instead, provided that they are
-    complete.
+    Return "" if there is no such folder, or if the job has succeeded.
     """
     folder = job.checkpoint or ""
     return folder if job.state != "succeeded" and os.path.isdir(folder) else ""
 
 
 def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
-    """Return the successful jobs that `up --failed` need not run again.
+    """Return the names of the jobs that `up --failed` can skip.
 
-    A successful job must still run again if another member of its gang has not succeeded.  The same
-    holds if a group that it depends on (`after`) runs again or has changed `matrix` rows.
+    These are the jobs that succeeded, with two exceptions:
+
+    - A group whose nodes must run together is repeated whole if any of them did not succeed.
+    - A job is repeated if a group in its `after` runs again, or has gained or lost `matrix` rows.
     """
     tasks = {group.group_id: shape.tasks_of(group) for group in shape.groups}
     values = {str(name): row for some in tasks.values() for name, row in some.items()}
@@ -289,7 +297,9 @@ def _done(results: RunStatus, shape: ClusterShape) -> set[str]:
 
 
 def mark_reported(results: RunStatus) -> None:
-    """Mark the archived run with these results as reported to the user."""
+    """Record that the user has seen the `results` of an ended run, so that the next `up` does not
+    show them again.
+    """
     for past in ended_runs():
         if id_of(past) == results.run.id:
             past.mark_reported()
@@ -413,10 +423,10 @@ def stored_in(folder: RunFolder) -> Stored | None:
 
 
 def _end_if_spent(folder: RunFolder) -> bool:
-    """Return whether the run was shutting down because its budget ran out.
+    """If the saved state shows that the run ran out of budget, mark the run to be shut down and
+    return True.
 
-    If so, record a `down` request in its folder, in case the reconciler was killed before it did
-    that itself.
+    The reconciler normally writes that marker itself, but may have been killed first.
     """
     stored = stored_in(folder)
     is_spent = bool(stored and stored.used_up and stored.draining)

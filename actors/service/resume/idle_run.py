@@ -18,10 +18,11 @@ from cluster_reconciler.executors.provider import ProviderError
 
 
 def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
-    """Connect to the shape file's run if its jobs have ended and it only keeps idle machines for
-    reuse.  Otherwise return None.
+    """Return a connection to the shape file's run if that run is idle, and otherwise None.
 
-    The run may already be ending.  `named` is the run that the user has asked to take over.
+    A run is idle when its jobs have ended, but it keeps its machines for `idle_timeout` in case
+    they are needed again.  It may already be shutting down.  `named` is the value of `--run`, if
+    given.
     """
     with suppress(ProviderError):
         folder = run_identity.folder_of(loaded)
@@ -44,9 +45,11 @@ def repeat(
     *,
     only_failed: bool,
 ) -> str | None:
-    """Rerun the jobs on the run's idle machines.  Raises ControlError.
+    """Ask a run whose jobs have ended to run them again on the machines that it still has, using
+    the shape file `loaded`.
 
-    Returns None on success, or the reason why a new run is needed.
+    Return None if it does.  Otherwise return the reason why the caller must start a new run
+    instead.  `agree` is called to have the user accept any price.  Raises ControlError.
     """
     if run.folder.pid() is None:
         return "it has no reconciler"
@@ -71,9 +74,10 @@ def repeat(
 
 
 def end(run: Connection, why: str, inform: Callable[[str], None]) -> None:
-    """End the idle run so that a new one can start.
+    """Shut down a run whose jobs have ended but whose machines are still up, so that a new run can
+    start.  `why` is the reason shown to the user.
 
-    Raises ControlError, also if another command has restarted its jobs meanwhile.
+    Raises ControlError if that fails, for example because someone has just restarted the jobs.
     """
     if run.folder.pid() is not None:
         try:

@@ -30,10 +30,11 @@ class _Success(Struct):
 
 
 def restore_results(folder: RunFolder, shape: ClusterShape, inform: Callable[[str], None]) -> None:
-    """Repair a damaged or outdated state file by restoring job successes from the run's event log.
+    """Repair a damaged or outdated state file, so that jobs which the event log shows as succeeded
+    do not run again.
 
-    Call it with the folder locked, before the cluster reads the state file.  `shape` is the run's
-    last shape, which is used if the whole file is lost.
+    If the file is lost entirely, a new one is built from `shape`, the configuration that the run
+    last used.  Call this with `folder` locked, before the cluster reads the state file.
     """
     store = RunStore(folder.store)
     stored = None
@@ -92,9 +93,11 @@ def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
 
 
 def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Success]:
-    """Return those job successes that are missing from the run's saved state.
+    """Return the jobs in `successes`, taken from the event log, that the saved state does not show
+    as finished.
 
-    Jobs whose outputs may not have been fetched yet are left out.
+    A job is left out if its outputs may still be waiting on its machine, so that they still get
+    fetched.
     """
     known: dict[str, int] = {entry.node: entry.attempt for entry in stored.resting}
     for entry in stored.attempts:
@@ -114,8 +117,10 @@ def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Succe
 
 
 def _with(stored: Stored, lost: dict[str, _Success], folder: RunFolder) -> Stored:
-    """Return the run's saved state with the job successes in `lost`, which were missing from it,
-    added back.
+    """Return a copy of the saved state `stored` in which the jobs in `lost` are recorded as
+    succeeded.
+
+    `lost` has the successes that appear in the run's event log but are missing from its state file.
     """
     status = folder.last_status()
     outputs_to = {group.group: group.outputs_to for group in status.groups}

@@ -55,10 +55,11 @@ def _stored_run_of(file: str) -> RunFolder | None:
 
 
 def may_be_up_here() -> bool:
-    """Return whether an active run might belong to the current project, although its records cannot
-    confirm that.
+    """Return whether the current project may have an active run that cannot be traced to it for
+    certain.
 
-    That happens if a run's start directory was not recorded, or its shape file is gone or unknown.
+    That happens if the run did not record the directory it was started in, or if its shape file
+    cannot be found.
     """
     if selection.may_have_started_here():
         return True
@@ -85,17 +86,21 @@ def run_to_apply(file: str) -> RunFolder:
 
 
 def is_foreign(loaded: LoadedShape, record: RunRecord) -> bool:
-    """Return whether the stored run shares neither its name nor its path with this shape file."""
+    """Return whether the saved run `record` is unrelated to the shape file `loaded`.
+
+    They are related if they have the same run name, or if the run has used a shape file at this
+    path.
+    """
     has_its_name = bool(loaded.name) and loaded.name == record.name
     return not has_its_name and full_name(loaded.file) not in record.files
 
 
 def is_of_another_project(file: str, folder: RunFolder, *, applies: bool = False) -> bool:
-    """Return whether the run in `folder` belongs to a different project than the shape file `file`.
+    """Return whether the shape file `file` is from a different project than the run in `folder`.
 
-    Paths are compared instead of run names, because a copied project has the same name.  By
-    default, `file` must be in the same directory as the run's own shape file.  With `applies=True`
-    (for the `apply` subcommand), `file` may be anywhere in the run's project.
+    This goes by location, because a copy of a project has the same run name.  A file counts as the
+    same project if it is in the directory of the run's shape file.  For the `apply` subcommand
+    (`applies=True`), anywhere inside the run's project is enough.
     """
     origin = folder.origin()
     path = Path(full_name(file))
@@ -130,9 +135,11 @@ def earlier_names(loaded: LoadedShape) -> list[str]:
 
 
 def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) -> None:
-    """Raise RequestRefused if starting this file in that folder would take over the wrong run.
+    """Raise RequestRefused if starting the shape file `loaded` would take over an unrelated run
+    that has the same id.
 
-    `named` is the run that the user has explicitly asked to take over.
+    `folder` is the state folder that the start would use.  `named` is the value of `--run`, with
+    which the user can ask for such a takeover on purpose.
     """
     if why := folder.why_too_new():
         raise RequestRefused(why)
@@ -179,8 +186,10 @@ def stored_file(record: RunRecord, file: str | None = None) -> LoadedShape | Non
 
 
 def as_started(record: RunRecord) -> LoadedShape | None:
-    """Return the run's saved shape file, with the provider settings under which its machines were
-    created, or None if it is unreadable.
+    """Rebuild a run's configuration from its saved record.  Return None if the record is damaged.
+
+    The provider settings are those that the run's machines were created with, even if the shape
+    file was changed later.
     """
     try:
         providers = msgspec.convert(
@@ -206,16 +215,20 @@ def is_same(stored: LoadedShape, given: LoadedShape) -> bool:
 
 
 def places_of(loaded: LoadedShape) -> tuple[str, ...]:
-    """Return the sorted locations at which the shape file's providers create machines.
+    """Return, sorted, a string for each of the shape file's providers that identifies where it
+    creates machines.
 
-    Runs that have the same id are told apart by these locations.
+    These strings distinguish runs that happen to have the same run id.
     """
     return tuple(sorted(entry.place(name) for name, entry in loaded.providers.items()))
 
 
 def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
-    """Map each Kubernetes group that has outputs to how long its pods keep those outputs after
-    their commands are stopped for lack of a reconciler.
+    """Return how long outputs can still be fetched from abandoned Kubernetes pods, for each group
+    that has outputs.
+
+    A pod that loses its reconciler eventually stops its command.  It then keeps the files for this
+    much longer.
     """
     pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
     return {
@@ -245,11 +258,11 @@ def use_engine(variables: dict[str, str], names: Iterable[str]) -> None:
 
 
 def use_engine_of(loaded: LoadedShape, stored: dict[str, str]) -> None:
-    """Restore the saved environment variables, such as `DOCKER_HOST`, that this run's providers
-    need to reach its machines.
+    """Restore environment variables such as `DOCKER_HOST` to the values that a run started with, so
+    that its providers find its machines again.
 
-    Variables of provider kinds that the run does not use are restored too, because a plug-in may
-    read them.
+    Every variable in `stored` is set, even if no built-in provider of the run reads it, because a
+    plug-in might.
     """
     used = {entry.kind for entry in loaded.providers.values()}
     kinds = (kind for name, kind in built_in().items() if name in used or not kind.rents)

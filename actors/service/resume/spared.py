@@ -38,13 +38,14 @@ and parameter values, because such a task's name can change.
 def with_spared(
     runs: Sequence[RunFolder], results: RunStatus, shape: ClusterShape
 ) -> tuple[RunStatus, dict[str, RunFolder]]:
-    """Add older runs' successful jobs to `results`, so that those jobs are not run again.
+    """Extend the latest run's `results` with jobs that succeeded in older runs, so that `up
+    --failed` does not repeat them.
 
-    `runs` lists the runs, latest first.  Return the merged results, and the run that each added job
-    came from.
+    `runs` has the folders of all these runs, latest first.  Return the extended results, and a dict
+    that says which run each added job came from.
 
-    An added job keeps its node name, which is also the name of its output folder.  Any job in
-    `results` with the same name or `matrix` values is dropped.
+    An added job replaces any entry in `results` that has the same node name or the same `matrix`
+    values.
     """
     taken: set[_Task] = set()
     sources: dict[str, RunFolder] = {}
@@ -73,11 +74,14 @@ def with_spared(
 
 
 def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> list[NodeView]:
-    """Return the earlier run's successful jobs that `shape` can reuse: their code and command are
-    unchanged, and their outputs are still in place.
+    """Return the jobs that succeeded in the run `earlier` and need not be repeated for `shape`.
 
-    The jobs that they depend on or run together with must be reusable too.  A group without a
-    `matrix` must also have the same `count` as before.
+    A job qualifies if all of these hold:
+
+    - Its code and command are unchanged, and its outputs are still where they were fetched to.
+    - The jobs that it waits for, or must run together with, qualify too.
+    - Its group has a `matrix`, or the same `count` as before.
+    - It is not in `taken`, the tasks for which a later run has a result or files.
     """
     groups = {group.group_id: group for group in shape.groups}
     reusable: list[NodeView] = []

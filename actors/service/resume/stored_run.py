@@ -84,10 +84,10 @@ class StoredRun:
         self._lock = threading.RLock()
 
     def to_finish(self) -> LoadedShape:
-        """Return the run's shape with all groups removed, so that a cluster started from it
-        destroys the remaining machines.
+        """Return a configuration for cleaning up this run: its original settings, but no nodes.
 
-        Raises RequestRefused if `run.json` is damaged.
+        A cluster started with it destroys whatever machines the run still has.  Raises
+        RequestRefused if `run.json` is damaged.
         """
         if self.record is None or (loaded := run_identity.as_started(self.record)) is None:
             raise RequestRefused(damaged(self.folder))
@@ -100,11 +100,11 @@ class StoredRun:
         return replace(loaded, unattended=unattended, finishes_jobs=self.record.finishes_jobs)
 
     def replace_lost_store(self) -> None:
-        """Rebuild a missing or damaged state file from the run's last shape, before shutting the
-        run down.
+        """If the run's state file is missing or damaged, write a new one from the saved copy of its
+        shape file.
 
-        Without that file the machines would still be found, but be destroyed without fetching their
-        outputs.
+        Call this before shutting the run down.  With no state file, the shutdown would destroy the
+        machines without fetching their outputs.
         """
         last = run_identity.stored_file(self.record) if self.record else None
         if last is None or stored_in(self.folder) is not None:
@@ -123,10 +123,12 @@ class StoredRun:
         *,
         background: bool,
     ) -> tuple[LoadedShape, LoadedShape]:
-        """Decide which shape the run starts or resumes with, and write `run.json`.
+        """Prepare to start or resume the run from the shape file `given`, and write `run.json`.
 
-        Return two shapes.  The first is the shape file as written.  The second adds earlier changes
-        such as `scale`, and is the one to start.  Raises RequestRefused.
+        Return `(file, start)`.  `file` is what the run's shape file says.  `start` is what to run:
+        for a resumed run it also has the changes made by commands such as `scale`.
+
+        `unattended`, if given, overrides the file's setting of that name.  Raises RequestRefused.
         """
         typed = projects.typed_name(given.file)
         given = run_identity.settled(given)
@@ -185,11 +187,11 @@ class StoredRun:
         stored: Stored | None,
         inform: Callable[[str], None],
     ) -> tuple[LoadedShape, LoadedShape]:
-        """Combine the shape file `given` with the run's saved state, and restore any lost job
-        results.
+        """Combine the shape file `given` with what was saved when the run was last active.  If the
+        state file has lost job results, repair it too.
 
-        Return two shapes.  The first is the shape file as written.  The second adds earlier changes
-        such as `scale`, and is the one to start.  Raises RequestRefused.
+        Return `(file, start)`.  `file` is what the run's shape file says.  `start` is what to run:
+        it also has the changes made by commands such as `scale`.  Raises RequestRefused.
         """
         start = file = given
         has_nodes = record is not None and (record.leaves_nodes or record.background)
@@ -253,7 +255,11 @@ class StoredRun:
         self.update()
 
     def note_file(self, file: LoadedShape, drain: timedelta, machines_last: float | None) -> None:
-        """Update the run's `run.json` after this shape file has been applied to the cluster."""
+        """Save in `run.json` that the run now uses this shape file.
+
+        Two durations are saved with it.  `drain` is how long a shutdown may take.  `machines_last`
+        is how many seconds rented machines stay up without a reconciler, if that is limited.
+        """
         if self.record and self.record.version < _version_for(Stored(file.shape)):
             self.update(version=2)
         if commands := tuple(filter(None, (_shown(group.boot) for group in file.shape.groups))):
@@ -280,14 +286,15 @@ class StoredRun:
         )
 
     def note_finishing(self, finishes: bool) -> None:
-        """Record whether the providers now let jobs finish without a reconciler."""
+        """Save in `run.json` whether the run's jobs will run to completion if the reconciler
+        exits.
+        """
         self.update(finishes_jobs=finishes, **({"version": 3} if finishes else {}))
 
     def _new_owner(self, file: Path) -> dict[str, object]:
-        """Return the updates to `run.json` that assign the run to the project of the shape file
-        `file`.
+        """Work out whether applying the shape file `file` transfers the run to that file's project.
 
-        The result is empty if the run stays with its current project.
+        If so, return the fields to change in `run.json`.  Otherwise return an empty dict.
         """
         origin = msgspec.convert(self.record, Origin, from_attributes=True)
         if not origin.is_displaced and not projects.changes_hands(Path(origin.own_file), file):
@@ -357,12 +364,12 @@ def _version_for(*states: Stored | None) -> int:
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """Return the default `unattended` time for `up -d`: how long nodes outlive their reconciler.
+    """Choose how long the nodes of a background run (`up -d`) keep running if its reconciler dies.
+    This is the default for the `unattended` setting.
 
-    This is one hour, or the longest `time_limit` of a job if that is longer.
-
-    Jobs on rented machines do not count.  They get their full time limit even without a reconciler,
-    so a higher default would only keep idle machines rented.
+    Return one hour or the longest `time_limit` of a job, whichever is longer.  Jobs on rented
+    machines are left out: they are allowed their full time limit anyway, and a longer default would
+    only pay for idle machines.
     """
     unrented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
     lifecycles = (
@@ -382,13 +389,14 @@ def _resumed(
     was: Stored | RunStatus,
     inform: Callable[[str], None],
 ) -> tuple[LoadedShape, LoadedShape]:
-    """Decide which shape a resumed run continues with.
+    """Merge the shape file `given` with the changes that the user made to the run before it was
+    interrupted.
 
-    Return two shapes.  The first is the shape file as written, which may be one from an earlier
-    `apply`.  The second adds the changes by `scale` and `stop`, and is the one to start.  An edit
-    of the file overrides such earlier changes.
+    Return `(file, start)`.  `file` is the shape file in force: `given`, or another file that the
+    user switched to with `apply`.  `start` is what to run: `file` plus the effects of `scale` and
+    `stop`.  Where the user has edited `given` since, the edit wins.
 
-    `was` is the run's saved state, or its last saved status if that state is lost.
+    `was` is the run's saved state or, if that is lost, its last saved status.
     """
     last = (record and run_identity.stored_file(record)) or given
     file = given
@@ -409,7 +417,11 @@ def _resumed(
 
 
 def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
-    """Return the shape with the counts, matrix rows and stopped nodes from this status."""
+    """Reconstruct what a run was running from its last saved `status`, for when its state file is
+    lost.
+
+    Return `shape` with the node counts, `matrix` rows and stopped nodes that `status` shows.
+    """
     shape = with_counts(shape, {group.group: group.count for group in status.groups})
     shape = with_rows_of(status, shape)
     stopped = tuple(node.node for node in status.nodes if node.state == "stopped")

@@ -20,11 +20,11 @@ from cluster_reconciler.messages.pools import is_pooled
 
 
 def with_waiting_results(folder: RunFolder, status: RunStatus) -> RunStatus:
-    """Update the status of a run without a reconciler, from the exit records that its jobs have
-    written to a shared file system.
+    """Return `status` updated with the jobs that ended while no reconciler was running.
 
-    This sets each ended job's state, exit code and duration.  Its `result` stays unset until a
-    reconciler has fetched its outputs.
+    Such jobs write how they ended to a shared file system, from which this reads their state, exit
+    code and duration.  The `result` field is left unset, because the outputs have not been fetched
+    yet.
     """
     try:
         ends = dict(_ends(folder))

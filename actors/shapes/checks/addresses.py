@@ -85,8 +85,11 @@ def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) 
 def _judge_text(
     document: Document, key_path: Path, value: str, counts: Mapping[NodeGroupId, int]
 ) -> None:
-    """Warn about a value that looks like a node's address but stays plain text, such as
-    `address:scheduler` or `tcp://address:scheduler-0:8786`.
+    """Warn about a malformed `address:NODE` reference, which would reach the node as literal text.
+
+    For example, `address:scheduler` names a group instead of a node, and
+    `tcp://address:scheduler-0:8786` has text around the reference.  `counts` has the node count of
+    each group.
     """
     if PREFIX not in value or value.startswith(LITERAL):
         return
@@ -102,10 +105,11 @@ def _judge_text(
 
 
 def _why_out_of_reach(checked: Checked, node: str, named: GroupTable, naming: GroupTable) -> str:
-    """Return a warning if remote nodes would get 127.0.0.1 as the address of the local `node`.
+    """Check that the group `naming` can reach `node`, whose address it asks for.  `named` is the
+    group that `node` belongs to.
 
-    `named` is the group of `node`, and `naming` is the group that asks for its address.  Return an
-    empty string if there is no problem.
+    It cannot if it runs remotely, while `node` runs on this computer and advertises 127.0.0.1.
+    Return a warning in that case, and otherwise "".
     """
     there, here = checked.providers[named.provider], checked.providers[naming.provider]
     is_elsewhere = here.kind and not here.local_address()

@@ -15,10 +15,11 @@ _PATH_KEYS |= {"ssh_key", "kubeconfig"}
 
 
 def judge_controller(document: Document, checked: Checked) -> None:
-    """Report settings that do not work if the reconciler runs on a remote host (`controller`).
+    """Check a shape file whose `controller` setting puts the reconciler on a remote host.
 
-    Each group must name its provider, because a controller is often a login node on which nothing
-    should run by default.
+    It is an error for a group to name no provider.  The group would run on that host, which is
+    often a shared login node.  This also reports `workdir` and `outputs_to` values that would leave
+    results on the host.
     """
     if not (host := checked.file.controller):
         if checked.file.controller_python and not document.has_fault(("controller",)):
@@ -44,11 +45,11 @@ def judge_controller(document: Document, checked: Checked) -> None:
 
 
 def judge_on_laptop(document: Document, *, starts: bool) -> None:
-    """Adjust the errors of a shape file that is checked locally but must run on a remote
-    `controller` host.
+    """Finish validating, on the user's own computer, a shape file whose `controller` setting says
+    to run it on a remote host.
 
-    Errors about paths on that host are removed, because they cannot be checked here.  If `starts`
-    says that the run would start locally, an error is added.
+    Paths on that host cannot be checked from here, so errors about them are dropped.  `starts`
+    means that the caller is about to start the run locally, which is an error.
     """
     if starts:
         document.conflict(("controller",), ONLY_BY_UP, "use `up`, or remove this key")
@@ -57,7 +58,11 @@ def judge_on_laptop(document: Document, *, starts: bool) -> None:
 
 
 def paths_of_controller(tree: object) -> Iterator[tuple[Path, str]]:
-    """Yield the key path and value of each setting that is a file path on the controller."""
+    """Find the settings in a parsed shape file that are paths on the remote `controller` host,
+    rather than on this computer.
+
+    Yield `(key path, value)` for each.
+    """
     for key_path, text in texts_in(tree):
         if is_rooted(text) and _PATH_KEYS.intersection(key_path[2:]) and "env" not in key_path[2:]:
             yield key_path, text

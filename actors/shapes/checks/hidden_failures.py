@@ -46,7 +46,10 @@ them would fail with SIGPIPE.
 
 
 def judge_hidden_failures(document: Document, path: Path, group: GroupTable) -> None:
-    """Add a notice if the group's setup or job command could hide a failing exit code."""
+    """Warn if the group's `setup` or job command could exit with 0 although a part of it failed.
+
+    An example is `python train.py | tee log`, where the shell reports only the exit code of `tee`.
+    """
     lines = {(*path, "setup"): group.of_lifecycle("setup")}
     if group.of_lifecycle("restart") != "always":
         args = shlex.join(group.short.get("args", group.boot.args))
@@ -106,9 +109,10 @@ def _script_in(line: str) -> tuple[str, str] | None:
 
 
 def _code_of(line: str) -> str:
-    """Return the command line with quotes, comments and expansions replaced by placeholders.
+    """Blank out the quoted strings, comments and expansions in a shell command line.
 
-    Any remaining `|`, `;` or newline is then an operator of the line itself.
+    For example, `echo "a|b" | wc` becomes `echo _ | wc`.  Any `|`, `;` or newline that is left is a
+    real shell operator.
     """
 
     def replaced(match: re.Match[str]) -> str:
@@ -155,7 +159,12 @@ def _commands(statement: str) -> list[str]:
 
 
 def _has_unchecked_pipeline(statement: str) -> bool:
-    """Return whether the statement has a pipeline that could hide a failure."""
+    """Return whether a shell statement pipes an important command into another, as in `python
+    train.py | tee log`.
+
+    The shell reports only the last command's exit code, so a failure of the first would go
+    unnoticed.
+    """
     if re.search(r"\|\|\s*(?:true|:)[\s)}]*$", statement):
         return False
     pipelines = (pipeline.split("|") for pipeline in _commands(statement))
@@ -166,7 +175,11 @@ def _has_unchecked_pipeline(statement: str) -> bool:
 
 
 def _may_fail(pipeline: str) -> bool:
-    """Return whether the pipeline's last program does real work whose failure matters."""
+    """Return whether the user would want to know if the last command of a shell pipeline failed.
+
+    That is not so for housekeeping, such as `echo`, setting a variable or activating an
+    environment.
+    """
     last = pipeline.rpartition("|")[2].strip("({ \t)")
     words = re.sub(r"^(?:\w+=\S*\s*)*(?:exec\s+\d?[<>].*)?", "", last).split()
     return bool(words) and words[0] not in _HARMLESS and words[1:2] != ["activate"]

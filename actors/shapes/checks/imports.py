@@ -25,8 +25,10 @@ _OTHER_ENVIRONMENT = r"\b(?:uv|poetry|pixi|conda|hatch|pdm) run\b|/bin/python|\b
 
 
 def judge_imports(document: Document, checked: Checked) -> None:
-    """Add a notice for each local group that would import Python modules from the original `copy`
-    folder instead of from its own copy.
+    """Warn about local nodes whose Python imports would bypass their private copy of the code.
+
+    The `copy` setting makes a snapshot of a folder for the nodes to run in.  `PYTHONPATH` or an
+    editable install can still point at the original folder.
     """
     installed: dict[str, list[str]] = {}
     for path, group in checked.groups.items():
@@ -71,9 +73,11 @@ def _variable(group: GroupTable, name: str) -> str:
 
 
 def _environment(group: GroupTable, command: str) -> str | None:
-    """Return the prefix of the Python environment that the command uses.
+    """Guess which Python environment `command` runs in, and return its root directory, such as a
+    virtualenv's.
 
-    Return None if the environment is unknown or is inside the copied folder.
+    Return None if that cannot be told, or if the environment is part of the code folder that is
+    copied to the node.
     """
     if named := re.search(_NAMED_ENVIRONMENT, command):
         return os.path.expanduser(HOME.sub("~/", named[1]))

@@ -82,7 +82,11 @@ def _begins_at(document: Document) -> str:
 
 
 def _usable(document: Document, checked: Checked, path: Path) -> Iterator[tuple[Path, str, str]]:
-    """Yield the key path, name and source of each valid input, and report the invalid ones."""
+    """Validate the `inputs` table of the group at `path`, adding errors to `document`.
+
+    For each valid entry, yield its key path in the shape file, the name that it gets on the node,
+    and where its data comes from.
+    """
     group, names = checked.groups[path], list[str]()
     for written, source in group.of_lifecycle("inputs").items():
         key_path, name = (*key_path_of(document, path, "inputs"), written), tidy_name(written)
@@ -129,7 +133,12 @@ def _judge_outputs(
 def _name_clashes(
     document: Document, checked: Checked, key_path: Path, path: Path, name: str, source: str
 ) -> Iterator[_Problem]:
-    """Yield a problem if a file in `workdir` or `copy` already has the input's name."""
+    """Check that an input can be placed in a node's working directory under `name`.
+
+    Yield a problem if the group's `workdir` or `copy` folder already has something else of that
+    name.  `source` is where the input comes from.  `key_path` locates the input in the shape file,
+    and `path` locates the group.
+    """
     from cluster_reconciler.executors import named_inputs
     from cluster_reconciler.executors.provider import ProviderError
 
@@ -147,7 +156,12 @@ def _name_clashes(
 
 
 def _judge_links(document: Document, sources: dict[str, Path]) -> None:
-    """Warn about symbolic links that point out of an input.  The search has a time limit."""
+    """Warn about symlinks in an input folder whose targets are outside that folder, because the
+    targets are not uploaded.
+
+    `sources` maps each folder to its key in the shape file.  The search gives up after `SEARCH_S`
+    seconds.
+    """
     from cluster_reconciler.executors.named_inputs import links_outside
 
     links, stop = {source: list[str]() for source in sources}, threading.Event()

@@ -60,9 +60,11 @@ _Globs = tuple[str, ...]
 
 
 def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
-    """Report invalid or conflicting keys of jobs, gangs and outputs.
+    """Report job settings that are invalid or contradict each other, such as `retries`, `together`,
+    `after` and `outputs`.
 
-    `is_whole` is true if the document has all groups of the shape.
+    Pass `is_whole=False` when checking one group on its own.  `after` may then name groups that are
+    not in the document.
     """
     if not any(map(_has_job_keys, checked.groups.values())):
         return
@@ -93,13 +95,14 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 def judge_output_folders(
     document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
 ) -> None:
-    """Check that each group's outputs can safely be downloaded to its `outputs_to` folder.
+    """Check that each group's outputs can be fetched into its `outputs_to` folder, without
+    disturbing any `workdir`.
 
-    The download must not move a `workdir`, and `outputs_to` must not be a file.  An unwritable
-    folder is an error if `refuses` is set, and otherwise a notice.
+    It is an error if `outputs_to` is a file.  A folder that cannot be written gets a notice, or an
+    error if `refuses` is true.
 
-    A run that already exists (`is_stored()`) gets only notices, so that it can still be taken over
-    or ended.
+    If `is_stored()` says that the run already exists, all these errors become notices.  Otherwise
+    the user could not resume or end that run.
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
@@ -134,14 +137,13 @@ def judge_output_folders(
 def _judge_moved_workdir(
     document: Document, checked: Checked, path: Path, is_stored: Callable[[], bool]
 ) -> None:
-    """Report a group's `workdir` if fetching a job's files could move or delete that folder.
+    """Report a group whose `workdir` lies inside a folder that a job's files are fetched to.
 
-    Old checkpoints get deleted, so a `workdir` inside them is an error.
+    A checkpoint folder may be deleted, which is an error.  An outputs folder is only moved to
+    `earlier/`, which gets a notice.  That is an error too if other nodes write outputs there.
 
-    Old outputs get moved to `earlier/`, so a `workdir` inside them gets a notice.  If other nodes
-    write their outputs there, it is an error, because the wrong files would be fetched.
-
-    A group may work in the outputs of a job that it waits for, since the move is over by then.
+    There are two exceptions.  A group may work in the folder of a job that it waits for.  And if
+    `is_stored()` says that the run already exists, errors become notices.
     """
     group = checked.groups[path]
     key_path, workdir = folder_of("workdir", checked, path)
@@ -190,8 +192,10 @@ def _judge_moved_workdir(
 
 
 def folder_of(key: str, checked: Checked, path: Path) -> tuple[Path, str]:
-    """Return where the shape file sets a group's `copy` or `workdir` (chosen by `key`), and the
-    folder that it names.  The folder is an empty string if the key is not set.
+    """Look up a folder setting for the group at `path`.  `key` is "copy" or "workdir".
+
+    The setting may be in the group's table or in its provider's.  Return `(key path where it was
+    found, folder)`, or `(path, "")` if it is not set.
     """
     group = checked.groups[path]
     forms: dict[Path, str | None] = {
@@ -262,8 +266,10 @@ def _has_job_keys(group: GroupTable) -> bool:
 
 
 def _as_it_runs(file: str, group: GroupTable) -> GroupTable:
-    """Return the group with shorthand keys, such as `command` and `env`, copied into its `boot`
-    field, where the check for conflicting keys reads them.
+    """Return the group with its shorthand settings expanded.  For example, `env` is copied to
+    `boot.env`.
+
+    Checks then need to look only at `boot`, whichever form the user wrote.
     """
     boot = replace(
         group.boot,
@@ -326,11 +332,13 @@ def _judge_group(document: Document, checked: Checked, path: Path) -> None:
 
 
 def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -> None:
-    """Check the settings of a group whose tasks share machines (`reuse`).
+    """Check a group that sets `reuse`, which makes its tasks take turns on the same machines.
 
-    The group's `setup` must not use matrix variables.  This is checked even on local providers, so
-    that a trial run shows the mistake.  The group should also set `parallel` to limit its number of
-    machines.  SSH hosts need no such limit, because their capacity is fixed.
+    It is an error for `setup` to use a `matrix` variable, because one setup serves many tasks.
+
+    Add a notice if `reuse` would do nothing.  That is so if the provider `kind` ignores it, or if
+    each task would get its own machine because `parallel` is not set.  SSH hosts are limited in
+    number, and need no `parallel`.
     """
     uses = re.findall(r"\$(?:\(\(.*?\)\)|(?:\{[#!]?)?\w+)", group.of_lifecycle("setup") or "")
     used = re.findall(r"\w+", " ".join(uses))
@@ -352,9 +360,10 @@ def _judge_reuse(document: Document, path: Path, group: GroupTable, kind: str) -
 def _ineffective_keys(
     document: Document, path: Path, group: GroupTable
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, cause and remedy for each key that is set but can have no effect.
+    """Find the settings of a group that do nothing, such as `setup_time` without `setup`.
 
-    This check needs the document, because a spec does not show which keys were written.
+    Yield `(key, why it has no effect, how to fix it)` for each.  Only keys that the user wrote in
+    `document` are reported, not defaults.
     """
 
     def is_written(key: str) -> bool:
@@ -383,10 +392,10 @@ def _ineffective_keys(
 
 
 def judge_missing_outputs(document: Document, checked: Checked) -> None:
-    """Add a notice for each job whose files would be lost with its machine.
+    """Warn, as a run starts, about jobs whose work would be lost when their machine goes away.
 
-    These are jobs on spot machines without `checkpoints`, and jobs that run in a copied folder
-    without `outputs`.  This check runs only when a run starts.
+    A job on a spot machine should set `checkpoints`.  A job that runs in a copy of the source
+    folder should set `outputs`.
     """
     how = "with --outputs" if document.is_from_options else "in outputs, or write outputs = []"
     for path, group in checked.groups.items():
@@ -450,11 +459,15 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
 def _search(
     folder: str, outputs: Sequence[_Globs], fetched_to: Sequence[str], limit: float | None
 ) -> tuple[list[str], dict[_Globs, list[str]], list[str]]:
-    """Scan a code folder for files that would not be copied as the user expects.
+    """Look for surprises in what would be copied from a source folder to the nodes.
 
-    Return the symbolic links that point outside it, the files that each set of `outputs` patterns
-    excludes, and messages about differences from git's view.  After `limit` seconds, return what
-    was found so far.
+    Return three things, or as much of them as was found within `limit` seconds:
+
+    - the symlinks that point outside the folder;
+    - for each set of patterns in `outputs`, the files that match it and so are not copied;
+    - warnings about files that the copy includes or skips differently from git.
+
+    `fetched_to` names the folders of fetched outputs, which are not part of the copy.
     """
     from cluster_reconciler.executors import copied_files  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415

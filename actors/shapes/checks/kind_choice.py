@@ -20,14 +20,14 @@ def with_chosen_kinds(
     judge: Callable[[Document, Checked], None],
     stored_kinds: Callable[[ShapeFile], Container[tuple[str, str]]],
 ) -> tuple[Document, Checked]:
-    """Validate a shape file with `judge`, choosing between built-in provider kinds and plug-ins of
-    the same name.
+    """Validate a shape file by calling `judge`.  Return a copy of the document with the errors and
+    warnings added, and the settings that are valid.
 
-    The built-in kind wins unless the plug-in gives fewer errors.  An existing run keeps its earlier
-    choices, which `stored_kinds` returns as (provider name, kind).
+    A provider's `kind` may name both a built-in provider and an installed plug-in.  The file is
+    then validated both ways, and the plug-in is chosen only if it gives fewer errors.
 
-    Return a pair: a copy of the document with its errors and warnings, and the parts that are
-    valid.
+    A run that already exists sticks with what it chose before.  `stored_kinds` returns those
+    choices as `(provider name, kind)` pairs.
     """
 
     def judged(plug_ins: set[str]) -> tuple[Document, Checked]:

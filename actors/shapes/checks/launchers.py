@@ -39,7 +39,9 @@ _JOINING = {
 
 
 def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
-    """Add a notice if a gang's torchrun or accelerate command would not connect its members."""
+    """Warn if a multi-node job calls `torchrun` or `accelerate launch` with options that would keep
+    its nodes from finding each other.
+    """
     if not group.of_lifecycle("together") or group.count < 2:
         return
     line = group.short.get("command") or group.boot.start_swactor_command
@@ -64,7 +66,10 @@ def judge_launcher(document: Document, path: Path, group: GroupTable) -> None:
 
 
 def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
-    """Yield the words of a command line, including the words of an `sh -c` script."""
+    """Split a shell command line into words.  In `sh -c 'SCRIPT'`, the script is split too.
+
+    `is_inner` marks that recursive call, which goes only one level deep.
+    """
     with suppress(ValueError):
         code = re.sub(r"\\\n|(?:^|\s)#.*", " ", line)
         for before, word in pairwise(["", *shlex.split(code)]):
@@ -73,16 +78,21 @@ def _words(line: str, *, is_inner: bool = False) -> Iterator[str]:
 
 
 def _option(word: str, following: str) -> tuple[str, str]:
-    """Return a launcher option's name, with inner dashes turned into underscores, and its value."""
+    """Parse a command-line option into `(name, value)`.  For example, `--node-rank=0` gives
+    `("--node_rank", "0")`.
+
+    If `word` has no `=`, the value is `following`, the next word on the command line.
+    """
     name, has_value, value = word.partition("=")
     return name[:2] + name[2:].replace("-", "_"), value if has_value else following
 
 
 def _has_fixed_rank(options: dict[str, str], name: str) -> bool:
-    """Return whether the launcher option `name` is a literal number, which would give every node of
-    a distributed job the same rank.
+    """Return whether a distributed launcher is given a hard-coded rank, as in `--node_rank 0`.
+    `name` is the option to check.
 
-    Only the static rendezvous backend counts, since the others assign ranks themselves.
+    All nodes run the same command, so they would all get that rank.  Return False if
+    `--rdzv_backend` selects a backend that assigns ranks itself.
     """
     return options.get(name, "").isdecimal() and options.get("--rdzv_backend", "static") == "static"
 

@@ -38,7 +38,12 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
 
 
 def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
-    """Return every combination of the table's values.  The last variable changes fastest."""
+    """Expand a `matrix` table, which has a list of values for each variable, into one row for each
+    combination.
+
+    The order is that of nested loops, with the last variable innermost.  If there are too many
+    rows, record an error and return none.
+    """
     axes = {name: _axis(document, (*path, name), values) for name, values in table.items()}
     size = math.prod(map(len, axes.values()))
     if size > NODES_MAX:

@@ -11,7 +11,11 @@ K = TypeVar("K")
 
 
 def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
-    """Return each group's stage: the length of the longest chain of jobs that it waits for."""
+    """Number the groups by their depth in the `after` dependencies.
+
+    A group that waits for nothing gets 0, a group that waits only for such groups gets 1, and so
+    on.
+    """
     waits = {group.group_id: group.after for group in groups.values() if group.after}
     stages: dict[str, int] = {}
     with suppress(CycleError):  # Another check reports cycles.
@@ -21,9 +25,11 @@ def stages_of(groups: Mapping[K, RunNodeGroupSpec]) -> dict[K, int]:
 
 
 def at_the_same_time(groups: Sequence[RunNodeGroupSpec]) -> list[list[RunNodeGroupSpec]]:
-    """Return the sets of groups that run at the same time, given their `after` dependencies.
+    """Split a run into the successive steps that its `after` settings imply, and return the groups
+    that are running in each step.
 
-    There is one list for each stage, with that stage's jobs and all services started so far.
+    A job appears in one step only.  A service appears in the step in which it starts, and in all
+    later steps.
     """
     stages = stages_of(dict(enumerate(groups)))
 

@@ -177,7 +177,10 @@ def report_unknown(
 
 
 def looks_like_a_key(name: str, keys: Keys) -> bool:
-    """Return whether the name is more likely a misspelt or misplaced key than a group's name."""
+    """Guess whether `name`, found where a shape file should name a group, was meant as a setting.
+
+    It was if it resembles one of `keys`, or is a setting that belongs elsewhere in the file.
+    """
     is_ours = _TABLES.get(name) or misplaced(name)
     return bool(is_ours or nearest(name, keys))
 

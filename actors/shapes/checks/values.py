@@ -94,8 +94,10 @@ class Checked:
             self.groups[path] = set_ignored_aside(group, self.providers[group.provider])
 
     def _meant(self, provider: str | int, kind: str) -> str:
-        """Return the provider type `kind`, with the plug-in prefix added if this provider uses an
-        installed plug-in instead of the built-in type of the same name.
+        """Disambiguate a provider's `kind`, which may name both a built-in provider and a plug-in.
+
+        Return `kind` prefixed with `kinds.PLUG_IN` if the plug-in was chosen for `provider`, and
+        otherwise unchanged.
         """
         return kinds.PLUG_IN + kind if provider in self._plug_ins else kind
 
@@ -138,10 +140,10 @@ class Checked:
         return self._table(form, plain, path) if issubclass(form, Struct) else plain
 
     def _as_text(self, value: object, path: Path) -> object:
-        """Convert an integer to a string if the file writes it in plain decimal.
+        """Accept a plain integer where the shape file expects a string: `8080` becomes "8080".
 
-        Any other value is returned unchanged, since a number such as 0x10 or 3.10 would not be
-        converted to the text that the user wrote.
+        Other values are returned unchanged.  Converting numbers such as `0x10` or `3.10` would not
+        give back what the user typed.
         """
         is_plain = type(value) is int and self._document.has_digits(path, value)
         return str(value) if is_plain else value
@@ -286,7 +288,12 @@ def _dotted(table: dict[str, Any], above: str = "") -> Iterator[tuple[str, objec
 
 
 def _is_group(name: str, keys: Keys, table: dict[str, Any]) -> bool:
-    """Return whether an unknown key in a `[[groups]]` entry is really another group's table."""
+    """Guess whether `table[name]`, an unknown key inside one group, was meant to define another
+    group.
+
+    This happens when a TOML file has `[groups.NAME]` after `[[groups]]`.  `keys` are the valid keys
+    of a group.
+    """
     from cluster_reconciler.actors.shapes.checks.unknown_keys import looks_like_a_key
 
     value = table[name]
@@ -296,7 +303,11 @@ def _is_group(name: str, keys: Keys, table: dict[str, Any]) -> bool:
 
 
 def _has_keys(key: Key, value: object) -> bool:
-    """Return whether the key expects tables with fixed keys, and the value has that form."""
+    """Return whether `key` expects a table of named settings, such as `[budget]`, and `value` is a
+    table.
+
+    A list or dict of such tables counts too.  A table with free-form keys, such as `env`, does not.
+    """
     form, inner = _form(key, value)
     if form is tuple:
         return isinstance(value, list) and all(_has_keys(inner, item) for item in value)
@@ -306,10 +317,10 @@ def _has_keys(key: Key, value: object) -> bool:
 
 
 def _form(key: Key, value: object) -> tuple[type, Key]:
-    """Return the type that the value must have, and the `Key` with which to validate its content.
+    """Work out how to validate `value`, which a shape file gives for the setting `key`.
 
-    For a list or dict, the returned `Key` describes the entries.  For any other type, it describes
-    the value itself.
+    Return the expected type, and the `Key` to check the contents against.  For example, a list of
+    strings gives `(tuple, Key(types=(str,)))`, and a plain string gives `(str, key)`.
     """
     is_group_list = key.name == "groups" and type(value) is list
     wanted = key.types[1 if is_group_list else 0]

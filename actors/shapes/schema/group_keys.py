@@ -41,10 +41,10 @@ _Value = PathText | float
 
 
 class GroupKeys(TypedDict, total=False):
-    """The keys of a `[groups.NAME]` table in a shape file.
+    """Declares the keys that a `[groups.NAME]` table of a shape file may have.
 
-    Each key sets the `RunNodeGroupSpec` field of the same name, unless its declaration names
-    another field with `to=`.
+    By default, a key's value goes to the `RunNodeGroupSpec` field of the same name.  `Key(to=...)`
+    sends it to a different field.
     """
 
     run_id: Annotated[int | None, Key("If given, it must be the run_id of the file.")]

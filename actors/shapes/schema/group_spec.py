@@ -49,11 +49,11 @@ _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not
 
 
 def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
-    """Return a copy of the group, with unused options moved from `shape.options` to `ignored`.
+    """Disable the entries of `shape.options` that older releases ignored, so that old shape files
+    behave as they always did.
 
-    Older releases ignored some entries of `shape.options`.  Those entries must still have no
-    effect, so that old shape files behave as before.  To use such an option, set it directly in the
-    group's table or the provider's table.
+    Return a copy of the group with those entries moved to its `ignored` field.  An option stays
+    enabled if the user also sets it the new way, directly in the group's or the provider's table.
     """
     if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
         return group
@@ -114,10 +114,10 @@ def spec_of(
 
 
 def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
-    """Return the provider-specific keys whose values must be normalised and merged with defaults
-    when this group's spec is built.
+    """Return the declarations of the provider-specific settings to process for this group.
 
-    Any other entries of `shape.options` are passed to the provider as written.
+    The caller normalises the values of these settings and fills in their defaults.  Anything else
+    in `shape.options` reaches the provider unchanged.
     """
     kind = kinds.kind_of(provider.kind)
     used = {*group.short, *kind.provider_keys()} - group.ignored.keys()
@@ -129,10 +129,11 @@ def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
 
 
 def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
-    """Build the group's `Lifecycle` from keys such as `restart`, `setup` and `outputs`.
+    """Collect a group's settings for how its command is run, such as `restart`, `setup` and
+    `outputs`, into a `Lifecycle`.
 
-    Return None for a plain service that uses none of these features, even if it spells out their
-    default values.  Adding such a default to the file then replaces no node.
+    Return None for a service that leaves them all at their defaults.  That also holds if the file
+    states a default explicitly, so that adding such a line does not cause the nodes to be replaced.
     """
     given = {name: value for name, value in group.short.items() if name in LIFECYCLE_KEYS}
     long = group.boot.lifecycle
@@ -182,10 +183,10 @@ def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
 
 
 def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]:
-    """Return the paths of the files that are read to fill in the group's provider-specific
-    settings.
+    """Return the paths of the extra files that a group's configuration depends on.
 
-    Such settings are declared with `Key.reads`.
+    Some provider settings name a file whose content is read along with the shape file.  Those
+    settings have `reads` set on their `Key`.
     """
     keys = kinds.kind_of(provider.kind).group_keys
     return [
@@ -198,10 +199,11 @@ def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]
 
 
 def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:  # noqa: ANN401
-    """Return a group setting's final value from its three possible sources.
+    """Return the effective value of a group setting that can be written in three places.
 
-    These are the shorthand key (`short`), the nested key (`long`) and the provider's `default`, in
-    that order of priority.  Mounts from all three are combined.
+    `short` is the value set directly in the group, as in `gpu`.  It overrides `long`, the nested
+    form, as in `shape.options.gpu`.  That in turn overrides `default`, from the provider's table.
+    For mounts, the three lists are merged by their path in the container.
     """
     if key.to == MOUNTS:
         mounts = (

@@ -54,7 +54,7 @@ class NotifyTarget(Struct, frozen=True, omit_defaults=True):
     def key(self) -> str:
         """Return a string that identifies this notification target without revealing its URL.
 
-        The masked copy that `stored()` returns has the same identifier.
+        It stays the same when the target is saved to disk with its URL redacted.
         """
         stored = self.stored()
         return stored.url or stored.command

@@ -53,10 +53,12 @@ class Document(Struct, dict=True):
     def fault(
         self, path: Path, expected: str, found: str, than: Sequence[str] = (), **more: str | None
     ) -> None:
-        """Record an "expected ..., found ..." error for the key at `path`.
+        """Record an error of the form "expected X, found Y" for the key at `path`.
 
-        `more` may give a spelling suggestion (`nearest`) and a `hint`.  `than` lists other keys
-        that the check relied on: if one of them is invalid itself, nothing is recorded.
+        If the value was compared with other keys, name them in `than`.  The error is dropped if one
+        of those keys already has an error.
+
+        `more` accepts `nearest` (a spelling suggestion) and `hint`.
         """
         at = self._position(path) or 0
         odd = re.compile(ODD_SPACE).search(self.text, at, at + 200)
@@ -86,7 +88,11 @@ class Document(Struct, dict=True):
         self.faults.append(fault)
 
     def conflict(self, path: Path, cause: str, remedy: str, nearest: str | None = None) -> None:
-        """Record an error for a key whose value conflicts with other settings."""
+        """Record an error saying that the key at `path` conflicts with other settings.
+
+        `cause` explains the conflict, and `remedy` says how to fix it.  `nearest` is an optional
+        "did you mean" suggestion.
+        """
         self.fault(path, TOGETHER, printable(cause), nearest=nearest, hint=printable(remedy))
 
     def has_fault_in(self, keys: Sequence[str]) -> bool:
@@ -106,8 +112,11 @@ class Document(Struct, dict=True):
         self.cautions[:] = [caution for caution in self.cautions if caution.path != where]
 
     def was_tried(self, key: str, *tables: Path) -> bool:
-        """Return whether the user tried to set the key in one of these tables, but gave an invalid
-        value or misspelt the key or its table.
+        """Return whether an error found so far looks like a failed attempt to set `key` in one of
+        `tables`.
+
+        The user may have given an invalid value, or misspelt the name of the key or its table.
+        Callers use this to avoid also reporting the key as missing.
         """
         inside = tuple(f"{format_path(table)}." for table in tables)
         for fault in self.faults:

@@ -61,7 +61,11 @@ _ODD = re.compile(rf"{ODD_SPACE}|(?<=[-=:,\[{{ ])[\u201c-\u201e\u2018\u2019]")
 
 
 def parse_all(document: Document, parse: Callable[..., Broken | None], sign: str) -> None:
-    """Parse the text and report all syntax errors.  `sign` separates a key from its value."""
+    """Parse the document with `parse`, and report several syntax errors instead of only the first.
+
+    After each error, the offending text is patched over and parsed again.  `sign` is the format's
+    separator between key and value, such as "=" for TOML.
+    """
     text = document.text
     errors: dict[int, Broken] = {}
     unread = set()
@@ -91,10 +95,14 @@ def parse_all(document: Document, parse: Callable[..., Broken | None], sign: str
 
 
 def _repair(text: str, line: int, reason: str, at: int, sign: str) -> tuple[int, int, str]:
-    """Find a text replacement that removes a syntax error, so that parsing can go on to find more
+    """Work out how to patch over a syntax error, so that the parser can go on and find further
     errors.
 
-    Return `(start, end, replacement)`.  If no safe replacement is known, `start` equals `end`.
+    The parser reported `reason` at offset `at`, in the line that starts at offset `line`.  `sign`
+    is the format's separator between key and value.
+
+    Return `(start, end, new)`, which means replacing `text[start:end]` with `new`.  If there is no
+    safe patch, `start == end`.
     """
     if not reason:  # This key or [table] is there already.
         following = _TABLE if text[at] == "[" else _STATEMENT

@@ -151,7 +151,11 @@ class Positions:
     """
 
     def __init__(self, text: str, read_string: Callable[[str], str]) -> None:
-        """Scan the text.  `read_string` decodes a quoted string of its format."""
+        """Find the offset of every key in `text`, which is TOML or JSON.
+
+        `read_string` turns a quoted key into its plain value, since the two formats escape strings
+        differently.
+        """
         self.found: dict[Path, int] = {}
         """Maps each key, such as `("groups", "worker", "count")`, to its offset in the file's text,
         so that errors can point at the key.  For a duplicate key, the last occurrence counts.
@@ -185,8 +189,10 @@ class Positions:
                     raise RecursionError
 
     def _open(self, path: Path, written: str, at: int, *, is_entry: bool) -> Path:
-        """Return `path` extended by the parts of the dotted key `written`, such as `a.b`, and
-        record `at` as the key's offset in the text.
+        """Record that a TOML key occurs at offset `at`, and return the key's full path.
+
+        `written` is the key as typed, such as `a.b`, and `path` is the table that contains it.
+        `is_entry` is true for an `[[a.b]]` header, which starts a new array element.
         """
         parts = _PART.findall(written)
         for number, part in enumerate(parts, 1):

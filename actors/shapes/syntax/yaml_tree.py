@@ -72,7 +72,11 @@ def _read(document: Document, text: str) -> Broken | None:
 
 
 def _cause(text: str, reason: str, begun: int, at: int) -> Broken:
-    """Return the reason and offset of the real mistake, which a parser may notice lines later."""
+    """Translate a YAML parser error into `(reason, offset)` of the mistake that probably caused it.
+
+    The parser may notice a mistake, such as an unclosed quote, only lines later.  `at` is the
+    offset where it gave up, and `begun` is where the construct that it was reading starts.
+    """
     if reason.startswith("found unexpected end") or "'}'" in reason:
         return reason, begun
     if reason.startswith("could not find"):
@@ -113,7 +117,10 @@ class _Walk(Struct):
         return {key: self.value(value, (*path, key)) for key, (_, value) in keys.items()}
 
     def _keys(self, node: yaml.Node, path: Path) -> dict[str, tuple[int, yaml.Node]]:
-        """Return the position and value of each key, including merged keys."""
+        """Map each key of a YAML mapping to its offset in the file and its value.
+
+        Keys that are inherited through YAML's `<<` merge syntax are included.
+        """
         if not isinstance(node, yaml.MappingNode):
             raise yaml.MarkedYAMLError(None, None, "a table to merge", node.start_mark)
         if node not in self.known:
