@@ -77,7 +77,11 @@ class SameCode:
                 self._keep(_FingerprintHistory(now, self._record.successors), pairs)
 
     def changed_between(self, old: str, latest: str) -> tuple[str, ...]:
-        """Return the paths of the files that differ between two fingerprints, if they are known."""
+        """Return the paths of the files that changed between two versions of a code folder.
+
+        `old` and `latest` are the hashes of those versions.  The result is empty if the changes are
+        unknown.
+        """
         successors = self._record.successors if self._record else {}
         return fingerprints.changed_between(successors.get(old, old), latest)
 
@@ -112,10 +116,11 @@ class SameCode:
 def _before_and_after(
     copy: Narrowed, before: frozenset[str] | None, now: frozenset[str]
 ) -> list[tuple[str, str]]:
-    """Hash a code folder twice: once without the shape files in `before`, and once without the
-    shape files in `now`.
+    """Work out how a code folder's hash changes when a different set of shape files is excluded
+    from it.
 
-    Return `[(old_hash, new_hash)]`, or `[]` if the two hashes are known to be equal.
+    Shape files are not code, so the hash skips them.  `before` and `now` are the old and the new
+    set.  Return `[(old_hash, new_hash)]`, or `[]` if the hash is known not to change.
     """
     given, was_left_out, left_out = copy
     folder = os.path.realpath(given)

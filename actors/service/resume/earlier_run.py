@@ -57,12 +57,9 @@ def complete_ending(
     resumes: ResumeFlag | None,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
-    """Finish shutting down the shape file's previous run, and return its results if the user has
-    not seen them.
+    """Deal with the previous run of a shape file before a new run starts.
 
-    This is needed if the reconciler was killed after the jobs ended or the budget ran out.  The
-    caller must show any returned results, and then call `mark_reported`.  If there are no results
-    to show, the user is warned about any finished jobs that a new start would repeat.
+    If that run was over but its reconciler died before cleaning up, finish the cleanup now.
 
     With the flag `resumes`, the result is always None.  `named` is the run that
     the user has asked to take over.  Raises ControlError.
@@ -112,7 +109,9 @@ def _warn_of_repeated_work(last: RunFolder, inform: Callable[[str], None]) -> No
 
 
 def mark_reported(results: RunStatus) -> None:
-    """Mark the archived run with these results as reported to the user."""
+    """Record that the user has seen the `results` of an ended run, so that the next `up` does not
+    show them again.
+    """
     for past in ended_runs():
         if id_of(past) == results.run.id:
             past.mark_reported()
@@ -236,10 +235,10 @@ def stored_in(folder: RunFolder) -> Stored | None:
 
 
 def _end_if_spent(folder: RunFolder) -> bool:
-    """Return whether the run was shutting down because its budget ran out.
+    """If the saved state shows that the run ran out of budget, mark the run to be shut down and
+    return True.
 
-    If so, record a `down` request in its folder, in case the reconciler was killed before it did
-    that itself.
+    The reconciler normally writes that marker itself, but may have been killed first.
     """
     stored = stored_in(folder)
     is_spent = bool(stored and stored.used_up and stored.draining)

@@ -59,7 +59,12 @@ def differs_by_task(output: str, rows: Rows) -> bool:
 
 
 def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
-    """Return every combination of the table's values.  The last variable changes fastest."""
+    """Expand a `matrix` table, which has a list of values for each variable, into one row for each
+    combination.
+
+    The order is that of nested loops, with the last variable innermost.  If there are too many
+    rows, record an error and return none.
+    """
     axes = {name: _axis(document, (*path, name), values) for name, values in table.items()}
     size = math.prod(map(len, axes.values()))
     if size > NODES_MAX:

@@ -1,5 +1,8 @@
 """`hosts`, and a background run with a host that is dead or needs maintenance."""
 
+from contextlib import nullcontext
+from unittest.mock import patch
+
 import pytest
 
 from cluster_reconciler import RequestRefused, connect
@@ -7,6 +10,7 @@ from cluster_reconciler.actors.cli.running.hosts import host_lines
 from cluster_reconciler.actors.control.api.host_reports import HostView
 from cluster_reconciler.actors.control.client import hosts as control
 from cluster_reconciler.actors.control.client import teardown
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.executors.fleet import HostGpu
 from tests.kits.cli.timeouts import timing_out
 from tests.kits.control.fixtures import user  # noqa: F401
@@ -78,9 +82,7 @@ def test_hosts_command_rejects_invalid_arguments_with_a_hint(user):
 
 
 @pytest.mark.server
-def test_declaring_a_dead_host_gone_with_the_command_that_status_suggests_moves_its_nodes_elsewhere(
-    user, lab
-):
+def test_hosts_gone_command_moves_the_nodes_of_an_unreachable_host_to_other_hosts(user, lab):
     hosts = up(user, lab, 3, {"w": workers(2)})
     assert "answers" in user("hosts gone h0", 2)
     mend = cut_off(lab, hosts[0])
@@ -112,7 +114,8 @@ def test_a_run_can_be_started_again_after_the_down_command_timed_out_on_an_unrea
     )
 
     # when the run is started anew, it waits for that host no longer than it is told to
-    assert "nothing was started" in user("up -d --timeout 1ms", 4)
+    with patch.object(RunFolder, "hurried", nullcontext):  # So the `down` cannot end first.
+        assert "nothing was started" in user("up -d --timeout 1ms", 4)
     assert "not checked: h0 does not answer" in user(f"up -d --timeout {DEADLINE_S}s")
     await_commands(hosts, [1, 1])
 
@@ -127,7 +130,9 @@ def test_a_run_can_be_started_again_after_the_down_command_timed_out_on_an_unrea
 
 
 @pytest.mark.server
-def test_declaring_a_host_gone_without_a_reconciler_lets_down_finish(user, lab):
+def test_down_command_finishes_after_a_dead_host_is_declared_gone_while_no_reconciler_runs(
+    user, lab
+):
     hosts = up(user, lab, 2, {"w": workers(2)})
     user.kill()
     hosts[0].power_off()
@@ -225,7 +230,7 @@ def test_force_draining_a_host_restarts_a_job_elsewhere_with_its_outputs(user, l
 
 
 @pytest.mark.server
-def test_a_drained_host_takes_no_further_task_of_a_pool(user, lab):
+def test_the_next_task_avoids_a_drained_host_even_if_its_group_reuses_machines(user, lab):
     tasks = {"count": 2, "parallel": 1, "reuse": True, "command": JOB, "restart": "never"}
     hosts = up(user, lab, 2, {"job": tasks | {"outputs": ["model"]}})
     until(lambda: paths_under(hosts[0].home, "model"), "it has begun")

@@ -4,6 +4,7 @@ import gc
 import json
 import os
 import random
+import shlex
 import signal
 import subprocess
 import sys
@@ -252,7 +253,9 @@ def test_an_ssh_fetch_resumes_after_a_network_outage(lab, provider, tmp_path, pi
     ]
 
 
-def test_fetching_a_random_output_tree_over_ssh_matches_rsync(lab, provider, tmp_path):
+def test_fetching_a_random_output_folder_over_ssh_gives_the_same_files_as_rsync(
+    lab, provider, tmp_path
+):
     host, job = lab.host(), Job(provider(), ("tree",))
     job.run(1, "true")
     random_tree((work := host.places()[0] / "work") / "tree", random.Random(3))
@@ -292,7 +295,8 @@ def test_a_fetch_resumed_after_a_reconciler_restart_transfers_only_the_missing_d
 def bound_by_modes():
     """A Python that cannot read every file, even for root."""
     limit = "setpriv --bounding-set -dac_override,-dac_read_search"
-    return f"{limit} {sys.executable}" if os.getuid() == 0 else sys.executable
+    python = shlex.quote(sys.executable)
+    return f"{limit} {python}" if os.getuid() == 0 else python
 
 
 UNREADABLE = "mkdir -p out/shut; echo 1 > out/good; echo 2 > out/bad; chmod 0 out/bad out/shut"
@@ -315,7 +319,7 @@ def test_an_unreadable_output_makes_the_fetch_incomplete_and_is_kept_on_the_ssh_
     assert len([*host.home.glob("**/kept/*/out/bad")]) == 1
 
 
-def test_fetch_from_a_rented_machine_stays_retryable_until_an_unreadable_output_is_fixed(
+def test_a_fetch_that_fails_on_an_unreadable_output_succeeds_once_the_permissions_are_fixed(
     provider, tmp_path
 ):
     job = Job(provider(Here(), python=bound_by_modes()), ("out",))
