@@ -247,6 +247,8 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
             _refuse_unless_own(run)
         _mirror(link, project)
+        if starts and resume_flag(options):
+            _upload_results(link, project, output)
         if starts and not resume_flag(options) and awaits_fetch(link, run):
             _download_outputs(link, [run], options, output)
             raise RequestRefused(
@@ -263,6 +265,29 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         if not starts or code == _INTERRUPTED or (options.detach and look(link, run).is_up):
             return code
         return _download_outputs(link, [run], options, output, code)
+
+
+def _upload_results(link: Link, project: "Project", output: Output) -> None:
+    """Give the project's results to a controller that has none, so that it can resume from them.
+
+    That is the case if the jobs have run elsewhere so far, or if the project has moved.
+    """
+    from cluster_reconciler.actors.cli.controller.outputs import look
+    from cluster_reconciler.executors.origins import RESULTS
+
+    run = project.run
+    homes = {home for home in run.outputs if os.path.isdir(f"{home}/{RESULTS}")}
+    if not homes or (remote := look(link, run)).is_up or remote.results:
+        return
+    for home in sorted(homes):
+        # Such a folder has more than results, and its ignored files must stay here.
+        if any(Path(path).is_relative_to(home) for path in project.code | project.data):
+            homes.remove(home)
+            cause = f"{home} also holds code or inputs, so {run.host} does not get its results"
+            output.inform_escaped(f"warning: {cause}; give them an outputs_to of their own")
+        else:
+            output.inform_escaped(f"copying the results in {home} to the controller {run.host}")
+    _mirror(link, replace(project, code=frozenset(), data=frozenset(homes)))
 
 
 def _refuse_unless_own(run: Controlled) -> None:

@@ -108,7 +108,9 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
         return path != "/" and bool(is_result or is_in_result(os.path.dirname(path)))
 
     def is_spared(path: str) -> bool:
-        return is_in_result(path) or bool(_RECORD.search(path))
+        # A resumed run needs the records that only the user's machine has.
+        is_own_record = _RECORD.search(path) and (not is_data or os.path.isfile(path))
+        return is_in_result(path) or bool(is_own_record)
 
     for entry in tree.entries if is_data else ():
         full = f"{work}/{entry.path}"

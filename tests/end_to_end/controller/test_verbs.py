@@ -282,3 +282,22 @@ def test_the_price_is_confirmed_on_the_laptop_and_the_controller_stores_no_api_k
     assert laptop.outputs("result") == {"job-0": "rented"}
     files = (path for path in laptop.host.home.rglob("*") if "releases" not in path.parts)
     assert [path for path in files if path.is_file() and KEY.encode() in path.read_bytes()] == []
+
+
+def test_a_sweep_that_was_begun_on_the_laptop_is_resumed_on_the_controller(laptop, tmp_path):
+    ran = tmp_path / "ran"
+    sweep = JOB.replace("cp input", f"echo $x >> {ran}; cp input")
+    laptop.write("input", "old")
+    laptop.write("cluster.toml", sweep.replace('controller = "h0"', "") + "matrix.x = ['a']")
+    laptop("up")
+
+    laptop.write("cluster.toml", sweep + "matrix.x = ['b', 'a']")
+    laptop("up", "--stale")
+
+    assert ran.read_text().split() == ["a", "b"]
+    assert laptop("plan", "--stale").stdout.startswith("job   2 done\n")
+    assert not (laptop.project / "outputs/earlier").exists()
+
+    laptop.write("input", "new")
+    assert "copying the results" not in laptop("up", "--stale").said
+    assert laptop.outputs("result") == {"job-0": "new", "job-1": "new"}
