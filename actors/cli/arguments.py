@@ -374,6 +374,7 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
 def _add_results(parser: Parser) -> None:
     add = parser.add_argument
     more = partial(add, action="append")
+    add("-a", "--all", action="store_true", help="compare all runs of this project")
     more("--sort", metavar="COLUMN", help="sort by it, the smallest first; repeat to break ties")
     add("--descending", action="store_true", help="with --sort: the largest first")
     more("--columns", metavar="A,B", help="show only these numbers; wildcards work")

@@ -2,16 +2,21 @@
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
 
 import msgspec
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output
+from cluster_reconciler.actors.records.homes import absolute
+from cluster_reconciler.actors.records.reader import Records, Start, read
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.matrix import row_text
+from cluster_reconciler.messages.records import JobRecord
 
 
 def origin(options: Options, output: Output) -> int:
@@ -19,9 +24,18 @@ def origin(options: Options, output: Output) -> int:
 
     This works even if the run no longer exists.
     """
+
+    @cache
+    def records_in(home: str) -> Records:
+        records = read([home])
+        output.inform_escaped(*records.faults)
+        return records
+
     code, gap = DONE, ""
     for folder in options.files:
-        if (record := origins.read(os.path.realpath(folder))) is None:
+        real = os.path.realpath(folder)
+        recorded, patch = _recorded(real, records_in)
+        if (record := origins.read(real) or recorded) is None:
             why = "has no record of its origin" if os.path.isdir(folder) else "is no folder"
             output.inform_escaped(
                 f"{folder} {why}; name a node's folder as it was fetched: outputs/NODE"
@@ -29,12 +43,55 @@ def origin(options: Options, output: Output) -> int:
             code = INVALID
         elif options.json:
             named = msgspec.to_builtins(record) | {"folder": printable(folder)}
+            named["patch"] = printable(patch) or None
             output.data(msgspec.json.encode(named).decode())
         else:
-            facts = [("folder", folder), *_facts(record)]
+            facts = [("folder", folder), *_facts(record), ("patch", patch)]
             output.data(gap + "\n".join(printable(f"{k:<10} {text}") for k, text in facts if text))
             gap = "\n"
     return code
+
+
+def _recorded(
+    folder: str, records_in: Callable[[str], Records]
+) -> tuple[origins.Origin | None, str]:
+    """Return the folder's origin and the path of its patch, from the records above the folder.
+
+    A copy of a folder has lost its label, so only the records know its origin.
+    """
+    for home in Path(folder).parents[:3]:  # The deepest is `checkpoints/NODE/TIME-ID`.
+        records = records_in(str(home))
+        if job := records.job_in(folder):
+            start = next(start for start in records.starts if job.id in start.jobs)
+            return _origin_of(job, start), job.patch and f"{home}/{origins.RESULTS}/{job.patch}"
+    return None, ""
+
+
+def _origin_of(job: JobRecord, start: Start) -> origins.Origin:
+    return origins.Origin(
+        ids=(job.fetch,),
+        run=job.run,
+        run_id=start.record.run_id,
+        file=start.file,
+        node=job.node,
+        attempt=job.attempt,
+        fetched_at=job.fetched_at or job.checkpoint_at or job.ended_at or start.record.began_at,
+        began_at=job.began_at,
+        exit_code=job.exit_code,
+        provider=job.provider,
+        image=job.image,
+        setup=job.setup,
+        command=job.command,
+        args=job.args,
+        env=job.env,
+        env_file=tuple(absolute(path, start.project) for path in job.env_file),
+        inputs={name: absolute(path, start.project) for name, path in job.inputs.items()},
+        count=job.count,
+        source=absolute(job.source, start.project),
+        code=job.made_from.code or "",
+        commit=origins.Commit(job.commit, job.is_dirty) if job.commit else None,
+        values=job.values,
+    )
 
 
 def _facts(record: origins.Origin) -> Iterator[tuple[str, str]]:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.client.port_forward import Forward as Forward
     from cluster_reconciler.actors.control.client.run import Run as Run
     from cluster_reconciler.actors.control.client.run import connect as connect
+    from cluster_reconciler.actors.control.client.tables import all_results as all_results
     from cluster_reconciler.actors.control.errors import BudgetUsedUp as BudgetUsedUp
     from cluster_reconciler.actors.control.errors import CommandFailed as CommandFailed
     from cluster_reconciler.actors.control.errors import ControlError as ControlError
@@ -113,6 +114,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "RunFailed",
             ),
             "cluster_reconciler.actors.control.client.all_runs": ("collect_garbage", "list_runs"),
+            "cluster_reconciler.actors.control.client.tables": ("all_results",),
             "cluster_reconciler.actors.control.api.reports": (
                 "CopyResult",
                 "ExecResult",

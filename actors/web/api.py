@@ -60,6 +60,7 @@ class _Reading(Struct, frozen=True, forbid_unknown_fields=True):
     previous: bool = False
     sort: Annotated[str, Meta(max_length=1000)] = ""
     descending: bool = False
+    all: bool = False
 
 
 def as_response(answer: object, status: int = 200) -> web.Response:
@@ -113,7 +114,8 @@ class Api:
 
     async def _results(self, request: web.Request) -> web.Response:
         asked, run = _query(request), await self._run(request)
-        return _large(request, *await run.results(asked.sort, descending=asked.descending))
+        table = await run.results(asked.sort, descending=asked.descending, of_all=asked.all)
+        return _large(request, *table)
 
     async def _timeline(self, request: web.Request) -> web.Response:
         asked, run = _query(request), await self._run(request)

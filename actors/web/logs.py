@@ -6,7 +6,7 @@ Secrets are masked before a line is stored, so a search cannot tell anything abo
 import heapq
 import secrets
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic
 
@@ -56,8 +56,9 @@ class Lines(Struct, frozen=True):
 
 
 class _Reader:
-    def __init__(self, query: Query, folder: Path) -> None:
+    def __init__(self, query: Query, folder: Path, kept: dict[str, Path]) -> None:
         self.query, self._output = query, OutputReader(folder)
+        self._output.elsewhere = kept
         self._starts: dict[str, tuple[int, int] | None] = {}
         """For each node, the start of its command from which the dashboard shows output, normally
         the latest start.  A start is identified by (attempt id, restart number).
@@ -111,7 +112,9 @@ def _fitting(lines: list[LogLine], most: int) -> list[LogLine]:
 class Logs:
     """Reads one run's logs for the dashboard.  Only one thread may use it at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, kept: Callable[[], dict[str, Path]] = dict) -> None:
+        """`kept` returns the log folders of the jobs whose output is with the records."""
+        self._kept = kept
         self._readers: dict[str, _Reader] = {}
         """The log readers in use, keyed by the cursor that each last gave to a browser, least
         recently used first.
@@ -127,7 +130,7 @@ class Logs:
         members = (node.node for node in status.nodes if not names or node.group in names)
         nodes = [*dict.fromkeys([*members, *sorted(names - groups)])]
         known = self._readers.pop(cursor, None)
-        reader = known if known and known.query == query else _Reader(query, folder)
+        reader = known if known and known.query == query else _Reader(query, folder, self._kept())
         lines = reader.read(folder, nodes, reset=reader is not known)
         if query.tail is None:
             self._readers[lines.cursor] = reader

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from time import monotonic
 from typing import TypeVar
 
@@ -17,11 +18,13 @@ from cluster_reconciler.actors.control.api.reports import DownReport, RunEvent, 
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdicts_of
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
-from cluster_reconciler.actors.control.client.selection import find_run, is_exactly
+from cluster_reconciler.actors.control.client.selection import find_run, is_exactly, past_runs
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
+from cluster_reconciler.actors.control.run_dir.experiments import experiments_table
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun, kept_logs
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.actors.web.access import Refusal
 from cluster_reconciler.actors.web.history import History, Timeline
@@ -140,11 +143,12 @@ class Watched:
     def __init__(self, folder: RunFolder) -> None:
         self._folder = folder
         self._seen, self._detailed = Shared(self._look), Shared(self._look_closely)
+        self._judged = Shared(self._judge)
         self._ending: asyncio.Future[_End] | None = None
         self._end = _End()
         self._cost = INTERVAL_S / 4
         """The seconds that the last status request took, or an estimate before the first."""
-        self._history, self._logs = History(folder.path), Logs()
+        self._history, self._logs = History(folder.path), Logs(self._kept_logs)
         self._for_orders, self._for_files, self._for_logs = Lane(), Lane(), Lane()
         self._summaries, self._for_results = Summaries(), Lane()
 
@@ -164,6 +168,9 @@ class Watched:
         # Skip the details on the first request, so that the page loads quickly.
         if had_answered and seen.status.run.state == "running":
             await self._detailed.refresh(0)
+        if seen.status.run.state == "ended" and seen.status.run.jobs:
+            await self._judged.refresh(0 if self._judged.value else TIMEOUT_S)
+            return self._judged.value or seen
         return seen
 
     async def info(self) -> tuple[RunInfo, Trouble]:
@@ -199,6 +206,14 @@ class Watched:
         with suppress(ControlError):
             status = self._connection().status(details=True)
         return status, min(max(DETAILS_S, DETAILS_FACTOR * (monotonic() - began)), DETAILS_MAX_S)
+
+    def _judge(self) -> tuple[Seen, float]:
+        """Compare an ended run's results with the project.  The list of runs does not need that."""
+        began = monotonic()
+        return Seen.of(self._connection().judged(self._known()).status), _pause_since(began)
+
+    def _kept_logs(self) -> dict[str, Path]:
+        return kept_logs(self._folder) if is_archived(self._folder) else {}
 
     def _connection(self) -> Connection:
         return Connection(self._folder, None, polls=True)
@@ -238,12 +253,18 @@ class Watched:
             lambda: self._logs.read(self._folder.path, query, cursor, self._known())
         )
 
-    async def results(self, sort: str, *, descending: bool) -> tuple[bytes, bytes]:
-        """Return the sorted table of results as JSON, both plain and gzipped."""
+    async def results(self, sort: str, *, descending: bool, of_all: bool) -> tuple[bytes, bytes]:
+        """Return the sorted table of results as JSON, both plain and gzipped.
+
+        With `of_all`, it is the table of all runs of this run's project.
+        """
 
         def encoded() -> tuple[bytes, bytes]:
-            table = self._summaries.table(self._known()).sorted_by(sort, descending=descending)
-            json = msgspec.json.encode(table.without_nan())
+            if of_all:
+                table = experiments_table(Path(self._folder.origin().project))
+            else:
+                table = self._summaries.table(self._connection().judged(self._known()))
+            json = msgspec.json.encode(table.sorted_by(sort, descending=descending).without_nan())
             return json, gzip.compress(json, 1)
 
         return await self._for_results.run(encoded)
@@ -282,6 +303,11 @@ class Watched:
         except Exception as error:  # noqa: BLE001 - the request may be over, and machines may bill
             self._end = _End((f"`down` has not ended the run: {error}",), has_failed=True)
         return self._end
+
+
+def _pause_since(began: float) -> float:
+    """Return for how many seconds to keep an answer whose computation began at this time."""
+    return min(PAUSE_FACTOR * (monotonic() - began), INTERVAL_MAX_S)
 
 
 def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:
@@ -331,6 +357,7 @@ class Runs:
     def __init__(self, name: str | None) -> None:
         self._name = name
         self._folders, self._chosen = Shared(partial(_folders, name)), Shared(self._choose)
+        self._recorded = Shared(partial(_recorded, name))
         self._watched: dict[str, tuple[int, Watched]] = {}
 
     async def listing(self) -> Listing:
@@ -351,17 +378,32 @@ class Runs:
         return self._watched[key][1]
 
     def _choose(self) -> tuple[str | None, float]:
+        began = monotonic()
         with suppress(RequestRefused):
-            return id_of(find_run(self._name, ended=True)), 0.0
+            folder = find_run(self._name, ended=True)
+            return id_of(folder), 0.0 if folder.path.exists() else _pause_since(began)
         return None, 0.0
 
     async def _look(self) -> None:
-        await self._folders.refresh(TIMEOUT_S)
+        wait_s = TIMEOUT_S if self._recorded.value is None else 0
+        await asyncio.gather(self._folders.refresh(TIMEOUT_S), self._recorded.refresh(wait_s))
         before, self._watched = self._watched, {}
-        for key, (inode, folder) in (self._folders.value or {}).items():
+        folders = (self._folders.value or {}) | (self._recorded.value or {})
+        for key, (inode, folder) in folders.items():
             known = before[key][1] if key in before and before[key][0] == inode else Watched(folder)
             known.moved(folder)
             self._watched[key] = inode, known
+
+
+def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
+    """Find the current project's runs that only its records know, in the form of `_folders`."""
+    began, past = monotonic(), past_runs()
+    latest: dict[tuple[str, str], RunFolder] = {}
+    for folder in (*(run for run in past if is_exactly(run, name)), *run_folders(), *past):
+        run = folder.origin()
+        latest.setdefault((run.name, run.directory if run.is_command else run.own_file), folder)
+    recorded = (folder for folder in latest.values() if isinstance(folder, RecordedRun))
+    return {id_of(folder): (0, folder) for folder in recorded}, INTERVAL_S + _pause_since(began)
 
 
 def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:

@@ -52,6 +52,38 @@ def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
         yield link
 
 
+def of_results(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
+    """Forward `results` or `logs`, or answer from the records that were fetched.
+
+    The controller is asked first, because it may have a later run, and the logs of services.
+    """
+    from cluster_reconciler.actors.cli.running import command
+    from cluster_reconciler.actors.control.client.selection import find_run
+    from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
+
+    name = options.run or next(filter(runs[0].is_called, options.names[:1]), None)
+    fetched = None
+    with suppress(RequestRefused):
+        fetched = find_run(name or runs[0].name or None, ended=True)
+    if not isinstance(fetched, RecordedRun):
+        return of_runs(words, runs, options, output)
+    try:
+        with _link_to(runs[0], output) as link:
+            there = requests.ask(link, requests.Ask(name or runs[0].name or None), requests.Chosen)
+    except RequestRefused:  # The controller has forgotten the run, or never had this copy.
+        is_fetched = not runs[0].is_open
+    except ControlError as error:
+        is_fetched = True
+        output.inform_escaped(str(error).split("\n")[0], "this is from the records fetched so far")
+    else:
+        # Only this machine can compare the results with the project as it is now.
+        start = fetched.start.record
+        is_fetched = options.verb == "results" and start.id == there.start and bool(start.ended_at)
+    if is_fetched:
+        return int(getattr(command, str(options.verb))(options, output))
+    return of_runs(words, runs, options, output)
+
+
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
     """Forward a subcommand for a running or ended run to its controller; return the exit code."""
     run = runs[0]

@@ -170,13 +170,16 @@ class _Host:
         from cluster_reconciler.actors.control.api import protocol
         from cluster_reconciler.actors.control.client.connection import Connection
         from cluster_reconciler.actors.control.client.selection import find_run
+        from cluster_reconciler.actors.control.run_dir.recorded import start_of
 
         if ask.run not in self._chosen:
             self._chosen[ask.run] = find_run(ask.run, results=True)
         run = Connection(self._chosen[ask.run], None)
         if not ask.request:
             file = run.readable().origin().file.removeprefix(self.mirror.root)
-            send(stream, Reply(requests.Chosen(run.name, file, run.has_ended())))
+            start = start_of(run.readable())
+            chosen = requests.Chosen(run.name, file, run.has_ended(), start.id if start else "")
+            send(stream, Reply(chosen))
             return
         answer = run.answer_to(msgspec.json.decode(ask.request, type=protocol.Request))
         if isinstance(answer, socket.socket):

@@ -186,6 +186,8 @@ class Chosen(Struct, frozen=True):
     name: str
     file: str
     has_ended: bool
+    start: str = ""
+    """The id of the start in the run's records, if it has any."""
 
 
 class Reply(Struct, frozen=True):

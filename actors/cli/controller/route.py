@@ -69,6 +69,8 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
     if options.verb == "ps":
         is_remote = options.controller or any(run.is_open for run in runs)
         return _later("ps", runs) if is_remote else None
+    if options.verb == "results" and options.all:  # It reads the records that have come home.
+        return None
     if options.verb == "run":
         if options.name and (why := why_not_at(options.controller or "", "", options.name)):
             raise RequestRefused(why)
@@ -89,7 +91,8 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
                 f"{files[0]} names a controller, where this machine has started no such run; "
                 "a run cannot move, so end it with `down` if it is up here, and use `up -d`"
             )
-        return _later("of_runs", words, chosen) if chosen else None
+        handler = "of_results" if options.verb in {"results", "logs"} else "of_runs"
+        return _later(handler, words, chosen) if chosen else None
     if options.verb == "up" and options.finish:
         return None
     return _of_files(words, options, runs)

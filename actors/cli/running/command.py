@@ -35,10 +35,10 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.control.client import selection
 from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.client.tables import all_results
 from cluster_reconciler.actors.control.client.teardown import keeps_trying
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import Step
@@ -173,12 +173,16 @@ def results(options: Options, output: Output) -> int:
         raise RequestRefused("--csv with --json: expected one of the two")
     if options.descending and options.sort is None:
         raise RequestRefused("--descending needs a column; add --sort COLUMN")
-    run, names = _run_and_words(options, output, results=True, kind=RunWithEnds)
+    if options.all:
+        table_of, names = all_results, [*filter(None, [options.run]), *options.names]
+    else:
+        run, names = _run_and_words(options, output, results=True, kind=RunWithEnds)
+        table_of = run.results
     columns, over = (
         [name for text in given or () for name in text.split(",")]
         for given in (options.columns, options.mean_over)
     )
-    table = run.results(
+    table = table_of(
         *names, sort=options.sort, descending=options.descending, columns=columns, mean_over=over
     )
     output.inform_escaped(*table.warnings)
@@ -436,7 +440,12 @@ def _run_and_words(
 
 def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
     first, *others = options.names
-    folders = *run_folders(), *(ended_runs() if ended else ())
+    folders = run_folders()
+    if ended:
+        # Reading the records is slow, and needless for a node or group of a run that is up.
+        nodes = (n for run in selection.candidates(folders, None) for n in run.last_status().nodes)
+        if not any(first in {node.node, node.group} for node in nodes):
+            folders += selection.past_runs()
     if not any(selection.is_called(folder, first) for folder in folders):
         return False
     project_run = None

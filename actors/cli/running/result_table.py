@@ -13,16 +13,19 @@ _FORMULA_STARTS = ("=", "+", "-", "@")
 
 
 def as_text(table: ResultTable) -> str:
-    """Format the table for a terminal.  Numbers are rounded, and the `cost` and `note` columns are
-    omitted if they are empty.
+    """Format the table for a terminal.  Numbers are rounded, and the columns `commit`, `cost` and
+    `note` are omitted if they are empty.
     """
-    unused = {name for name in ("cost", "note") if all(row.get(name) is None for row in table.rows)}
+    optional = "commit", "cost", "note"
+    unused = {name for name in optional if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]
     cells = [[_shown(name, row[name]) for name in columns] for row in table.rows]
     return aligned([*map(printable, columns)], cells)
 
 
 def _shown(column: str, cell: Cell) -> str:
+    if type(cell) is str:
+        return printable(cell)
     if cell is None:
         return "" if column == "note" else "-"
     if isinstance(cell := spelled(cell), float):

@@ -12,6 +12,10 @@ from cluster_reconciler.messages.addresses import group_of
 
 Cell = str | bool | int | float | None
 
+EXPERIMENT = ("run", "date", "commit")
+"""The columns in front of `node` in the table of all runs."""
+SUPERSEDED = "superseded: its run has repeated or dropped this task"
+
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 """Matches a cell of the results table that is a number, such as `-1.5e3`.  `assets/plot.js` uses
 the same rule.
@@ -27,7 +31,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     name: str
     columns: tuple[str, ...]
     """The column names: `node`, the `settings`, `state`, `duration`, `cost`, the `numbers`, and
-    `note`.
+    `note`.  The table of all runs begins with `run`, `date` and `commit`.
     """
     settings: tuple[str, ...]
     """The names of the columns that hold the jobs' `matrix` parameters.  Their cells are strings.
@@ -39,7 +43,11 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     warnings: tuple[str, ...] = ()
     """The reasons why the rows may be out of date."""
     stale: tuple[str, ...] = ()
-    """The names of the jobs whose results are stale.  Their notes say why."""
+    """The names of the jobs whose results are stale, as RUN/NODE in the table of all runs."""
+
+    @property
+    def _leading(self) -> tuple[str, ...]:
+        return self.columns[: self.columns.index("node")]
 
     def sorted_by(self, *columns: str, descending: bool = False) -> "ResultTable":
         """Return the table sorted by these columns, with later columns breaking ties.
@@ -61,24 +69,26 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         """Merge the rows of a group that differ only in these settings, such as a seed.
 
         A merged row has the means of the successful jobs.  Its `node` names the group, and its
-        `state` says how many jobs succeeded.
+        `state` says how many jobs succeeded.  Runs stay apart, unless `run` is among the settings.
         """
         others = tuple(name for name in self.settings if name not in settings)
         columns = tuple(name for name in self.columns if name not in settings)
         stale = set(self.stale)
         alike: dict[tuple[Cell, ...], list[dict[str, Cell]]] = {}
-        for row in self.rows:
-            key = group_of(str(row["node"])), *(row[name] for name in others)
+        apart = (*(name for name in self._leading[:1] if name not in settings), *others)
+        for row in (row for row in self.rows if row["note"] != SUPERSEDED):
+            key = group_of(str(row["node"])), *(row[name] for name in apart)
             alike.setdefault(key, []).append(row)
 
         def merged(key: tuple[Cell, ...], rows: list[dict[str, Cell]]) -> dict[str, Cell]:
             done = [row for row in rows if row["state"] == "succeeded"]
             notes = [*dict.fromkeys(str(row["note"]) for row in done if row["note"])]
-            if 0 < (old := sum(row["node"] in stale for row in done)) < len(done):
+            if 0 < (old := sum(job_name(row) in stale for row in done)) < len(done):
                 notes.insert(0, f"mixed mean of {old} stale and {len(done) - old} current")
             return {
                 **{name: _mean([row[name] for row in done]) for name in columns},
-                **dict(zip(("node", *others), key, strict=True)),
+                **dict(zip(("node", *apart), key, strict=True)),
+                **({"date": max(str(row["date"]) for row in rows)} if self._leading else {}),
                 "state": f"{len(done)} of {len(rows)} succeeded",
                 "note": "; ".join(notes) or None,
             }
@@ -95,7 +105,10 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
     def narrowed(self, *patterns: str) -> "ResultTable":
         """Return a table with only the matching columns, plus node, settings, state and note."""
         chosen = (name for pattern in patterns for name in self.matching(pattern) if name != "note")
-        columns = (*dict.fromkeys(("node", *self.settings, "state", *chosen)), "note")
+        columns = (
+            *dict.fromkeys((*self._leading, "node", *self.settings, "state", *chosen)),
+            "note",
+        )
         numbers = tuple(name for name in columns if name in self.numbers)
         rows = tuple({name: row[name] for name in columns} for row in self.rows)
         return replace(self, columns=columns, numbers=numbers, rows=rows)
@@ -104,6 +117,11 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         """Return the table with NaN and infinities as strings, because JSON has no such numbers."""
         rows = ({name: spelled(cell) for name, cell in row.items()} for row in self.rows)
         return replace(self, rows=tuple(rows))
+
+
+def job_name(row: dict[str, Cell]) -> str:
+    """Return the row's node, with its run in front if the table is that of all runs."""
+    return f"{row['run']}/{row['node']}" if next(iter(row)) == "run" else str(row["node"])
 
 
 def spelled(cell: Cell) -> Cell:

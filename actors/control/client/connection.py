@@ -20,6 +20,7 @@ from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, Req
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
+from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import handed_over
@@ -105,6 +106,17 @@ class Connection:
             return with_verdicts_of(self.status(verdicts=True), status)
         except ControlError:
             return status
+
+    def judged(self, status: RunStatus) -> Judged:
+        """Return the status with today's verdicts, and the summaries that the records have.
+
+        A reconciler judges its own jobs, so its status is returned as it is.
+        """
+        if status.run.pid is not None or not status.run.jobs:
+            return Judged(status)
+        from cluster_reconciler.actors.control.run_dir import judging  # noqa: PLC0415  # slow
+
+        return judging.judged(self.readable(), status)
 
     def report_events(self, news: Cursor[RunEvent]) -> list[RunEvent]:
         """Read the new events, pass each to the progress callback, and return them.

@@ -40,6 +40,7 @@ from cluster_reconciler.actors.control.client.exec import (
 )
 from cluster_reconciler.actors.control.client.port_forward import Forward
 from cluster_reconciler.actors.control.client.selection import current_project, find_run, rerun_of
+from cluster_reconciler.actors.control.client.tables import arranged
 from cluster_reconciler.actors.control.errors import (
     CommandFailed,
     ControlError,
@@ -55,7 +56,6 @@ from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import is_not_understood
 
@@ -120,18 +120,33 @@ class Run:
         Without a reconciler, return the stored status with a warning that says what to do.  With
         `details`, the providers are queried too, which may take three seconds.
         """
+        status = self._run.judged(self._status(details=details)).status
+        if node is None:
+            return status
+        if not (nodes := _named(status, [node])):
+            raise unknown_name(node, [group.group for group in status.groups])
+        lines = self._output().stream(node)
+        return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
+
+    def _status(self, *, details: bool) -> RunStatus:
         try:
             status = self._run.status(details=details)
         except NoAnswer:
             if self._run.folder.pid() is not None:
                 raise
             status = self._status_alone()
-        if node is None:
-            return status
-        if not (nodes := _named(status, [node])):
-            raise unknown_name(node, [group.group for group in status.groups])
-        lines = OutputReader(self._run.readable().path).stream(node)
-        return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
+        return status
+
+    def _output(self, *, follows: bool = False) -> OutputReader:
+        """Return a reader of the nodes' output, including what only the records have kept."""
+        folder = self._run.readable()
+        reader = OutputReader(folder.path, lambda: self._run.readable().path)
+        # A job that was kept from an earlier start may run again while its log is followed.
+        if self.has_ended() or (folder.is_continuation() and not follows):
+            from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+            reader.elsewhere = recorded.kept_logs(folder)
+        return reader
 
     def _status_alone(self) -> RunStatus:
         return replace(
@@ -152,36 +167,21 @@ class Run:
         has either, it lists all jobs.  `sort`, `columns` and `mean_over` each take one column name
         or several; see `ResultTable`.
         """
-        sort, columns, mean_over = (
-            [option] if isinstance(option, str) else list(option or ())
-            for option in (sort, columns, mean_over)
-        )
-        status = self._run.with_verdicts(self.status(details=False))
+        judged = self._run.judged(self._run.with_verdicts(self._status(details=False)))
+        status = judged.status
         groups = [group.group for group in status.groups]
         for name in names:
             if not (name in groups or _named(status, [name])):
                 raise unknown_name(name, groups)
-        table = self._summaries.table(status, names)
+        table = self._summaries.table(judged, names)
         if not table.rows:
             raise RequestRefused(
                 f"there is no job {'among these' if names else f'in run {self.name}'}; "
                 'a job is a group with restart = "on-failure" or "never"'
             )
-        if status.run.pid is None and status.run.state != "ended":
-            table = replace(table, warnings=status.warnings)
         # Until the first summary has arrived, nobody knows the names of its numbers.
         is_early = not (table.numbers or status.finished) and any(g.summary for g in status.groups)
-        if unknown := [name for name in mean_over if name not in table.settings]:
-            known = some(table.settings, 30) or "none, since no group has a matrix"
-            raise RequestRefused(f"there is no setting {unknown[0]}; the settings are: {known}")
-        table = table.mean_over(*mean_over) if mean_over else table
-        unknown = [name for name in sort if name not in table.columns]
-        unknown += [pattern for pattern in columns if not table.matching(pattern)]
-        if unknown and not is_early:
-            known = some(table.columns, 30)
-            raise RequestRefused(f"there is no column {unknown[0]}; the columns are: {known}")
-        table = table.sorted_by(*sort, descending=descending)
-        return table.narrowed(*columns) if columns else table
+        return arranged(table, sort, columns, mean_over, descending=descending, is_early=is_early)
 
     def logs(
         self,
@@ -202,7 +202,7 @@ class Run:
             raise RequestRefused("--all includes the previous output; give one of them, not both")
         folder = self._run.readable()
         status = folder.last_status()
-        reader = OutputReader(folder.path, lambda: self._run.readable().path)
+        reader = self._output(follows=follow)
         groups = [group.group for group in status.groups]
         for name in names:
             if not (name in groups or _named(status, [name]) or reader.attempts(name)):

@@ -54,12 +54,30 @@ def is_called(folder: RunFolder, name: str) -> bool:
     """Return whether `name` is the run's name, id, number, or the id that `ps --all` shows."""
     key = id_of(folder)
     names = folder.origin().name, key, key.rpartition("-")[0]
+    if "@" in name and not is_archived(folder) and _has_label(folder, name):
+        return True
     return bool(name) and (name in names or is_exactly(folder, name))
 
 
 def is_exactly(folder: RunFolder, name: str | None) -> bool:
-    """Return whether the run has ended and `name` is its unique id from `ps --all`."""
-    return "@" in (name or "") and is_archived(folder) and name == ended_id(folder)
+    """Return whether the run has ended and `name` is its id from `ps --all` or `results --all`."""
+    if name is None or "@" not in name or not is_archived(folder):
+        return False
+    return name == ended_id(folder) or _has_label(folder, name)
+
+
+def _has_label(folder: RunFolder, name: str) -> bool:
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    start = recorded.start_of(folder)
+    return start is not None and name == recorded.start_label(start)
+
+
+def past_runs() -> list[RunFolder]:
+    """Return the ended runs in the archive and in this project's records, latest first."""
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    return recorded.past_runs(current_directory())
 
 
 def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
@@ -113,7 +131,7 @@ def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder
     # A run that was up beside the directory's own does not take its place when that one ends: a
     # `wait` or a second `down` still means the one that has ended.
     ended = ended_runs()
-    own_ended = _own_runs(ended)
+    own_ended = own_runs or _own_runs(ended)
     if guests := [folder for folder in _guests(folders) if _began_after(folder, own_ended)]:
         here = str(current_directory())
         return [folder for folder in guests if folder.origin().directory == here] or guests
@@ -217,8 +235,7 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
         return matches[0]
     if matches:
         raise RequestRefused(f"there are several runs; name one with `-r`: {_listed(matches)}")
-    past = candidates(ended_runs(), name)
-    last = (local_runs(past) or past)[0] if past else None
+    last = _last_ended(name)
     if last and is_exactly(last, name):
         if ended or results:
             return last
@@ -236,12 +253,31 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
         cause = f"there is no run on {THIS_MACHINE}; `up -d FILE` starts one"
     if last and (way := way_to_continue(last)):
         cause += f"\na plain `up` runs all jobs anew; {way}"
-    if past:
+    if last:
         logs = shlex.join(["logs", *(_naming(name) if name else ())])
         cause += f"\n`{logs}` shows the output of the last run"
     if folders:
         cause += f"\nto choose another run, name it with `-r`: {_listed(folders)}"
     raise (NotUp if name is None or not folders else RequestRefused)(cause)
+
+
+def _last_ended(name: str | None) -> RunFolder | None:
+    """Return the latest ended run with this name, or of this directory.
+
+    A run of this project comes before a later namesake of another.  Within the project the latest
+    namesake wins, even if the subcommand `run` has started it.
+    """
+    ended = past_runs()
+    matches = candidates(ended, name)
+    if not matches:
+        return None
+    last = (local_runs(matches) or matches)[0]
+    name = name or last.origin().name
+    for later in ended[: ended.index(last)]:
+        run = later.origin()
+        if name and run.name == name and run.is_command and _was_started_here(run):
+            return later
+    return last
 
 
 def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
@@ -337,7 +373,8 @@ def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> s
     """
     chosen = [] if anywhere else candidates(run_folders(), None)
     if not anywhere and not chosen and is_archived(folder):
-        chosen = candidates(ended_runs(), None)[:1]
+        ended = ended_runs() if folder.path.exists() else past_runs()
+        chosen = candidates(ended, None)[:1]
     is_chosen = [match.path for match in chosen] == [folder.path]
     run = [] if is_chosen else _naming(unique_name(folder))
     ends_options = ["--"] if any(word.startswith("-") for word in words) else []
@@ -354,6 +391,8 @@ def start_hint(folder: RunFolder) -> str:
 
 def unique_name(folder: RunFolder) -> str:
     """Return the run's name, or its id if another run has the same name."""
+    if is_archived(folder) and not folder.path.exists():  # Only the records know its name.
+        folder = next((run for run in past_runs() if run.path == folder.path), folder)
     name = folder.info().name
     if is_archived(folder):
         meant = [f.path for f in (*run_folders(), *ended_runs()) if is_called(f, name)]

@@ -205,6 +205,11 @@ class Origin(Struct, frozen=True):
         return self.owner or self.first_file or self.file
 
     @property
+    def project(self) -> str:
+        """Return the folder of the user's shape file, or else that in which the run was started."""
+        return os.path.dirname(self.file) if self.file and not self.is_command else self.directory
+
+    @property
     def is_displaced(self) -> bool:
         """Return whether the run's project directory has been replaced by a different project."""
         file = Path(self.own_file)

@@ -408,13 +408,18 @@ class OutputReader:
     def __init__(self, folder: Path, find: Callable[[], Path] | None = None) -> None:
         """Read from the run's `folder`.  `find` locates that folder after it has been archived."""
         self.folder, self._find = folder, find
+        self.elsewhere: dict[str, Path] = {}
+        """The folders that take the place of `folder` for some nodes."""
         self._cursors: dict[str, Cursor[_OutputRecord]] = {}
         self._read_to: dict[tuple[str, int], tuple[int, int]] = {}
         self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
 
+    def _folder_of(self, node: str) -> Path:
+        return output_folder(self.elsewhere.get(node, self.folder), node)
+
     def attempts(self, node: str) -> list[int]:
         """Return the node's attempts that have stored output, oldest first."""
-        return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
+        return sorted({attempt for attempt, _ in parts(self._folder_of(node))})
 
     def starts(self, node: str) -> list[tuple[int, int]]:
         """Return an (attempt, restart number) pair for each start of the node's command, oldest
@@ -428,7 +433,7 @@ class OutputReader:
         ]
 
     def _restarts_of(self, node: str) -> dict[int, list[_Restart]]:
-        folder = output_folder(self.folder, node) / _LIVES
+        folder = self._folder_of(node) / _LIVES
         if node not in self._restarts:
             self._restarts[node] = Cursor(folder, _Restart), {}
         cursor, known = self._restarts[node]
@@ -443,7 +448,7 @@ class OutputReader:
 
         Call it before the first read.
         """
-        self._cursors[node] = Cursor(output_folder(self.folder, node), _OutputRecord, attempt)
+        self._cursors[node] = Cursor(self._folder_of(node), _OutputRecord, attempt)
 
     def read(self, node: str) -> list[LogLine]:
         """Return the node's lines since the last read."""
@@ -456,9 +461,9 @@ class OutputReader:
     def _stored(self, node: str) -> Iterator[LogLine]:
         def find() -> Path:
             self.folder = self._find() if self._find else self.folder
-            return output_folder(self.folder, node)
+            return self._folder_of(node)
 
-        folder = output_folder(self.folder, node)
+        folder = self._folder_of(node)
         if node not in self._cursors:
             self._cursors[node] = _latest_attempts(folder)
         self._cursors[node].folder = folder

@@ -3,6 +3,7 @@
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from cluster_reconciler.actors.control import PROJECT_FILE
 
@@ -68,6 +69,16 @@ def declared_name(file: Path) -> str | None:
     """Return the `name` in a shape file without validating the file, or None if it is
     unreadable.
     """
+    keys = _keys_in(file)
+    return None if keys is None else str(keys.get("name", ""))
+
+
+def declared(file: Path) -> dict[str, Any]:
+    """Return the keys of a shape file without validating them.  An unreadable file has none."""
+    return _keys_in(file) or {}
+
+
+def _keys_in(file: Path) -> dict[str, Any] | None:
     import json  # noqa: PLC0415  # slow, like the next imports, and rarely needed
     import tomllib  # noqa: PLC0415
 
@@ -78,6 +89,6 @@ def declared_name(file: Path) -> str | None:
         if file.suffix in {".yaml", ".yml"}:
             import yaml  # noqa: PLC0415
 
-            return str(yaml.safe_load(text).get("name", ""))
-        return str((json if file.suffix == ".json" else tomllib).loads(text).get("name", ""))
+            return {**yaml.safe_load(text)}
+        return {**(json if file.suffix == ".json" else tomllib).loads(text)}
     return None

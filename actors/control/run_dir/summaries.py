@@ -9,10 +9,12 @@ from collections.abc import Container, Iterable, Sequence
 from functools import cache
 from itertools import islice
 
+from msgspec import Struct
+
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
-from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable, is_same
-from cluster_reconciler.actors.control.api.stale_jobs import notes_of
+from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable, is_same, job_name
+from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.summary import NUMBERS_MAX, Summary, is_current, read_summary
 from cluster_reconciler.executors import origins
@@ -24,69 +26,98 @@ _FIXED = ("node", "state", "duration", "cost", "note")
 _NONE = Summary()
 
 
+class Judged(Struct, frozen=True):
+    """A run's status with today's verdicts, and what the records add to its table."""
+
+    status: RunStatus
+    summaries: dict[str, Summary] = {}
+    """The recorded summaries, by node name.  No file is read for these jobs."""
+    warnings: tuple[str, ...] = ()
+
+
+class JobRow(Struct, frozen=True, gc=False):
+    """The content of one row of a table, before the columns are known."""
+
+    node: str
+    values: dict[str, str]
+    state: str
+    duration: float | None
+    cost: float | None
+    numbers: dict[str, Cell]
+    notes: tuple[str, ...]
+    is_stale: bool
+    leading: tuple[Cell, ...] = ()
+    """The cells in front of `node`."""
+
+
+def table_of(
+    run: str, jobs: Sequence[JobRow], leading: Sequence[str] = (), warnings: Iterable[str] = ()
+) -> ResultTable:
+    """Give each setting and number a column.  `leading` names the columns in front of `node`."""
+    fixed = {*_FIXED, *leading}
+    settings = _columns((name for job in jobs for name in job.values), "matrix", fixed)
+    given = dict.fromkeys(
+        name
+        for job in jobs
+        for name, cell in job.numbers.items()
+        if name not in job.values or not is_same(job.values[name], cell)
+    )
+    numbers = _columns(islice(given, NUMBERS_MAX), "summary", {*fixed, *settings.values()})
+    left_out = {*islice(given, NUMBERS_MAX, None)}
+    too_many = f"only {NUMBERS_MAX} columns of summaries are shown"
+    columns = (*leading, "node", *settings.values(), "state", "duration", "cost")
+    columns += (*numbers.values(), "note")
+
+    def row(job: JobRow) -> dict[str, Cell]:
+        notes = too_many * (not left_out.isdisjoint(job.numbers)), *job.notes
+        cells = (
+            *(*job.leading, job.node, *map(job.values.get, settings)),
+            *(job.state, job.duration, job.cost, *map(job.numbers.get, numbers)),
+            "; ".join(filter(None, notes)) or None,
+        )
+        return dict(zip(columns, cells, strict=True))
+
+    rows = tuple(map(row, jobs))
+    stale = (job_name(cells) for cells, job in zip(rows, jobs, strict=True) if job.is_stale)
+    return ResultTable(
+        run, columns, (*settings.values(),), (*numbers.values(),), rows, (*warnings,), (*stale,)
+    )
+
+
 class Summaries:
     """Builds result tables from the jobs' summary files, and rereads a file only if it changed."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str | None, str | None, str], Summary] = {}
 
-    def table(self, status: RunStatus, names: Sequence[str] = ()) -> ResultTable:
+    def table(self, judged: Judged, names: Sequence[str] = ()) -> ResultTable:
         """Build the result table for these jobs or groups, as `Run.results` describes.
 
         An invalid summary file gives a note in its row, never an exception.
         """
+        status = judged.status
         groups = {group.group: group for group in status.groups if group.summary}
         jobs = jobs_of(status)
         if names:
             jobs = [job for job in jobs if job.node in names or job.group in names]
         else:
             jobs = [job for job in jobs if job.values or job.group in groups] or jobs
-        summaries = self._of(jobs, groups)
-        settings = _columns((name for job in jobs for name in job.values), "matrix", _FIXED)
-        given = dict.fromkeys(
-            name
-            for job in jobs
-            for name, cell in summaries.get(job.node, _NONE).numbers.items()
-            if name not in job.values or not is_same(job.values[name], cell)
-        )
-        numbers = _columns(islice(given, NUMBERS_MAX), "summary", {*_FIXED, *settings.values()})
-        left_out = {*islice(given, NUMBERS_MAX, None)}
+        summaries = dict(judged.summaries)
+        summaries |= self._of([job for job in jobs if job.node not in summaries], groups)
         # Of a gang, usually one member writes the results.
-        written = {
-            job.group for job in jobs if job.node in summaries and summaries[job.node].version
-        }
-        gangs = {name for name in written if groups[name].together}
+        written = {job.group for job in jobs if summaries.get(job.node, _NONE).version}
+        gangs = {name for name in written & groups.keys() if groups[name].together}
 
-        def row(job: NodeView) -> dict[str, Cell]:
+        def row(job: NodeView) -> JobRow:
             summary = summaries.get(job.node, _NONE)
             is_lacking = not summary.version and (job.group in gangs or not job.result)
-            notes = (
-                "" if is_lacking else summary.fault,
-                f"only {NUMBERS_MAX} columns of summaries are shown"
-                * (not left_out.isdisjoint(summary.numbers)),
-                *notes_of(job),
-            )
-            return {
-                "node": job.node,
-                **{column: job.values.get(name) for name, column in settings.items()},
-                "state": job.state,
-                "duration": job.duration,
-                "cost": job.cost,
-                **{column: summary.numbers.get(name) for name, column in numbers.items()},
-                "note": "; ".join(filter(None, notes)) or None,
-            }
+            notes = "" if is_lacking else summary.fault, *notes_of(job)
+            facts = job.node, job.values, job.state, job.duration, job.cost
+            return JobRow(*facts, summary.numbers, notes, bool(job.stale))
 
-        setting_columns = tuple(settings.values())
-        number_columns = tuple(numbers.values())
-        columns = ("node", *setting_columns, "state", "duration", "cost", *number_columns, "note")
-        return ResultTable(
-            status.run.name,
-            columns,
-            setting_columns,
-            number_columns,
-            tuple(map(row, jobs)),
-            stale=tuple(job.node for job in jobs if job.stale),
-        )
+        remarks = stale_lines((job for job in jobs if job.remarks), with_remarks=True)
+        warnings = *judged.warnings, *remarks
+        return table_of(status.run.name, [*map(row, jobs)], warnings=warnings)
 
     def _of(self, jobs: Iterable[NodeView], groups: dict[str, GroupView]) -> dict[str, Summary]:
         """Return the summary of each ended job, by node name.

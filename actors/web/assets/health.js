@@ -81,8 +81,10 @@ function whyOf(node, now) {
 
 const silenceOf = ({ usage }) => (usage?.silent_for >= SILENT_S ? `no output for ${span(usage.silent_for)}` : "");
 
+export const staleOf = (node) => node.stale?.join("; ");
+
 export const oldCodeOf = (node) =>
-  node.has_old_code && (node.result ? "It ran with code from before your latest edit." : "It has code from before your latest edit. A restart gives it the new code.");
+  !node.stale && node.has_old_code && (node.result ? "It ran with code from before your latest edit." : "It has code from before your latest edit. A restart gives it the new code.");
 
 /** A wait that the shape asks for, with `after` or `parallel`, is no cause for concern. */
 export const waitsAsPlanned = (node) =>

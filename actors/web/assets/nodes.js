@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { bytes, cores, counted, dollars, number, secondsBetween, span, valuesOf } from "./format.js";
-import { oldCodeOf, TONES } from "./health.js";
+import { oldCodeOf, staleOf, TONES } from "./health.js";
 import { useLastLines } from "./logs.js";
 import { go, route } from "./route.js";
 import { MOST_ROWS, rows } from "./rows.js";
@@ -11,7 +11,7 @@ import { choice, empty, meter, nodeBadge, searchBox } from "./widgets.js";
 
 const LOOPBACK = "127.0.0.1";
 const MOST_FOLLOWED = 8;
-const OLD_CODE = "older code";
+const tagOf = (node) => (staleOf(node) ? "stale" : oldCodeOf(node) ? "older code" : "");
 
 /** The filter's controls, and `view` of the nodes that pass it. */
 export function filtered(status, view) {
@@ -20,7 +20,7 @@ export function filtered(status, view) {
   const shared = cause && status.nodes.find((node) => node.node === cause)?.cause;
   const nodes = status.urgent.filter((node) =>
     (!show || node.tone === show) && (!shared || node.cause === shared) &&
-    words.every((word) => `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${node.why} ${node.has_old_code ? OLD_CODE : ""}`.toLowerCase().includes(word)),
+    words.every((word) => `${node.node} ${valuesOf(node)} ${node.state} ${node.host ?? ""} ${node.why} ${tagOf(node)}`.toLowerCase().includes(word)),
   ).slice(0, MOST_ROWS);
   const tones = Object.keys(TONES).filter((tone) => status.tones.has(tone) || tone === show);
   return [
@@ -44,7 +44,7 @@ export function nodeTable(status, nodes) {
     NAME,
     STATE,
     optional("values", "Values", (node) => valuesOf(node) || null, (text) => h("span", { title: text }, text)),
-    { name: "why", title: "Detail", cell: (node) => [detail(status, node), node.has_old_code && h("span.tag", { title: oldCodeOf(node) }, OLD_CODE)] },
+    { name: "why", title: "Detail", cell: (node) => [detail(status, node), tagOf(node) && h("span.tag", { title: staleOf(node) || oldCodeOf(node) }, tagOf(node))] },
     optional("host", "Host", (node) => (node.host === LOOPBACK ? null : node.host), String),
     optional("gpu", "GPU", (node) => node.usage?.gpu, (use, node) => [meter(use / 100, node.is_idle ? "idle" : ""), h("span", `${Math.round(use)}%`)]),
     optional("cpu", "Cores", (node) => node.usage?.cpu, cores),

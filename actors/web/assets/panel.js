@@ -3,7 +3,7 @@
 import { actionButton, restart } from "./actions.js";
 import { h } from "./dom.js";
 import { bytes, cores, dollars, secondsBetween, span, valuesOf } from "./format.js";
-import { oldCodeOf, waitOf } from "./health.js";
+import { oldCodeOf, staleOf, waitOf } from "./health.js";
 import { excerpt, useLastLines } from "./logs.js";
 import { checkpointAge, timeOf } from "./nodes.js";
 import { go, href } from "./route.js";
@@ -62,6 +62,7 @@ function facts(status, node) {
     ["Values", valuesOf(node)],
     [node.result ? "Ran for" : "Age", known(timeOf(node, status), span)],
     ["Code", oldCodeOf(node)],
+    ["Stale", staleOf(node)],
     ["Restarts", node.restarts],
     ["Exit code", node.exit_code],
     ["Last failure", !node.error && known(node.last_failure_at, failedAgo)],

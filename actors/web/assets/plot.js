@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { counted, figure, sum } from "./format.js";
 import { go, route } from "./route.js";
+import { FOREIGN, keyOf as rowKey } from "./rows.js";
 import { choice, empty, percent } from "./widgets.js";
 
 /** result_table.py judges alike. */
@@ -27,13 +28,13 @@ export function plot(table, titleOf, textOf) {
   return drawn.view;
 }
 
-function draw({ rows, settings, numbers }, titleOf, textOf) {
+function draw({ rows, settings, leading, numbers }, titleOf, textOf) {
   const valuesOf = (name, among = rows) => among.map((row) => row[name]).filter((value) => value != null);
   const varied = settings.filter((name) => new Set(valuesOf(name)).size > 1);
   const amounts = [...numbers, "duration", "cost"].filter((name) => rows.some((row) => isNumber(row[name])));
   const chosen = (key, options, usual) => (options.includes(route()[key]) ? route()[key] : usual ?? options[0]);
   const across = [...settings, ...amounts];
-  const x = chosen("x", across, varied.find((name) => !REPEAT.test(name)) ?? varied[0]);
+  const x = chosen("x", across, varied.find((name) => !REPEAT.test(name) && !leading.includes(name)) ?? varied[0]);
   // A summary often repeats the settings.
   const own = amounts.filter((name) => name !== x && !settings.includes(name.replace(/^summary\./, "")));
   const goals = GOALS.flatMap((goal) => own.filter((name) => goal.test(name)));
@@ -75,7 +76,7 @@ function draw({ rows, settings, numbers }, titleOf, textOf) {
         h("text.title.start", { dy: -10 }, titleOf(y), up.isLog && " (log scale)"),
         lines,
         [...spots.values()].map((row) =>
-          h("circle", { key: row.node, class: colourOf(row[colour]), cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 4.5, transform: `translate(${shift(row)})`, onclick: () => go({ node: row.node }) },
+          h("circle", { key: rowKey(row), class: colourOf(row[colour]), cx: percent(left.at(row[x])), cy: percent(1 - up.at(row[y])), r: spots.size > 500 ? 2.5 : 4.5, transform: `translate(${shift(row)})`, onclick: () => row[FOREIGN] || go({ node: row.node }) },
             h("title", about(row)))))),
   ];
 }

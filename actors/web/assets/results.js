@@ -7,11 +7,13 @@ import { counted, dollars, figure, span, sum } from "./format.js";
 import { NAME } from "./nodes.js";
 import { plot } from "./plot.js";
 import { go, route } from "./route.js";
-import { MOST_ROWS, rows } from "./rows.js";
+import { FOREIGN, MOST_ROWS, rows } from "./rows.js";
 import { plain } from "./terminal.js";
-import { badge, empty, notice, placeholder, prose } from "./widgets.js";
+import { badge, choice, empty, notice, placeholder, prose } from "./widgets.js";
 
 const FIXED = { node: "Node", state: "State", duration: "Duration", cost: "Cost", note: "Note" };
+const TONES = { succeeded: "done", failed: "bad" };
+const SCOPES = [["", "This run"], ["true", "All runs of the project"]];
 const WIDTH_MAX = 32;
 /** So many characters of the settings stay in view. */
 const PINNED_MAX = 40;
@@ -48,18 +50,26 @@ async function load(run, order) {
     }
     return { width: Math.max(whole, head + tail), tail };
   };
-  return { ...table, order, sizes: new Map(table.columns.map((name) => [name, sizeOf(name)])) };
+  if (order.all) table.rows.forEach((row, index) => { row[FOREIGN] = `all-${index}`; });
+  // Run, date and commit are shown like settings, so the plot can also use them.
+  const leading = table.columns.slice(0, table.columns.indexOf("node")).filter((name) => sizeOf(name).width);
+  return { ...table, settings: [...leading, ...table.settings], leading, order, sizes: new Map(table.columns.map((name) => [name, sizeOf(name)])) };
 }
 
 export function results(status) {
-  const { sort, descending } = route();
-  const feed = useFeed(["results", status.run.id], () => load(status.run.id, { sort, descending }), {
-    every: status.isLive ? 2000 : 10_000, wants: `${status.isLive} ${descending} ${sort}`,
+  const choose = (all) => go({ all, node: null });
+  return [h("div.toolbar", choice("Runs to compare", SCOPES, route().all ?? "", choose)), comparison(status)];
+}
+
+function comparison(status) {
+  const { sort, descending, all } = route();
+  const feed = useFeed(["results", status.run.id, all], () => load(status.run.id, { sort, descending, all }), {
+    every: status.isLive && !all ? 2000 : 10_000, wants: `${status.isLive} ${descending} ${sort}`,
   });
   const table = feed.data;
   if (!table) return placeholder(feed);
-  if (!table.rows.length) return empty("The run has no jobs.");
-  const nodes = new Map(status.nodes.map((node) => [node.node, node]));
+  if (!table.rows.length) return empty(all ? "No job is recorded in this project." : "The run has no jobs.");
+  const nodes = new Map(all ? [] : status.nodes.map((node) => [node.node, node]));
   const noteOf = (row) => (["failed", "skipped"].includes(row.state) && nodes.get(row.node)?.why) || row.note;
   const isUsed = (name) => (name === "note" ? table.rows.some(noteOf) : table.sizes.get(name).width);
   const shown = ["node", ...table.settings, "state", ...["duration", "cost", "note"].filter(isUsed), ...table.numbers];
@@ -68,6 +78,7 @@ export function results(status) {
     : "To compare numbers here, let each job write a JSON file, and name it in `summary`.";
   return [
     feed.error && notice("bad", "The table is not live.", feed.error.message),
+    table.warnings.filter((text) => !status.warnings.includes(text)).map((text) => notice("off", null, text)),
     table.numbers.length ? plot(table, titleOf, textOf) : h("div.toolbar", h("span.hint", prose(hint))),
     h("div.results", { after: watch },
       rows(`Results of ${counted(table.rows.length, "job")}`, table.rows.slice(0, MOST_ROWS), shown.map((name) => column(table, name, nodes, noteOf))),
@@ -101,7 +112,7 @@ function column(table, name, nodes, noteOf) {
   const common = { key: name, title, sort: direction, style: { width: `${widthOf(table, name)}ch` } };
   const text = (value, props) => h("span", { title: plain(String(value ?? "")), ...props }, textOf(name, value));
   if (name === "node") return { ...NAME, ...common, style: null };
-  if (name === "state") return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? "unknown", row.state) };
+  if (name === "state") return { ...common, name, style: null, cell: (row) => badge(nodes.get(row.node)?.tone ?? TONES[row.state] ?? "unknown", row.state) };
   if (name === "note") return { ...common, name, cell: (row) => text(noteOf(row), { class: !hasNumbers(table, row) && "long" }) };
   if (table.settings.includes(name)) {
     const before = table.settings.slice(0, table.settings.indexOf(name));

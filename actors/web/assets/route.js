@@ -3,7 +3,7 @@
 import { keepToken } from "./api.js";
 import { redraw } from "./dom.js";
 
-/** The keys are run, tab, node, show, find, cause, of, search, previous, sort, descending, x, y and colour. */
+/** The keys are run, tab, node, show, find, cause, of, search, previous, all, sort, descending, x, y and colour. */
 export const route = () => Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
 
 export function href(changes, from = route()) {

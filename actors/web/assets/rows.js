@@ -8,6 +8,9 @@ const ROW = 34;
 const SPARE = 6;
 /** Browsers cannot lay out much taller elements.  The filter reaches the rest. */
 export const MOST_ROWS = 400_000;
+/** Holds the key of a row that may be of another run.  Such a row opens no panel. */
+export const FOREIGN = Symbol();
+export const keyOf = (row) => row[FOREIGN] ?? row.node;
 let top = 0;
 let current = null;
 
@@ -26,13 +29,13 @@ export function rows(label, nodes, columns) {
   const selected = route().node;
   const row = (node, index) =>
     h("div.row", {
-      key: node.node, id: `row-${node.node}`, role: "row", "aria-rowindex": first + index + 2,
-      "aria-selected": node.node === selected, class: node.node === current && "current",
-      onclick: () => getSelection().isCollapsed && open(node.node),
+      key: keyOf(node), id: `row-${keyOf(node)}`, role: "row", "aria-rowindex": first + index + 2,
+      "aria-selected": keyOf(node) === selected, class: keyOf(node) === current && "current",
+      onclick: () => getSelection().isCollapsed && open(node),
     }, columns.map(({ name, key = name, style, cell }) => h("div", { key, class: name, style, role: "gridcell" }, cell(node))));
   return h("div.rows", {
     key: label, role: "grid", tabindex: 0, "aria-label": label, "aria-rowcount": nodes.length + 1,
-    "aria-activedescendant": shown.some((node) => node.node === current) && `row-${current}` || null,
+    "aria-activedescendant": shown.some((node) => keyOf(node) === current) && `row-${current}` || null,
     style: { "--name": `${nodes.reduce((most, { node }) => Math.max(most, node.length), 0)}ch` },
     onscroll: (event) => follow(event.target),
     onkeydown: (event) => press(event, nodes),
@@ -50,9 +53,9 @@ function follow(list) {
   redraw();
 }
 
-function open(name) {
-  current = name;
-  go({ node: name });
+function open(node) {
+  current = keyOf(node);
+  if (!node[FOREIGN]) go({ node: current });
 }
 
 function press(event, nodes) {
@@ -64,10 +67,10 @@ function press(event, nodes) {
   }[event.key];
   if (step === undefined) return;
   event.preventDefault();
-  const index = Math.max(0, Math.min(nodes.length - 1, nodes.findIndex((node) => node.node === current) + step));
-  current = nodes[index].node;
+  const index = Math.max(0, Math.min(nodes.length - 1, nodes.findIndex((node) => keyOf(node) === current) + step));
+  current = keyOf(nodes[index]);
   top = list.scrollTop = Math.min(index * ROW, Math.max(list.scrollTop, (index + 2) * ROW - list.clientHeight));
-  if (step === 0) open(current);
+  if (step === 0) open(nodes[index]);
   else if (route().node) go({ node: current }, { replace: true });
   redraw();
   queueMicrotask(() => list.querySelector(".current")?.scrollIntoView({ block: "nearest" }));

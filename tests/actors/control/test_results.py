@@ -15,7 +15,7 @@ from cluster_reconciler import ClusterShape, Group, connect
 from cluster_reconciler.actors.cli.output import as_json
 from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.run_dir.summaries import Summaries
+from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
 from cluster_reconciler.actors.records import summary as summary_file
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.store.file import Stored, version_of
@@ -51,7 +51,7 @@ def job(index, content=None, *, fetch="a", state="succeeded", **values):
 
 def table_of(*jobs, group=GROUP, reader=None):
     status = RunStatus(RunInfo("r", "r", "", "running", 1), NOW, groups=(group,), nodes=jobs)
-    return (reader or Summaries()).table(status)
+    return (reader or Summaries()).table(Judged(status))
 
 
 def column(table, name):

@@ -212,6 +212,27 @@ def test_the_results_tab_shows_job_summaries_as_a_sortable_table_and_a_plot(page
     expect(page.get_by_role("complementary", name="Node t-3")).to_be_visible()
 
 
+def test_the_results_tab_compares_all_runs_and_marks_the_stale_results(page, desk, address):
+    # given two runs of a sweep, with an edit between them
+    group = 'matrix = { lr = [1, 2] }\ncopy = "."\nrestart = "never"\nsummary = "m"'
+    for loss in 5, 3:
+        script = f"""echo '{{"loss": {loss}.'$lr'}}' > m"""
+        desk.up("twice", f'[groups.t]\n{group}\ncommand = "sh t"\n', files={"t": script})
+        desk.run("twice", "wait")
+    visit(page, address, "twice")
+
+    # when
+    page.get_by_role("link", name="Results").click()
+    page.get_by_label("Runs to compare").select_option(label="All runs of the project")
+    expect(page.locator(".plot circle")).to_have_count(4)
+    press(page, "loss")
+
+    # then
+    expect(page.locator("#row-all-0")).to_contain_text("3.1")
+    expect(page.locator(".row", has_text="stale: t has changed")).to_contain_text(["5.1", "5.2"])
+    expect(page.locator(".row", has_text="stale")).to_have_count(2)
+
+
 def test_a_wide_results_table_keeps_settings_and_failures_in_view(page, desk, address):
     # given many numbers, of which the first is a constant, and a job that has failed
     many = "".join(f', "a_long_name_of_a_number_{n}": $seed' for n in range(9))

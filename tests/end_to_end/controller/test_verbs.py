@@ -301,3 +301,23 @@ def test_a_sweep_that_was_begun_on_the_laptop_is_resumed_on_the_controller(lapto
     laptop.write("input", "new")
     assert "copying the results" not in laptop("up", "--stale").said
     assert laptop.outputs("result") == {"job-0": "new", "job-1": "new"}
+
+
+def test_fetched_results_are_compared_with_the_laptops_files_and_need_no_controller(laptop):
+    laptop.write("cluster.toml", JOB.replace("cp input result", "tee result < input"))
+    laptop.write("input", "first\n")
+    laptop("up", "-d")
+    laptop("wait")
+    assert "stale" not in laptop("results").said
+
+    laptop.write("input", "second\n")
+    table = laptop("results").stdout
+    assert "stale: input has changed" in table
+
+    laptop.host.power_off()
+    try:
+        assert laptop("results").stdout == table
+        assert laptop("logs", "job-0").stdout == "first\n"
+        assert "train@" in laptop("results", "--all").stdout
+    finally:
+        laptop.host.power_on()

@@ -107,7 +107,7 @@ class Desk:
         return done.stdout
 
     def up(self, name, text, *flags, files=None, check=True):
-        (self.folder / name).mkdir()
+        (self.folder / name).mkdir(exist_ok=True)
         for file, content in {"cluster.toml": f'name = "{name}"\n{text}', **(files or {})}.items():
             (self.folder / name / file).write_text(content)
         self.run(name, "up", "-d", *flags, check=check)

@@ -1,0 +1,62 @@
+"""Offers the table of all runs, and arranges a table of results as the user has asked."""
+
+from collections.abc import Sequence
+
+from cluster_reconciler.actors.control.api.result_table import ResultTable
+from cluster_reconciler.actors.control.client.selection import current_directory
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.text import some
+
+
+def all_results(
+    *names: str,
+    sort: str | Sequence[str] | None = None,
+    descending: bool = False,
+    columns: str | Sequence[str] = (),
+    mean_over: str | Sequence[str] = (),
+) -> ResultTable:
+    """Return one table of all recorded runs of the current project, as `results --all` does.
+
+    `names` selects runs, groups or nodes.  The other arguments are those of `Run.results`.  Raises
+    RequestRefused.
+    """
+    from cluster_reconciler.actors.control.run_dir import experiments  # noqa: PLC0415  # slow
+
+    if (here := current_directory()) is None:
+        raise RequestRefused("the current directory was removed; change to the project's folder")
+    table = experiments.experiments_table(here, names)
+    if not table.rows:
+        cause = "no job is recorded here; change to the project's folder, or to its `outputs_to`"
+        raise RequestRefused("\n".join([*table.warnings, cause]))
+    return arranged(table, sort, columns, mean_over, descending=descending)
+
+
+def arranged(
+    table: ResultTable,
+    sort: str | Sequence[str] | None,
+    columns: str | Sequence[str],
+    mean_over: str | Sequence[str],
+    *,
+    descending: bool,
+    is_early: bool = False,
+) -> ResultTable:
+    """Merge, sort and narrow the table.  Raises RequestRefused for an unknown name.
+
+    With `is_early`, an unknown column is accepted, since it may still appear.
+    """
+    sort, columns, mean_over = (
+        [option] if isinstance(option, str) else list(option or ())
+        for option in (sort, columns, mean_over)
+    )
+    settings = ("run", *table.settings) if table.columns[0] == "run" else table.settings
+    if unknown := [name for name in mean_over if name not in settings]:
+        known = some(settings, 30) or "none, since no group has a matrix"
+        raise RequestRefused(f"there is no setting {unknown[0]}; the settings are: {known}")
+    table = table.mean_over(*mean_over) if mean_over else table
+    unknown = [name for name in sort if name not in table.columns]
+    unknown += [pattern for pattern in columns if not table.matching(pattern)]
+    if unknown and not is_early:
+        known = some(table.columns, 30)
+        raise RequestRefused(f"there is no column {unknown[0]}; the columns are: {known}")
+    table = table.sorted_by(*sort, descending=descending)
+    return table.narrowed(*columns) if columns else table

@@ -1,0 +1,182 @@
+"""Builds the table of `results --all`, which compares the recorded jobs of all runs."""
+
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+from cluster_reconciler.actors.control.api.reports import NodeView
+from cluster_reconciler.actors.control.api.result_table import EXPERIMENT, SUPERSEDED, ResultTable
+from cluster_reconciler.actors.control.api.stale_jobs import notes_of, with_verdict
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.judging import Judge
+from cluster_reconciler.actors.control.run_dir.projects import project_of
+from cluster_reconciler.actors.control.run_dir.recorded import project_records, start_label
+from cluster_reconciler.actors.control.run_dir.summaries import JobRow, table_of
+from cluster_reconciler.actors.records.reader import Records, Start
+from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.verdicts import Stale, Verdict
+
+_ARGUMENT = re.compile(r"-[^\s=]+ +(?!-\D)\S+|\S+")
+"""Matches a word of a command, or a flag together with its value."""
+
+_Experiment = tuple[Start, list[JobRecord]]
+
+
+def experiments_table(directory: Path, names: Sequence[str] = ()) -> ResultTable:
+    """Build the table of all jobs in this directory's project, or of these runs, groups or nodes.
+
+    Raises RequestRefused for an unknown name.
+    """
+    project = project_of(directory) or directory
+    faults = take_in(str(project))
+    rows, warnings = _rows(project_records(directory), names)
+    return table_of(project.name, rows, EXPERIMENT, [*faults, *warnings])
+
+
+def _rows(records: Records, names: Sequence[str]) -> tuple[list[JobRow], list[str]]:
+    experiments = _chosen(_experiments(records), names)
+    settings_of = _differing_settings([job for _, jobs in experiments for job in jobs])
+    notes_on = cache(_notes_on)
+    rows = []
+    with closing(Judge(records)) as judge:
+        for start, jobs in experiments:
+            label = start_label(start.record)
+            verdicts = judge.verdicts(start) if jobs else {}
+            by_id = {job.id: verdicts.get(task) for task, job in start.latest().items()}
+            gangs = {group.name for group in start.record.groups if group.together}
+            written = gangs.intersection(job.group for job in jobs if job.numbers)
+            for job in jobs:
+                verdict = by_id.get(job.id)
+                date = (job.began_at or start.record.began_at).astimezone().isoformat(" ")[:16]
+                commit = job.commit[:8] + "+" * job.is_dirty
+                is_expected = (
+                    verdict is not None and job.group not in written and job.outcome != "stopped"
+                )
+                rows.append(
+                    JobRow(
+                        job.node,
+                        settings_of(job),
+                        job.outcome,
+                        job.duration,
+                        job.cost,
+                        job.numbers,
+                        notes=(job.summary_fault * is_expected, *notes_on(verdict)),
+                        is_stale=isinstance(verdict, Stale),
+                        leading=(label, date, commit or None),
+                    )
+                )
+    return rows, judge.warnings
+
+
+def _notes_on(verdict: Verdict | None) -> Sequence[str]:
+    view = with_verdict(NodeView("", "", "", "succeeded", result="succeeded"), verdict)
+    return [SUPERSEDED] if verdict is None else [*notes_of(view), *view.remarks]
+
+
+def _experiments(records: Records) -> list[_Experiment]:
+    """Return each start with the jobs that get a row: all successes, and each task's last try.
+
+    A job that later starts have kept is listed once, under the last of them, so that a resumed
+    sweep stays together.
+    """
+    seen: set[str] = set()
+    experiments = []
+    for start in reversed(records.starts):
+        last = {job.id for job in start.latest().values() if job.began_at or job.cause}
+        jobs = [
+            job
+            for job in start.jobs.values()
+            if job.id not in seen and (job.outcome == "succeeded" or job.id in last)
+        ]
+        seen.update(start.jobs)
+        jobs.sort(key=lambda job: (job.group, len(job.node), job.node))
+        experiments.append((start, jobs))
+    return experiments[::-1]
+
+
+def _chosen(experiments: list[_Experiment], names: Sequence[str]) -> list[_Experiment]:
+    """Keep the named runs, and in those the named jobs, or else the jobs that `results` shows."""
+    runs = {name for start, _ in experiments for name in _names_of(start)}.intersection(names)
+    parts = set(names) - runs
+    known = (name for _, jobs in experiments for job in jobs for name in (job.group, job.node))
+    if parts and (unknown := parts.difference(known)):
+        listed = some(sorted({start.record.run for start, _ in experiments}), 30) or "none"
+        raise RequestRefused(
+            f"no run, group or node {min(unknown)} is recorded here; the runs are: {listed}"
+        )
+    chosen = []
+    for start, jobs in experiments:
+        if not runs or runs & _names_of(start):
+            compared = {group.name for group in start.record.groups if group.summary}
+            usual = [job for job in jobs if job.values or job.group in compared] or jobs
+            named = [job for job in jobs if job.node in parts or job.group in parts]
+            chosen.append((start, named if parts else usual))
+    return chosen
+
+
+def _names_of(start: Start) -> set[str]:
+    return {start.record.run, start_label(start.record)}
+
+
+def _differing_settings(jobs: Sequence[JobRecord]) -> Callable[[JobRecord], dict[str, str]]:
+    """Return a function that gives those settings of a job in which the jobs differ.
+
+    Values of a `matrix` are compared among all jobs.  The rest is compared within a group, since
+    the steps of a pipeline differ in nearly everything.
+    """
+    varied = _varied([job.values for job in jobs])
+    variants: dict[str, dict[object, dict[str, str]]] = defaultdict(dict)
+    others = {}
+    for job in jobs:
+        env = tuple(pair for pair in job.env.items() if pair[0] not in job.values)
+        key = job.command, job.args, job.setup, job.image, env, *job.inputs.items()
+        if key not in variants[job.group]:
+            variants[job.group][key] = dict(_group_settings(job))
+        others[job.id] = variants[job.group][key]
+    for group in variants.values():
+        _keep_differences(group.values())
+    return lambda job: {n: v for n, v in job.values.items() if n in varied} | others[job.id]
+
+
+def _group_settings(job: JobRecord) -> Iterator[tuple[str, str]]:
+    command = f"{job.command} {shlex.join(job.args)}".strip()
+    for name, text in ("command", command), ("setup", job.setup), ("image", job.image):
+        if text:
+            yield f"group.{name}" if name in job.values else name, text
+    yield from ((f"env.{name}", text) for name, text in job.env.items() if name not in job.values)
+    yield from ((f"inputs.{name}", path) for name, path in job.inputs.items())
+
+
+def _keep_differences(variants: Collection[dict[str, str]]) -> None:
+    """Remove from a group's variants the settings that all share, and the shared command words."""
+    known = [settings for settings in variants if settings]  # A skipped job has recorded none.
+    varied = _varied(known)
+    short = short_commands({settings.get("command", "") for settings in known})
+    for settings in known:
+        for name in settings.keys() - varied:
+            del settings[name]
+        if "command" in settings:
+            settings["command"] = short[settings["command"]]
+
+
+def _varied(rows: Sequence[dict[str, str]]) -> set[str]:
+    names = {name for row in rows for name in row}
+    return {name for name in names if any(row.get(name) != rows[0].get(name) for row in rows)}
+
+
+def short_commands(commands: Collection[str]) -> dict[str, str]:
+    """Shorten each command to the arguments that not all share, if those tell them apart."""
+    words = {command: _ARGUMENT.findall(command) for command in commands}
+    shared = set.intersection(*map(set, words.values())) if words else set()
+    short = {
+        command: " ".join(word for word in own if word not in shared)
+        for command, own in words.items()
+    }
+    is_distinct = len({*short.values()}) == len(short)
+    return short if is_distinct else {command: command for command in commands}

@@ -1,0 +1,134 @@
+"""Asks the rule whether recorded results still match the project, where no reconciler can.
+
+It loads shape files and reads code and data, so clients import it only when they need it.
+"""
+
+import os
+from contextlib import closing
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
+from cluster_reconciler.actors.control.run_dir.archive import is_archived
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.recorded import records_of, start_of
+from cluster_reconciler.actors.control.run_dir.summaries import Judged
+from cluster_reconciler.actors.records.groups import portable_digest, sources_in
+from cluster_reconciler.actors.records.reader import Records, Start
+from cluster_reconciler.actors.records.summary import Summary
+from cluster_reconciler.actors.runtime.snapshots import left_out_of
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.decider.freshness import Wanted, assess, wanted_in
+from cluster_reconciler.executors.made_from import Fingerprinter, Sources, sources_of
+from cluster_reconciler.executors.origins import RESULTS
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.records import Fingerprints, TaskKey, task_key
+from cluster_reconciler.messages.verdicts import Done, Verdict
+
+_UNKNOWN = Done(("code", "command", "env_file", "inputs"))
+
+
+class Judge:
+    """Judges starts by the project's present files, reading each of those once.  Close it."""
+
+    def __init__(self, records: Records) -> None:
+        self.warnings = [*records.faults]
+        self._records = records
+        self._fingerprinter = Fingerprinter(self.warnings.append)
+        self._shapes: dict[str, ClusterShape | None] = {}
+        self._fingerprints: dict[str, Fingerprints] = {}
+
+    def close(self) -> None:
+        """Stop hashing inputs."""
+        self._fingerprinter.close()
+
+    def verdicts(self, start: Start) -> dict[TaskKey, Verdict]:
+        """Return the verdict on each task that this start wanted."""
+        latest, records = start.latest(), self._records
+        homes = {*map(records.home_of, latest.values())}
+        shape = self._shape_of(start, homes)
+        current = {name: self._now(sources) for name, sources in _sources(start, shape).items()}
+        done = [job for job in latest.values() if job.outcome == "succeeded"]
+        gone = {job.id for job in done if job.outputs and records.outputs_of(job) is None}
+        differences = self._fingerprinter.differences(
+            [f"{home}/{RESULTS}" for home in homes],
+            ((job.made_from, current[job.group]) for job in done if job.group in current),
+        )
+        wanted = {
+            group.name: Wanted(
+                tuple(task_key(group.name, *task) for task in group.tasks.items()),
+                group.after,
+                group.together,
+            )
+            for group in start.record.groups
+        }
+        try:
+            verdicts = assess(wanted, current, latest, gone, differences).verdicts
+        except ValueError:  # Only an edited record can have a cycle in `after`.
+            return dict.fromkeys(latest, _UNKNOWN)
+        if shape and any(group.after for group in shape.groups):
+            # A later step is also stale if the matrix before it has been edited since.
+            verdicts |= assess(wanted_in(shape), current, latest, gone, differences).verdicts
+        return verdicts
+
+    def _now(self, sources: Sources) -> Fingerprints:
+        files = repr(replace(sources, command=None))
+        if files not in self._fingerprints:
+            self._fingerprints[files] = self._fingerprinter.now(sources)
+        return replace(self._fingerprints[files], command=sources.command)
+
+    def _shape_of(self, start: Start, homes: set[str]) -> ClusterShape | None:
+        """Load the start's shape file as it is now, unless it is gone or has faults."""
+        # Loading may import a plug-in, so a record must not name a file that came with the outputs.
+        is_fetched = any(Path(home) in Path(start.project).parents for home in homes)
+        is_fetched |= start.project in homes and not Path.cwd().is_relative_to(start.project)
+        if is_fetched or not os.path.isfile(start.file):
+            return None
+        if start.file not in self._shapes:
+            loaded = load(start.file).loaded
+            self._shapes[start.file] = loaded.shape if loaded else None
+        return self._shapes[start.file]
+
+
+def _sources(start: Start, shape: ClusterShape | None) -> dict[str, Sources]:
+    """Return what each group would be made from now: as in the shape, or else as recorded."""
+    groups = {group.name: group for group in start.record.groups}
+    # A group has no command if its record was reconstructed later, and then nothing is known.
+    sources = {name: sources_in(g, start.project) for name, g in groups.items() if g.command}
+    if start.file:  # Only the file can tell whether the command is still the same.
+        sources = {name: replace(recorded, command=None) for name, recorded in sources.items()}
+    if shape:
+        for group in (group for group in shape.groups if group.group_id in groups):
+            command = portable_digest(group)
+            sources[group.group_id] = sources_of(group, command, left_out_of(group, shape))
+    return sources
+
+
+def judged(folder: RunFolder, status: RunStatus) -> Judged:
+    """Return a stored status with today's verdicts, and the recorded summary of each job."""
+    warnings = status.warnings
+    if is_archived(folder) and folder.path.exists():
+        # The run's own last warnings say nothing about its results.
+        warnings = tuple(take_in(folder.origin().project))
+    records, start = records_of(folder)
+    if start is None and start_of(folder) is None:  # A Python program's run keeps no records.
+        return Judged(status, {}, warnings)
+    with closing(Judge(records)) as judge:
+        verdicts, latest = (judge.verdicts(start), start.latest()) if start else ({}, {})
+    nodes: list[NodeView] = []
+    summaries = {}
+    for node in status.nodes:
+        task = task_key(node.group, node.node, node.values)
+        job = latest.get(task)
+        if job and job.outcome == node.state:
+            nodes.append(with_verdict(node, verdicts.get(task, _UNKNOWN)))
+            if job.numbers or (job.outputs and records.outputs_of(job) is None):
+                summaries[node.node] = Summary(job.numbers, job.summary_fault, version=job.id)
+        else:
+            was_stale = node.stale or node.has_old_code or node.has_old_command
+            nodes.append(node if was_stale else with_verdict(node, _UNKNOWN))
+    status = replace(status, nodes=tuple(nodes), warnings=(*status.warnings, *judge.warnings))
+    return Judged(status, summaries, (*warnings, *judge.warnings))

@@ -1,0 +1,266 @@
+"""Finds the records of a project, and presents a start that only they know as an ended run."""
+
+import os
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import cached_property
+from glob import escape, glob
+from pathlib import Path
+from zlib import crc32
+
+from cluster_reconciler.actors.control.api.jobs import with_counts
+from cluster_reconciler.actors.control.api.reports import (
+    GroupView,
+    NodeView,
+    RunInfo,
+    RunStatus,
+    SpendView,
+)
+from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.folder import (
+    ENDED_RUNS,
+    Origin,
+    RunFolder,
+    run_folders,
+)
+from cluster_reconciler.actors.control.run_dir.projects import declared, project_of
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
+from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
+from cluster_reconciler.actors.records.reader import Records, Start, read
+from cluster_reconciler.actors.records.writer import noted_start
+from cluster_reconciler.executors.origins import RESULTS, names_in
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages.records import JobRecord, task_key
+
+SHAPE_BYTES_MAX = 1_000_000
+"""A larger file is taken for data, and is not searched for an `outputs_to`."""
+_SUFFIXES = (".toml", ".yaml", ".yml", ".json")
+_RESULTS = {"succeeded", "failed", "skipped"}
+
+
+class RecordedRun(RunFolder):
+    """An ended run that has no folder in the state directory, and answers from its records.
+
+    Its path has the form of an archived folder's, but can never exist.  So the inherited methods
+    find no events, no reconciler and no machines, and they write nothing.
+    """
+
+    def __init__(self, records: Records, start: Start) -> None:
+        self.records, self.start = records, start
+        run = start.record
+        stamp = int((run.ended_at or run.began_at).timestamp() * 1e9)
+        key = f"{run.run_id}-{crc32(run.id.encode()):08x}"
+        super().__init__(Path(os.devnull, ENDED_RUNS, f"{stamp}.{key}"))
+
+    def origin(self) -> Origin:
+        """Return the project that holds the records."""
+        run, file = self.start.record, self.start.file
+        name = run.run if run.is_named else ""
+        # A start whose own lines are damaged has neither a file nor a run id.
+        is_command = bool(run.run_id) and not file
+        return Origin(name, file, file, self.start.project, is_command=is_command)
+
+    def info(self) -> RunInfo:
+        """Return the run's summary."""
+        run, spend = self.start.record, None
+        if run.spent is not None:
+            spend = SpendView(run.spent, 0, 0, budget_total=run.budget_total, is_spent=run.is_spent)
+        return RunInfo(
+            run.run,
+            id_of(self),
+            str(self.path),
+            "ended",
+            None,
+            run.run_id,
+            self.start.file,
+            started_at=run.began_at,
+            wanted=sum(len(group.tasks) for group in run.groups),
+            spend=spend,
+        )
+
+    def results(self, *, finds_outputs: bool = True) -> RunStatus:  # noqa: ARG002 - it always does
+        """Return the run's final status, as far as the records have it."""
+        return self._status
+
+    @cached_property
+    def _status(self) -> RunStatus:
+        run, latest = self.start.record, self.start.latest()
+        nodes = tuple(
+            job_view(job, self.records)
+            if (job := latest.get(task_key(group.name, node, values)))
+            else NodeView(node, group.name, group.provider, "stopped", is_job=True, values=values)
+            for group in run.groups
+            for node, values in group.tasks.items()
+        )
+        no_end = f"the records of run {run.run} have no end: it was killed, or goes on elsewhere"
+        return RunStatus(
+            with_counts(self.info(), nodes),
+            run.ended_at or datetime.now(UTC),
+            groups=tuple(_group_view(group, self.start.project) for group in run.groups),
+            nodes=nodes,
+            finished=all(node.result for node in nodes),
+            warnings=() if run.ended_at or not run.run_id else (no_end,),
+        )
+
+
+def job_view(job: JobRecord, records: Records) -> NodeView:
+    """Return the status of a recorded job, with the present paths of its folders."""
+    return NodeView(
+        job.node,
+        job.group,
+        job.provider,
+        "unknown" if job.outcome == "started" else job.outcome,
+        job.attempt,
+        started_at=job.began_at,
+        error=job.cause or None,
+        exit_code=job.exit_code,
+        is_job=True,
+        result=job.outcome if job.outcome in _RESULTS else None,
+        duration=job.duration,
+        outputs=records.outputs_of(job),
+        missing_outputs=job.missing_outputs,
+        code=job.made_from.code or None,
+        checkpoint=records.checkpoint_of(job),
+        checkpoint_at=job.checkpoint_at,
+        is_torn=job.is_torn,
+        values=job.values,
+        cost=job.cost,
+    )
+
+
+def _group_view(group: GroupRecord, project: str) -> GroupView:
+    return GroupView(
+        group.name,
+        group.provider,
+        count=len(group.tasks),
+        count_in_file=len(group.tasks),
+        running=0,
+        is_job=True,
+        together=group.together,
+        outputs_to=absolute(group.outputs_to, project) or None,
+        outputs=group.outputs,
+        workdir=absolute(group.workdir, project) or None,
+        summary=group.summary or None,
+    )
+
+
+def start_of(folder: RunFolder) -> StartRecord | None:
+    """Return the start that this run belongs to, or None if the run has no records."""
+    return folder.start.record if isinstance(folder, RecordedRun) else noted_start(folder.store)
+
+
+def start_label(start: StartRecord) -> str:
+    """Return the NAME@HASH by which `results --all` shows a start, and `--run` selects it."""
+    return f"{start.run}@{crc32(start.id.encode()) % 16**6:06x}"
+
+
+def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
+    """Read the records in this run's homes, and return them with the run's own start, if any."""
+    if isinstance(folder, RecordedRun):
+        return folder.records, folder.start
+    if (noted := noted_start(folder.store)) is None:
+        return read([]), None
+    records = _read_with_named_homes(_homes_in(noted, noted.project), noted.project)
+    start = next((start for start in records.starts if start.record.id == noted.id), None)
+    return records, start and Start(start.record, noted.project, start.jobs)
+
+
+def kept_logs(folder: RunFolder) -> dict[str, Path]:
+    """Return the log folder of each job whose output is with the records, not in this folder."""
+    records, start = records_of(folder)
+    if start is None:
+        return {}
+    return {
+        job.node: logs
+        for job in start.latest().values()
+        if isinstance(folder, RecordedRun) or job.start != start.record.id
+        if (logs := records.logs_of(job))
+    }
+
+
+def past_runs(directory: Path | None) -> list[RunFolder]:
+    """Return the archived runs, and those that only this directory's records know, latest first."""
+    archived = ended_runs()
+    if directory is None:
+        return archived
+    records = project_records(directory)
+    known = {(start.id, os.path.realpath(start.project)) for start in _noted_starts()}
+    recorded = (
+        RecordedRun(records, start)
+        for start in reversed(records.starts)
+        if (start.record.id, os.path.realpath(start.project)) not in known
+    )
+    return sorted([*archived, *recorded], key=ended_at, reverse=True)
+
+
+def project_records(directory: Path) -> Records:
+    """Read the records of all runs of the project that contains this directory."""
+    root = str(project_of(directory) or directory)
+    homes = [home for folder in sorted({root, str(directory)}) for home in _homes_near(folder)]
+    for noted in _noted_starts():
+        homes += _homes_in(noted, noted.project) if _is_in(noted.project, root) else ()
+    records = _read_with_named_homes(homes, root)
+    records.starts = [start for start in records.starts if _settle_in(root, start, records)]
+    return records
+
+
+def _settle_in(root: str, start: Start, records: Records) -> bool:
+    """Return whether the start belongs to the project `root`, and correct its path if it has moved.
+
+    Several projects may share an `outputs_to` that lies outside them.
+    """
+    if _is_in(start.project, root):
+        return True
+    name = declared(Path(root, start.record.file)).get("name")
+    is_here = any(_is_in(records.home_of(job), root) for job in [*start.jobs.values()][:1])
+    if name == start.record.run or is_here:
+        start.project = root
+    return start.project == root
+
+
+def _is_in(path: str, folder: str) -> bool:
+    return Path(path).is_relative_to(folder)
+
+
+def _noted_starts() -> Iterator[StartRecord]:
+    return filter(None, map(start_of, (*run_folders(), *ended_runs())))
+
+
+def _read_with_named_homes(homes: Sequence[str], root: str) -> Records:
+    """Read these homes, and those in which the project's starts have further groups."""
+    records = read(homes)
+    own = (start for start in records.starts if _is_in(start.project, root))
+    named = {home for start in own for home in _homes_in(start.record, start.project)}
+    more = sorted(home for home in named.difference(homes) if os.path.isdir(f"{home}/{RESULTS}"))
+    return read([*homes, *more]) if more else records
+
+
+def _homes_in(start: StartRecord, project: str) -> list[str]:
+    with suppress(ProviderError):
+        return [*homes_for({g.name: g.outputs_to for g in start.groups}, project).values()]
+    return []
+
+
+def _homes_near(folder: str) -> Iterator[str]:
+    """Yield the folder, those in it that have records, and the homes that its shape files name."""
+    yield folder
+    yield from map(os.path.dirname, sorted(glob(f"{escape(folder)}/*/{RESULTS}")))
+    with suppress(ProviderError):
+        yield state_home(folder)
+    for file in (Path(folder, name) for name in names_in(folder) if name.endswith(_SUFFIXES)):
+        with suppress(OSError, ValueError, RecursionError):
+            if 0 < file.stat().st_size <= SHAPE_BYTES_MAX and b"outputs_to" in file.read_bytes():
+                for path in _outputs_to_in(declared(file)):
+                    yield absolute(os.path.expanduser(path), folder)
+
+
+def _outputs_to_in(tree: object) -> Iterator[str]:
+    """Yield each value of the key `outputs_to`, which has a short and a nested form."""
+    items: Iterable[tuple[object, object]] = ()
+    if isinstance(tree, dict | list):
+        items = tree.items() if isinstance(tree, dict) else enumerate(tree)
+    for key, value in items:
+        if key == "outputs_to" and isinstance(value, str) and "\0" not in value:
+            yield value
+        yield from _outputs_to_in(value)

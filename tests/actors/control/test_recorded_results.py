@@ -1,0 +1,151 @@
+"""`results`, `logs` and `origin` of ended runs answer from the records in `outputs/`."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import all_results, connect
+from cluster_reconciler.actors.control.run_dir.experiments import short_commands
+from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from tests.kits.web.web_kit import dashboard
+
+SHAPE = """name = "sweep"
+[groups.t]
+matrix = { seed = [1, 2] }
+copy = "code"
+command = "sh train --layers 1 --fast"
+restart = "never"
+summary = "m.json"
+outputs_to = "results/of/t"
+"""
+TRAIN = """echo "seed $seed"; echo "{\\"loss\\": $2$seed}" > m.json"""
+
+
+@pytest.fixture
+def _sweep(user):
+    Path("code").mkdir()
+    Path("code/train").write_text(TRAIN)
+    Path("cluster.toml").write_text(SHAPE)
+    user("up")
+
+
+def forget_ended_runs():
+    shutil.rmtree(runs_dir().with_name("ended-runs"))
+
+
+def column(table, name):
+    return [row[name] for row in table.rows]
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_a_copy_of_the_project_has_the_same_table_logs_and_origins(user, tmp_path_factory):
+    table, logs = user("results --csv"), user("logs t-1")
+    origin = user.json("origin results/of/t/t-1")
+    copy = tmp_path_factory.mktemp("copy")
+
+    subprocess.run(["cp", "-r", "code", "results", "cluster.toml", copy], check=True)
+    forget_ended_runs()
+    os.chdir(copy)
+
+    assert user("results --csv") == user("results sweep --csv") == table
+    assert user("logs t-1") == logs and "seed 2" in logs
+    moved = {"file": f"{copy}/cluster.toml", "source": f"{copy}/code"}
+    assert user.json("origin results/of/t/t-1") == origin | moved
+    assert "`results` shows" in user("wait")
+    assert "results/of/t/t-1" in user("status")
+    assert "nothing was changed" in user("down")
+    with dashboard() as site:
+        run = site.get("runs")["chosen"]
+        assert [row["loss"] for row in site.get(f"runs/{run}/results")["rows"]] == [11, 12]
+        assert site.get(f"runs/{run}/logs", node="t-1")["lines"][0]["text"] == "seed 2"
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+@pytest.mark.parametrize("is_archived", [True, False])
+def test_an_ended_runs_results_are_compared_with_the_project_as_it_is_now(user, is_archived):
+    if not is_archived:
+        forget_ended_runs()
+
+    Path("code/train").write_text("edited")
+    assert column(connect().results(), "note") == ["stale: train has changed"] * 2
+    assert all("2 stale (train has changed)" in user(verb) for verb in ("status", "wait"))
+
+    Path("code/train").write_text(TRAIN)
+    Path("cluster.toml").write_text(SHAPE.replace("--fast", "--slow"))
+    assert column(connect().results(), "note") == ["stale: the command or env has changed"] * 2
+
+    Path("cluster.toml").write_text(SHAPE + "typo = 1")
+    assert "not checked for changes: command" in user("results")
+
+    Path("cluster.toml").write_text(SHAPE)
+    shutil.rmtree("results/of/t/t-0")
+    table = connect().results()
+    assert column(table, "loss") == [11, 12]
+    assert column(table, "note") == ["stale: its outputs are gone", None]
+    assert "mixed mean of 1 stale and 1 current" in user("results --mean-over seed")
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_the_table_of_all_runs_shows_each_result_once_with_the_settings_that_differ(user):
+    # given a second experiment, which was then continued with a further row
+    Path("cluster.toml").write_text(deeper := SHAPE.replace("layers 1", "layers 4"))
+    user("up")
+    Path("cluster.toml").write_text(deeper.replace("[1, 2]", "[1, 2, 3]"))
+    user("up --failed")
+
+    table = all_results(sort="loss")
+
+    assert table.columns[:7] == ("run", "date", "commit", "node", "seed", "command", "state")
+    assert column(table, "loss") == [11, 12, 41, 42, 43]
+    assert column(table, "command") == ["--layers 1"] * 2 + ["--layers 4"] * 3
+    old, _ = dict.fromkeys(column(table, "run"))
+    assert table.stale == (f"{old}/t-0", f"{old}/t-1")
+    assert column(all_results(mean_over="seed", columns="loss"), "loss") == [11.5, 42]
+    mixed = user("results --all --mean-over run,seed,command")
+    assert "mixed mean of 2 stale and 3 current" in mixed
+    assert column(all_results(old, "t-1"), "loss") == [12]
+    assert column(connect(old).results(), "loss") == [11, 12]
+    assert "seed 1" in user("logs t-0")
+    assert "the runs are: sweep" in user("results --all swep", 2)
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_a_damaged_file_of_records_is_named_and_its_other_lines_are_used(user):
+    forget_ended_runs()
+    [file] = Path("results/of/t/.results").glob("*.jsonl")
+    file.write_text(file.read_text().replace('"groups"', '"edited"'))
+
+    for table in connect().results(), all_results():
+        assert sorted(column(table, "loss")) == [11, 12]
+        assert f"{file.name} is torn or edited" in table.warnings[0]
+    assert "not checked for changes" in user("results")
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_a_name_selects_the_latest_run_even_if_an_older_namesake_had_a_shape_file(user):
+    os.remove("cluster.toml")
+    user("run --name sweep -- false", 5)
+
+    assert "job-0" in user("wait -r sweep", 5)
+    forget_ended_runs()
+    assert "job-0" in user("wait -r sweep", 5)
+
+
+@pytest.mark.parametrize(
+    "short",
+    [
+        {"go --lr 1 --n 1": "--lr 1", "go --lr -2 --n 1": "--lr -2"},
+        {"go --fast --lr=1": "--fast", "go --lr=1": ""},
+        {"go a b": "go a b", "go b a": "go b a"},
+    ],
+)
+def test_commands_are_shortened_to_the_arguments_that_tell_them_apart(short):
+    assert short_commands(short) == short

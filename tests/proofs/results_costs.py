@@ -1,0 +1,93 @@
+"""Measures `results --all`, and fails if a figure misses its aim.
+
+    python -m tests.proofs.results_costs [--starts N] [--tasks N]
+
+One real task gives the pattern for all records.  Each record has five numbers, and its folder of
+outputs with a label.  The figures are of the whole command, with Python's start.
+"""
+
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from datetime import timedelta
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records.format import encoded
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.executors import origins
+from tests.proofs.command_line import parser_of
+
+SECONDS_MAX, MEGABYTES_MAX = 2, 200
+PROGRAM = (Path(sys.executable).with_name("cluster-reconciler"),)
+SHAPE = """name = "sweep"
+[groups.trial]
+matrix = { lr = [1], seed = [1] }
+copy = "code"
+command = "cp numbers m.json"
+restart = "never"
+summary = "m.json"
+"""
+
+
+def make_project(starts, tasks):
+    """Run one task in the current directory, and repeat its record for many earlier starts."""
+    Path("code").mkdir()
+    Path("code/numbers").write_text('{"loss": 1, "val_loss": 1, "accuracy": 1, "f1": 1, "auc": 1}')
+    Path("cluster.toml").write_text(SHAPE)
+    subprocess.run([*PROGRAM, "up"], check=True, capture_output=True)
+    [start] = read(["outputs"]).starts
+    [job], [group] = start.jobs.values(), start.record.groups
+    label = origins.read("outputs/trial-0")
+    rows = {f"trial-{n}": {"lr": f"{n // 5}e-4", "seed": str(n % 5)} for n in range(tasks)}
+    groups = (replace(group, tasks=rows, rows=tuple(rows.values())),)
+    for number in range(starts):
+        at = start.record.began_at - timedelta(days=number + 1)
+        run = replace(start.record, id=f"start-{number}", began_at=at, ended_at=at, groups=groups)
+        lines = [replace(run, ended_at=None)]
+        for index, (node, values) in enumerate(rows.items(), number * tasks):
+            key = f"{index:012x}"
+            own = replace(job, id=key, start=run.id, node=node, values=values, began_at=at)
+            numbers = dict.fromkeys(job.numbers, 1 / (1 + index * 7919 % 10007))
+            lines.append(replace(own, outcome="started", numbers={}, outputs=""))
+            lines.append(replace(own, numbers=numbers, outputs=node, fetch=key, fetched_at=at))
+            os.makedirs(folder := f"outputs/earlier/{node}-{at:%Y%m%d-%H%M%S}")
+            origins.write(folder, replace(label, ids=(key,)))
+        Path(f"outputs/.results/{run.id}.jsonl").write_bytes(b"".join(map(encoded, [*lines, run])))
+
+
+def measure(rows):
+    """Return the CPU seconds and the peak megabytes of one command."""
+    words = *PROGRAM, "results", "--all", "--sort", "loss"
+    with subprocess.Popen(words, stdout=subprocess.PIPE) as process:
+        table = process.stdout.read()
+        _, _, usage = os.wait4(process.pid, 0)
+    assert table.count(b"succeeded") == rows and b"stale" not in table
+    return usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6
+
+
+def main():
+    parser = parser_of(".results_costs", __doc__)
+    parser.add_argument("--starts", type=int, default=30)
+    parser.add_argument("--tasks", type=int, default=1000)
+    options = parser.parse_args()
+    rows = options.starts * options.tasks + 1
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        os.environ["XDG_STATE_HOME"] = f"{folder}/state"
+        make_project(options.starts, options.tasks)
+        seconds, megabytes = zip(*(measure(rows) for _ in range(3)), strict=True)
+    median = statistics.median(seconds)
+    is_met = median <= SECONDS_MAX and max(megabytes) <= MEGABYTES_MAX
+    print(
+        f"{rows} records: {median:.2f} s of CPU ({min(seconds):.2f} to {max(seconds):.2f}), "
+        f"{max(megabytes):.0f} MB: {'met' if is_met else 'MISSED'}"
+    )
+    return int(not is_met)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
