@@ -187,7 +187,5 @@ def aligned(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> str:
     """Return a table as text with aligned columns."""
     lines = [columns, *cells]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip()
-        for line in lines
-    )
+    template = "  ".join(f"%-{width}s" for width in widths)
+    return "\n".join((template % tuple(line)).rstrip() for line in lines)

@@ -50,7 +50,8 @@ def make_project(starts, tasks):
         lines = [replace(run, ended_at=None)]
         for index, (node, values) in enumerate(rows.items(), number * tasks):
             key = f"{index:012x}"
-            own = replace(job, id=key, start=run.id, node=node, values=values, began_at=at)
+            began = at + timedelta(seconds=10 * (index % tasks))
+            own = replace(job, id=key, start=run.id, node=node, values=values, began_at=began)
             numbers = dict.fromkeys(job.numbers, 1 / (1 + index * 7919 % 10007))
             lines.append(replace(own, outcome="started", numbers={}, outputs=""))
             lines.append(replace(own, numbers=numbers, outputs=node, fetch=key, fetched_at=at))

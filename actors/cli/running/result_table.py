@@ -2,6 +2,7 @@
 
 import csv
 import io
+from math import isfinite
 
 from cluster_reconciler.actors.cli.output import aligned
 from cluster_reconciler.actors.cli.results import duration_text
@@ -19,18 +20,23 @@ def as_text(table: ResultTable) -> str:
     optional = "commit", "cost", "note"
     unused = {name for name in optional if all(row.get(name) is None for row in table.rows)}
     columns = [name for name in table.columns if name not in unused]
-    cells = [[_shown(name, row[name]) for name in columns] for row in table.rows]
-    return aligned([*map(printable, columns)], cells)
+    texts = (_shown(name, [row[name] for row in table.rows]) for name in columns)
+    return aligned([*map(printable, columns)], [*zip(*texts, strict=True)])
 
 
-def _shown(column: str, cell: Cell) -> str:
-    if type(cell) is str:
-        return printable(cell)
-    if cell is None:
-        return "" if column == "note" else "-"
-    if isinstance(cell := spelled(cell), float):
-        return {"duration": duration_text, "cost": dollars}.get(column, "{:.6g}".format)(cell)
-    return _plain(cell)
+def _shown(column: str, cells: list[Cell]) -> list[str]:
+    """Format the cells of one column."""
+    rounded = {"duration": duration_text, "cost": dollars}.get(column, "{:.6g}".format)
+    empty = "" if column == "note" else "-"
+    texts = []
+    for cell in cells:  # The usual cases come first, since a table may have a million cells.
+        if type(cell) is str and cell.isprintable():
+            texts.append(cell)
+        elif type(cell) is float and isfinite(cell):
+            texts.append(rounded(cell))
+        else:
+            texts.append(empty if cell is None else _plain(cell))
+    return texts
 
 
 def _plain(cell: Cell) -> str:

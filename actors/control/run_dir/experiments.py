@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
@@ -43,17 +44,17 @@ def _rows(records: Records, names: Sequence[str]) -> tuple[list[JobRow], list[st
     experiments = _chosen(_experiments(records), names)
     settings_of = _differing_settings([job for _, jobs in experiments for job in jobs])
     notes_on = cache(_notes_on)
+    date_of = cache(lambda minute: time.strftime("%Y-%m-%d %H:%M", time.localtime(60 * minute)))
     rows = []
     with closing(Judge(records)) as judge:
         for start, jobs in experiments:
             label = start_label(start.record)
             verdicts = judge.verdicts(start) if jobs else {}
-            by_id = {job.id: verdicts.get(task) for task, job in start.latest().items()}
             gangs = {group.name for group in start.record.groups if group.together}
             written = gangs.intersection(job.group for job in jobs if job.numbers)
             for job in jobs:
-                verdict = by_id.get(job.id)
-                date = (job.began_at or start.record.began_at).astimezone().isoformat(" ")[:16]
+                verdict = verdicts.get(job.id)
+                date = date_of((job.began_at or start.record.began_at).timestamp() // 60)
                 commit = job.commit[:8] + "+" * job.is_dirty
                 is_expected = (
                     verdict is not None and job.group not in written and job.outcome != "stopped"
@@ -88,7 +89,8 @@ def _experiments(records: Records) -> list[_Experiment]:
     seen: set[str] = set()
     experiments = []
     for start in reversed(records.starts):
-        last = {job.id for job in start.latest().values() if job.began_at or job.cause}
+        by_node = {job.node: job for job in start.jobs.values()}
+        last = {job.id for job in by_node.values() if job.began_at or job.cause}
         jobs = [
             job
             for job in start.jobs.values()

@@ -5,6 +5,7 @@ It loads shape files and reads code and data, so clients import it only when the
 
 import os
 from contextlib import closing
+from itertools import groupby
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -25,7 +26,7 @@ from cluster_reconciler.decider.freshness import Wanted, assess, wanted_in
 from cluster_reconciler.executors.made_from import Fingerprinter, Sources, sources_of
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.records import Fingerprints, TaskKey, task_key
+from cluster_reconciler.messages.records import Fingerprints, task_key
 from cluster_reconciler.messages.verdicts import Done, Verdict
 
 _UNKNOWN = Done(("code", "command", "env_file", "inputs"))
@@ -45,17 +46,18 @@ class Judge:
         """Stop hashing inputs."""
         self._fingerprinter.close()
 
-    def verdicts(self, start: Start) -> dict[TaskKey, Verdict]:
-        """Return the verdict on each task that this start wanted."""
+    def verdicts(self, start: Start) -> dict[str, Verdict]:
+        """Return the verdicts by record id, for the last record of each task that was wanted."""
         latest, records = start.latest(), self._records
         homes = {*map(records.home_of, latest.values())}
         shape = self._shape_of(start, homes)
         current = {name: self._now(sources) for name, sources in _sources(start, shape).items()}
         done = [job for job in latest.values() if job.outcome == "succeeded"]
         gone = {job.id for job in done if job.outputs and records.outputs_of(job) is None}
+        alike = groupby((job.made_from, job.group) for job in done if job.group in current)
         differences = self._fingerprinter.differences(
             [f"{home}/{RESULTS}" for home in homes],
-            ((job.made_from, current[job.group]) for job in done if job.group in current),
+            ((made_from, current[group]) for (made_from, group), _ in alike),
         )
         wanted = {
             group.name: Wanted(
@@ -68,11 +70,11 @@ class Judge:
         try:
             verdicts = assess(wanted, current, latest, gone, differences).verdicts
         except ValueError:  # Only an edited record can have a cycle in `after`.
-            return dict.fromkeys(latest, _UNKNOWN)
+            return dict.fromkeys(start.jobs, _UNKNOWN)
         if shape and any(group.after for group in shape.groups):
             # A later step is also stale if the matrix before it has been edited since.
             verdicts |= assess(wanted_in(shape), current, latest, gone, differences).verdicts
-        return verdicts
+        return {job.id: verdicts[task] for task, job in latest.items() if task in verdicts}
 
     def _now(self, sources: Sources) -> Fingerprints:
         files = repr(replace(sources, command=None))
@@ -124,7 +126,7 @@ def judged(folder: RunFolder, status: RunStatus) -> Judged:
         task = task_key(node.group, node.node, node.values)
         job = latest.get(task)
         if job and job.outcome == node.state:
-            nodes.append(with_verdict(node, verdicts.get(task, _UNKNOWN)))
+            nodes.append(with_verdict(node, verdicts.get(job.id, _UNKNOWN)))
             if job.numbers or (job.outputs and records.outputs_of(job) is None):
                 summaries[node.node] = Summary(job.numbers, job.summary_fault, version=job.id)
         else:
