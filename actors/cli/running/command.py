@@ -103,6 +103,9 @@ def status(options: Options, output: Output) -> int:
             gap = "\n" if options.watch else ""
             output.data(as_json(current) if options.json else text + gap)
         if current.run.state == "ended":
+            if current.warnings and not options.json:  # Those from the run's own time are over.
+                over = run._run.readable().last_status().warnings
+                output.inform_escaped(*(text for text in current.warnings if text not in over))
             way = selection.way_to_continue(run._run.readable(), background=current.run.background)
             if way and not options.json:
                 output.inform_escaped(f"raise budget.total; {way}" if is_spent(current) else way)

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.records.summary import Summary
 from cluster_reconciler.actors.runtime.snapshots import left_out_of
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.freshness import Wanted, assess, wanted_in
+from cluster_reconciler.executors.fingerprints import shape_files
 from cluster_reconciler.executors.made_from import Fingerprinter, Sources, sources_of
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages import ClusterShape
@@ -90,6 +91,8 @@ class Judge:
         if is_fetched or not os.path.isfile(start.file):
             return None
         if start.file not in self._shapes:
+            # The file is no code, even if no run was started from it on this machine.
+            shape_files.add(os.path.realpath(start.file))
             loaded = load(start.file).loaded
             self._shapes[start.file] = loaded.shape if loaded else None
         return self._shapes[start.file]
@@ -112,7 +115,7 @@ def _sources(start: Start, shape: ClusterShape | None) -> dict[str, Sources]:
 def judged(folder: RunFolder, status: RunStatus) -> Judged:
     """Return a stored status with today's verdicts, and the recorded summary of each job."""
     warnings = status.warnings
-    if is_archived(folder) and folder.path.exists():
+    if is_archived(folder):
         # The run's own last warnings say nothing about its results.
         warnings = tuple(take_in(folder.origin().project))
     records, start = records_of(folder)
@@ -120,6 +123,9 @@ def judged(folder: RunFolder, status: RunStatus) -> Judged:
         return Judged(status, {}, warnings)
     with closing(Judge(records)) as judge:
         verdicts, latest = (judge.verdicts(start), start.latest()) if start else ({}, {})
+    if start and start.record.run_id and not (start.record.ended_at or folder.path.exists()):
+        cause = "it was killed, or goes on elsewhere"
+        judge.warnings.append(f"the records of run {status.run.name} have no end: {cause}")
     nodes: list[NodeView] = []
     summaries = {}
     for node in status.nodes:

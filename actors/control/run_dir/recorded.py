@@ -87,24 +87,22 @@ class RecordedRun(RunFolder):
     def _status(self) -> RunStatus:
         run, latest = self.start.record, self.start.latest()
         nodes = tuple(
-            job_view(job, self.records)
+            _job_view(job, self.records)
             if (job := latest.get(task_key(group.name, node, values)))
             else NodeView(node, group.name, group.provider, "stopped", is_job=True, values=values)
             for group in run.groups
             for node, values in group.tasks.items()
         )
-        no_end = f"the records of run {run.run} have no end: it was killed, or goes on elsewhere"
         return RunStatus(
             with_counts(self.info(), nodes),
             run.ended_at or datetime.now(UTC),
             groups=tuple(_group_view(group, self.start.project) for group in run.groups),
             nodes=nodes,
             finished=all(node.result for node in nodes),
-            warnings=() if run.ended_at or not run.run_id else (no_end,),
         )
 
 
-def job_view(job: JobRecord, records: Records) -> NodeView:
+def _job_view(job: JobRecord, records: Records) -> NodeView:
     """Return the status of a recorded job, with the present paths of its folders."""
     return NodeView(
         job.node,

@@ -126,6 +126,21 @@ def test_a_damaged_file_of_records_is_named_and_its_other_lines_are_used(user):
         assert sorted(column(table, "loss")) == [11, 12]
         assert f"{file.name} is torn or edited" in table.warnings[0]
     assert "not checked for changes" in user("results")
+    assert "is torn or edited" in user("status")
+
+
+@pytest.mark.process
+def test_the_results_of_a_run_whose_reconciler_was_killed_are_compared_with_the_project(user):
+    Path("code").mkdir()
+    Path("code/train").write_text(TRAIN)
+    Path("cluster.toml").write_text(SHAPE)
+    user("up -d --keep")
+    user("wait")
+    user.kill()
+
+    Path("code/train").write_text("edited")
+
+    assert connect().results().stale == ("t-0", "t-1")
 
 
 @pytest.mark.process
