@@ -11,12 +11,11 @@ import msgspec
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID
 from cluster_reconciler.actors.cli.output import Output
-from cluster_reconciler.actors.records.homes import absolute
-from cluster_reconciler.actors.records.reader import Records, Start, read
+from cluster_reconciler.actors.records.details import origin_of
+from cluster_reconciler.actors.records.reader import Records, read
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.matrix import row_text
-from cluster_reconciler.messages.records import JobRecord
 
 
 def origin(options: Options, output: Output) -> int:
@@ -63,35 +62,8 @@ def _recorded(
         records = records_in(str(home))
         if job := records.job_in(folder):
             start = next(start for start in records.starts if job.id in start.jobs)
-            return _origin_of(job, start), job.patch and f"{home}/{origins.RESULTS}/{job.patch}"
+            return origin_of(job, start), job.patch and f"{home}/{origins.RESULTS}/{job.patch}"
     return None, ""
-
-
-def _origin_of(job: JobRecord, start: Start) -> origins.Origin:
-    return origins.Origin(
-        ids=(job.fetch,),
-        run=job.run,
-        run_id=start.record.run_id,
-        file=start.file,
-        node=job.node,
-        attempt=job.attempt,
-        fetched_at=job.fetched_at or job.checkpoint_at or job.ended_at or start.record.began_at,
-        began_at=job.began_at,
-        exit_code=job.exit_code,
-        provider=job.provider,
-        image=job.image,
-        setup=job.setup,
-        command=job.command,
-        args=job.args,
-        env=job.env,
-        env_file=tuple(absolute(path, start.project) for path in job.env_file),
-        inputs={name: absolute(path, start.project) for name, path in job.inputs.items()},
-        count=job.count,
-        source=absolute(job.source, start.project),
-        code=job.made_from.code or "",
-        commit=origins.Commit(job.commit, job.is_dirty) if job.commit else None,
-        values=job.values,
-    )
 
 
 def _facts(record: origins.Origin) -> Iterator[tuple[str, str]]:

@@ -63,6 +63,10 @@ def test_a_copy_of_the_project_has_the_same_table_logs_and_origins(user, tmp_pat
         assert [row["loss"] for row in site.get(f"runs/{run}/results")["rows"]] == [11, 12]
         assert site.get(f"runs/{run}/logs", node="t-1")["lines"][0]["text"] == "seed 2"
 
+    user("up --failed")
+    assert (user("results --csv"), user("logs t-1")) == (table, logs)
+    assert len(all_results().rows) == 2
+
 
 @pytest.mark.process
 @pytest.mark.usefixtures("_sweep")
