@@ -1,0 +1,75 @@
+"""What the records of real jobs say about their code and data."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.records.reader import read
+from tests.kits.control.customer import shop
+from tests.kits.file_trees import write
+
+__all__ = ["shop"]
+
+pytestmark = pytest.mark.process
+
+SHAPE = """name = "job"
+[groups.t]
+restart = "never"
+copy = "app"
+inputs = { data = "data" }
+outputs = ["out"]
+"""
+
+
+def git(*words):
+    who = "-c", "user.name=n", "-c", "user.email=n@example.org"
+    subprocess.run(["git", "-C", "app", *who, *words], check=True)
+
+
+def test_a_task_that_rewrites_an_input_is_named_and_stays_stale(user):
+    write(user.folder, {"app/train": "echo more >> data/a.csv; touch out", "data/a.csv": "first"})
+    Path("cluster.toml").write_text(f"{SHAPE}command = 'sh train'")
+
+    shown = user("up")
+    Path("data/a.csv").write_text("first")
+
+    assert f"t-0: its input {user.folder}/data/a.csv changed while it ran" in shown
+    assert "data/a.csv has changed" in user("results")
+
+
+def test_a_result_keeps_its_patch_and_names_the_files_that_were_edited_since(user):
+    # given a result of uncommitted code
+    write(user.folder, {"app/train": "false\n", "data/a.csv": "first"})
+    for words in (["init", "-q"], ["add", "."], ["commit", "-qm", "first"]):
+        git(*words)
+    Path("app/train").write_text("touch out\n")
+    Path("cluster.toml").write_text(f"{SHAPE}command = 'sh train'")
+    user("up")
+
+    # when the edit is lost
+    git("reset", "--hard")
+    assert "train has changed" in user("results")
+
+    # then the patch brings back the code of the result
+    [job] = read([f"{user.folder}/outputs"]).starts[0].jobs.values()
+    git("apply", f"../outputs/.results/{job.patch}")
+    assert "has changed" not in user("results")
+
+
+@pytest.mark.parametrize(("reuse", "versions"), [("true", 1), ("false", 2)])
+def test_an_edit_of_the_data_counts_only_for_tasks_on_new_machines(user, shop, reuse, versions):
+    Path("data").write_text("first")
+    shop.write(
+        f"reuse = {reuse}\nparallel = 1\nrestart = 'never'\ninputs.data = 'data'\noutputs = ['out']\n"
+        f"command = 'cp data out; echo more >> {user.folder}/data'",
+        count=2,
+    )
+
+    assert "while it ran" not in user("up --yes")
+
+    jobs = read([f"{user.folder}/outputs"]).starts[0].jobs.values()
+    recorded = {job.made_from.inputs["data"] for job in jobs}
+    seen = {Path("outputs", job.outputs, "out").read_text() for job in jobs}
+    assert None not in recorded
+    assert len(recorded) == len(seen) == versions
