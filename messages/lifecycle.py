@@ -140,6 +140,14 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """
         return bool(self.without_summary(self.outputs))
 
+    @property
+    def main_outputs(self) -> tuple[str, ...]:
+        """Return the entries of `outputs` other than the summary and the checkpoints.  If there are
+        no such entries, return the checkpoints.
+        """
+        paths = self.without_summary(self.outputs)
+        return tuple(path for path in paths if path not in self.checkpoints) or paths
+
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
         """Return these output paths without the job's `summary` file.  A missing summary is
         reported separately, in the table of results.

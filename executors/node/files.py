@@ -625,19 +625,19 @@ def _has_missed_results(folder: str, paths: Sequence[str], missing: Sequence[str
 
 
 def may_be_mistyped(paths: Sequence[str], missing: Sequence[str], results: Sequence[str]) -> bool:
-    """Return whether the `missing` entries of the outputs `paths` suggest a typo.
+    """Return whether a job's output patterns, `paths`, seem to have a typo.
 
-    A glob may match nothing, provided that another entry besides the summary matches.  `results`
-    are the entries that are known not to be the summary.
+    `missing` lists the patterns that matched no file.  A missing plain name always suggests a typo.
+    A missing glob does so only if none of `results` matched.  Those are the patterns of the job's
+    main files, as opposed to its summary or checkpoints.
     """
     unmatched = [path for path in missing if not path.startswith(ALL_MADE)]
-    matched = [path for path in paths if path not in missing and not path.startswith(ALL_MADE)]
-    has_result = len(matched) > 1 or any(path in results or _is_glob(path) for path in matched)
+    has_result = any(path in results and path not in missing for path in paths)
     return any(not (has_result and _is_glob(path)) for path in unmatched)
 
 
 def _is_glob(pattern: str) -> bool:
-    """Return whether the pattern has a wildcard that is not escaped, as in `[*]`."""
+    """Return whether the pattern has a wildcard.  An escaped `[*]` is not one."""
     return bool(set(re.sub(r"\[[*?[]\]", "", pattern)) & set("*?["))
 
 

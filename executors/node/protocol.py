@@ -128,7 +128,7 @@ class Life(TypedDict):
     may_end: bool
     """Whether the command is a job or a setup, and so is expected to exit."""
     results: list[str]
-    """The paths and globs of the command's declared output files, not counting its summary file."""
+    """The paths and globs of the command's main output files.  See `Lifecycle.main_outputs`."""
     in_gang: bool
 
 
@@ -165,7 +165,7 @@ class LifeRecord(TypedDict):
     end: End | None
     may_end: bool
     results: list[str]
-    """The paths of the command's declared outputs, as many as fit into the record.  Records of
+    """The paths of the command's main outputs, as many as fit into the record.  Records of
     older releases lack this field and `may_end`.
     """
 

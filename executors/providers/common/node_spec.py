@@ -145,7 +145,7 @@ def _life(life: LifeSpec, lifecycle: Lifecycle, digest: str) -> Life:
         "number": life.number,
         "digest": digest,
         "may_end": life.is_setup or lifecycle.is_job,
-        "results": [*lifecycle.without_summary(lifecycle.outputs)],
+        "results": [*lifecycle.main_outputs],
         "in_gang": "MASTER_ADDR" in life.variables,
     }
 

@@ -269,12 +269,12 @@ def test_a_checkpoint_uploaded_to_a_node_counts_as_an_output_only_once_the_comma
         ("summary", "*.pt", "*.pt", True),
         ("summary", "edited*", "*.pt", True),
         ("model", "crash*", "model crash*", False),
-        ("edited*", "crash*", "*.pt crash*", False),
+        ("summary checkpoint*", "*.pt", "*.pt", True),
         ("summary", files.ALL_MADE, "", False),
         ("log", "net[[]64]", "log net[[]64]", True),
     ],
 )
-def test_outputs_may_be_mistyped_if_a_plain_name_is_missing_or_only_the_summary_matches(
+def test_outputs_may_be_mistyped_if_a_plain_name_is_missing_or_no_main_output_matches(
     matched, missing, results, expected
 ):
     paths = f"{matched} {missing}".split()

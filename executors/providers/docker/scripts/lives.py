@@ -19,7 +19,7 @@ And in `KEPT`:
 - `began`: its time of change tells where the latest life begins in the engine's log.
 - `owed`: "yes" while there may be outputs that nobody has fetched.  A fetch adds its globs.  "job"
   for a job without `outputs`, and "sum" while such a job's summary is not yet fetched.
-- `results`: the `outputs` with which a job began, other than its summary.
+- `results`: the `Lifecycle.main_outputs` with which the command began.
 - `before`: the working folder's files before the command first ran.
 
 The container is not restarted for a life, because that could change its address.  The files in
@@ -198,7 +198,7 @@ def start(
         else:
             owed = "job" if life["may_end"] else "no "
         lines += [f"echo '{owed}' 1<>{KEPT}/owed"]
-        if life["may_end"] and life["results"]:
+        if life["results"]:
             lines += [f"printf '%s\\000' {' '.join(map(quote, life['results']))} >{KEPT}/results"]
     return f"[ -s {FOLDER}/stage ] || (umask 77\n" + "\n".join([*lines, GIVE]) + ")"
 

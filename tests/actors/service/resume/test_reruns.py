@@ -115,8 +115,8 @@ def test_run_command_with_the_failed_flag_refuses_a_different_node_count(user):
 @pytest.mark.process
 @pytest.mark.parametrize("path", ["modle.pt", "runs/*.pt"])
 def test_a_jobs_working_folder_is_kept_when_its_declared_output_path_matches_no_file(user, path):
-    keys = f'outputs = ["{path}"]\nsummary = "m.json"'
-    write_jobs(user, "echo weights > model.pt; touch m.json", NEVER + keys)
+    keys = f'outputs = ["{path}"]\nsummary = "m.json"\ncheckpoints = "step*"'
+    write_jobs(user, "echo weights > model.pt; touch m.json step1", NEVER + keys)
 
     kept = user("up").partition("working folder is kept as ")[2].partition(";")[0]
 

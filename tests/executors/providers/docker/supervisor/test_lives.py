@@ -245,8 +245,12 @@ def test_a_checkpoint_is_restored_into_a_container_only_once(make, tmp_path):
 
 @pytest.mark.parametrize(
     "outputs",
-    [{"outputs": ("step", "modle")}, {"outputs": ("*.pt", "step"), "summary": "step"}],
-    ids=["a name", "all but the summary"],
+    [
+        {"outputs": ("step", "modle")},
+        {"outputs": ("*.pt", "step"), "summary": "step"},
+        {"outputs": ("*.pt", "step"), "checkpoints": ("step",)},
+    ],
+    ids=["a name", "all but the summary", "all but a checkpoint"],
 )
 def test_a_jobs_container_is_kept_when_a_declared_output_path_matches_no_file(
     make, engine, tmp_path, outputs
