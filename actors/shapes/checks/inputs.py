@@ -43,14 +43,12 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
         problems = [*_env_file_problems(document, checked, path)]
         for key_path, name, source in _usable(document, checked, path):
             source_problems = [*_source_problems(document, key_path, source)]
+            hint = "it must be there when the jobs of after are done"
             if source_problems and any(filled(source, row) != source for row in group.matrix):
                 hint = "name the folder with the data of all tasks, and choose in the command"
                 source_problems = [(key_path, "one path for all tasks", quoted(source), hint)]
-            elif source_problems and group.after:
-                cause = f"{quoted(source)} cannot be read now"
-                document.notice(
-                    key_path, f"{cause}; it must be there when the jobs of after are done"
-                )
+            if source_problems and group.after:
+                document.notice(key_path, f"{quoted(source)} cannot be read now; {hint}")
                 source_problems.clear()
             full = os.path.normpath(full_path(document.file, source))
             _judge_outputs(document, checked, path, name, is_file=os.path.isfile(full))

@@ -140,3 +140,12 @@ def test_tasks_may_share_a_workdir_if_each_has_its_own_summary(tmp_path, summary
     keys = f"matrix = {{ a = [1, 2], b = [1, 2] }}\nworkdir = '.'\nsummary = '{summary}'"
 
     assert bool(load(write(tmp_path, f"{JOB}\n{keys}")).loaded) is is_valid
+
+
+def test_a_matrix_variable_in_an_input_that_an_earlier_job_may_create_is_not_refused(tmp_path):
+    keys = "matrix = { a = 1 }\ninputs.data = 'sets/$a'\nafter = ['prepare']"
+
+    loading = load(write(tmp_path, f"{JOB}\n{keys}\n[groups.prepare]\n{JOB}"))
+
+    assert loading.loaded
+    assert any("the data of all tasks" in str(notice) for notice in loading.cautions)
