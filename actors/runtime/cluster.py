@@ -412,12 +412,14 @@ class Cluster:
                 self._calls.ask(replace(order, code=code, unfit=order.unfit + unfit))
             self._snapshots.prune(self._driver.desired.shape, self._assembly.state())
 
-    def _update_with_code(self, shape: ClusterShape, *, edited: Collection[str]) -> None:
+    def _update_with_code(self, shape: ClusterShape, *, edited: Collection[str] = ()) -> None:
         checked = shape.canonical()
         refuse_unable_providers(checked, self._providers)
         groups = [group for group in checked.groups if group.group_id in edited]
         names = tuple(group.group_id for group in groups if group.boot.lifecycle)
-        renewed = self._images.renewed(names, lambda: self.status().nodes)
+        # If all rows of a matrix are replaced, nothing restarts, but the new tasks need the image.
+        sweeps = (group.group_id for group in checked.groups if group.matrix)
+        renewed = self._images.renewed({*names, *sweeps}, lambda: self.status().nodes)
         with self._snapshots.lock, renewed as unfit:
             saved = code_that_stays(self._driver.desired.shape, checked)
             code = self._snapshots.completed(checked, self._snapshots.unedited(checked, saved)).code

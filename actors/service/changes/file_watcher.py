@@ -26,9 +26,10 @@ from cluster_reconciler.actors.service.report import RunListener
 from cluster_reconciler.actors.shapes.comparison import node_lines
 from cluster_reconciler.actors.shapes.faults import Caution, Fault
 from cluster_reconciler.actors.shapes.plans import PlanSummary, PlanWithMoves
-from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.messages import ClusterShape, ShapeRefused
+from cluster_reconciler.messages.matrix import identity_of
 
 INTERVAL_S = 0.5
 RESTS, SHORTER_RESTS = 1, 5
@@ -162,11 +163,21 @@ class FileWatcher:
         if why := self._withdrawn(plan, report.moved if isinstance(report, PlanWithMoves) else 0):
             self._content = self.used  # Treat the same edit as new if it is saved again.
             return self._refuse(why)
-        if desired.use(new, keeps_scales=True):
+        # An added task may need an edit of the code that was made together with its row.
+        update = desired.cluster.internals.update_with_code if self._adds_rows(new) else None
+        if desired.use(new, keeps_scales=True, update=update):
             applied()
         self.used = self._content
         changed = {"plan": plan, "takes_effect": at_once, "needs_restart": later, "quote": quote}
         return self._line(accepted=True, warnings=loading.cautions, **changed)
+
+    def _adds_rows(self, new: LoadedShape) -> bool:
+        """Return whether the edited file adds a task to the `matrix` of any group."""
+        before, after = (
+            {(group.group_id, identity_of(row)) for group in shape.groups for row in group.matrix}
+            for shape in (self._desired.file.shape, new.shape)
+        )
+        return bool(after - before)
 
     def _quote(self, shape: ClusterShape) -> Quote | None:
         """Print and return the price quote for changing the run to `shape`.  Raises RequestRefused.

@@ -151,6 +151,22 @@ def test_apply_starts_a_new_task_once_and_with_the_edited_code(user, project, va
     user("down")
 
 
+def test_a_row_added_under_watch_gets_the_edited_code_and_running_tasks_go_on(user, project):
+    write_sweep(user, "b", "old")
+    user("up -d --watch --keep")
+    until(lambda: ran(user), "b runs")
+
+    write_sweep(user, "b", "new")  # The code is saved before the row.
+    shape = Path("cluster.toml")
+    shape.write_text(shape.read_text().replace("['b']", "['b', 'c']"))
+    until(lambda: len(ran(user)) > 1, "c runs")
+    (user.folder / "go").touch()
+    user("wait")
+
+    assert ran(user) == ["b-old", "c-new"]
+    user("down")
+
+
 @pytest.mark.parametrize("is_lost", [False, True], ids=["b goes on", "b starts again"])
 def test_after_a_takeover_with_an_edited_file_tasks_start_with_the_edited_code(
     user, project, is_lost

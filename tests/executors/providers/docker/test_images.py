@@ -128,7 +128,8 @@ def test_updating_code_restarts_all_nodes_except_succeeded_tasks_on_the_rebuilt_
         until(lambda: not cluster.edited_code())
 
 
-def test_apply_starts_a_new_task_once_on_the_rebuilt_image(user, engine):  # noqa: F811
+@pytest.mark.parametrize("values", [["a", "[b]"], ["[b]"]], ids=["row added", "row replaced"])
+def test_apply_starts_a_new_task_once_on_the_rebuilt_image(user, engine, values):  # noqa: F811
     # given a finished task, beside a plain service that copies the project
     Path("app/outputs/old-0").mkdir(parents=True)
     Path("app/main.py").touch()
@@ -144,7 +145,7 @@ def test_apply_starts_a_new_task_once_on_the_rebuilt_image(user, engine):  # noq
     assert "edited" not in user("status")
 
     build(engine, 2)
-    write(engine, f"{groups}matrix.x = ['a', '[b]']")
+    write(engine, f"{groups}matrix.x = {values}")
     user("apply --yes")
     user("wait")
 
