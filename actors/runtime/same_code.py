@@ -33,7 +33,7 @@ class _FingerprintHistory(msgspec.Struct, frozen=True):
     successors: dict[str, str] = {}
     """Maps an old fingerprint to the current fingerprint of the same code."""
     is_narrowed: bool = False
-    """Whether the outputs were left out of every folder's hash, also for plain services."""
+    """Whether all hashes exclude fetched outputs.  Up to 0.4.0, those of services might not."""
 
 
 class SameCode:
@@ -59,7 +59,8 @@ class SameCode:
         becomes known as a shape file.  This method records that the old and new hash mean the same
         code.  Call it at startup, and before hashing the folders.
 
-        After an upgrade, it does the same for the folders in `narrowed`.
+        `narrowed` lists the folders from which this release excludes more files than earlier ones
+        did.  Their old and new hash are paired in the same way, once after the upgrade.
         """
         if not copies:
             return

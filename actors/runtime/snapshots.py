@@ -84,7 +84,7 @@ class Snapshots:
     def unedited(
         self, shape: ClusterShape, saved: Mapping[NodeGroupId, str]
     ) -> dict[NodeGroupId, str]:
-        """Return the snapshots in `saved`, except those whose folder has been edited since.
+        """Return those code snapshots in `saved` that still match their group's source folder.
 
         A folder that cannot be read keeps its snapshot, so that its run can still be taken over.
         """
@@ -183,7 +183,11 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
 
 
 def with_left_out(command: NodeManagerCommand, shape: ClusterShape) -> NodeManagerCommand:
-    """Add the run's outputs folders to the start of a plain service, which has no snapshot."""
+    """Return a command for a provider, amended so that fetched outputs are not copied as code.
+
+    Only the start of a node without `boot.lifecycle` is changed.  Other nodes get their code from a
+    snapshot, which already excludes the outputs.
+    """
     if type(command) is not StartBootstrap or command.session.life is not None:
         return command
     return replace(command, session=replace(command.session, left_out=_fetched_to(shape)))
@@ -210,7 +214,10 @@ def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:
 
 
 def _copies_with_outputs(shape: ClusterShape) -> list[Narrowed]:
-    """Return the copies of plain services, which included the outputs up to release 0.4.0."""
+    """Return the code folders that release 0.4.0 copied together with fetched outputs.
+
+    These belong to groups without `boot.lifecycle`.  Each comes with its old and new exclusions.
+    """
     records = [path for path in _fetched_to(shape) if os.path.basename(path) == RESULTS]
     return [
         (folder, [*excluded_from_copy(group.boot), *records], left_out_of(group, shape))

@@ -79,7 +79,7 @@ def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder
 
 
 def old_code_warnings(desired: DesiredShape, folder: RunFolder) -> list[str]:
-    """Describe the edits of code that have not reached all nodes of a run that was taken over."""
+    """Return a warning for each group that still uses old code although the user has edited it."""
     try:
         edited = desired.cluster.internals.edits()
     except ShapeError:  # The folder is gone, so only the snapshots are left.

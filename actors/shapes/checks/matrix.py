@@ -40,7 +40,10 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
 
 
 def why_unfilled(output: str, rows: Rows) -> str | None:
-    """Return why a variable in an output's path stays as written for some task, if one does."""
+    """Explain why a `$name` in the path `output` cannot be replaced with a task's matrix value.
+
+    Return None if it can be replaced for every row of the matrix.
+    """
     names = variables_in(output)
     for name in names:
         if not (rows and all(name in row for row in rows)):
@@ -54,7 +57,7 @@ def why_unfilled(output: str, rows: Rows) -> str | None:
 
 
 def differs_by_task(output: str, rows: Rows) -> bool:
-    """Return whether the matrix gives each task another path for this output."""
+    """Return whether the matrix gives each task a different path for this output."""
     return bool(rows) and len({filled(output, row) for row in rows}) == len(rows)
 
 

@@ -102,7 +102,7 @@ def test_a_plain_service_does_not_copy_the_outputs_of_the_jobs_beside_it(user, p
     user("down")
 
 
-def test_outputs_that_an_earlier_release_copied_for_a_service_are_no_edit(user, project):
+def test_excluding_outputs_from_a_services_code_after_an_upgrade_is_not_a_code_edit(user, project):
     # given a service that has the outputs in its copy
     write(project, {"outputs/t-0/m": ""})
     old = code.fingerprint(project)

@@ -224,7 +224,7 @@ def test_run_command_refuses_a_matrix_variable_without_values(user):
     assert "a value is missing" in user("run --matrix x -- true", code=2)
 
 
-def test_each_task_fetches_the_paths_that_have_its_values(user):
+def test_a_tasks_matrix_values_are_substituted_into_its_outputs_and_summary_paths(user):
     # given a model of a run by hand in the code, and a value that looks like a glob
     write(user.folder / "app", {"runs/0.1/old.pt": "", "train.py": ""})
     Path("cluster.toml").write_text("""name = "job"
