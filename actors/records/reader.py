@@ -141,6 +141,9 @@ class Records:
         is_latest = versions.get(folder) == () and fetched[-1].id == job.id
         if is_latest and (not job.files or all(other.files == job.files for other in fetched)):
             return folder
+        # The digest of a large folder is only a sample, which different results can share.
+        if any(other.files == job.files and other.result_id != job.result_id for other in fetched):
+            versions = {folder: ()} if is_latest else {}
         for candidate in versions if job.files else ():
             if self._digest(candidate) == job.files:
                 return candidate

@@ -202,3 +202,17 @@ def test_a_full_disk_leaves_no_torn_line_and_the_record_is_written_later(home, m
 
     records = read([str(home)])
     assert (jobs_in(records), records.faults) == ([job(0), job(1)], [])
+
+
+def test_large_results_with_the_same_sampled_digest_are_not_confused(home, monkeypatch):
+    monkeypatch.setattr(contents, "BYTES_MAX", 0)
+    monkeypatch.setattr(contents, "SAMPLE_BYTES", 1)
+    old = replace(fetched(home, "earlier/t-0-1", "a1bcd", 0), result_id="old")
+    new = replace(fetched(home, "t-0", "a2bcd", 1), result_id="new")
+    assert old.files == new.files
+
+    records = stored(home, START, old, new)
+    assert [records.outputs_of(old), records.outputs_of(new)] == [None, f"{home}/t-0"]
+
+    shutil.rmtree(home / "t-0")
+    assert stored(home, START, old, new).outputs_of(new) is None
