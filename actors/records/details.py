@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.records.contents import SAMPLED, digest_of
 from cluster_reconciler.actors.records.homes import absolute, relative
 from cluster_reconciler.actors.records.reader import Start
-from cluster_reconciler.actors.records.summary import read_summary
+from cluster_reconciler.actors.records.summary import Mask, read_summary
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.records import JobRecord
 
@@ -30,8 +30,13 @@ def with_origin(job: JobRecord, origin: origins.Origin, project: str) -> JobReco
     )
 
 
-def with_folder(job: JobRecord, folder: str | None, summary: str, *, in_workdir: bool) -> JobRecord:
-    """Return the record with the digest and numbers of its outputs, which are now in `folder`."""
+def with_folder(
+    job: JobRecord, folder: str | None, summary: str, *, in_workdir: bool, mask: Mask = str
+) -> JobRecord:
+    """Add to a job's record the digest of its outputs, and the numbers in its file `summary`.
+
+    `folder` holds the outputs now, or is None if they are gone.  `mask` hides secrets in a text.
+    """
     if folder is None:
         fault = summary and f"{summary} is missing"
         return replace(
@@ -49,7 +54,7 @@ def with_folder(job: JobRecord, folder: str | None, summary: str, *, in_workdir:
     if not summary:
         return job
     # From a folder that outlasts the job, the file of an earlier run is fetched too.
-    found = read_summary(folder, summary, job.began_at if in_workdir else None)
+    found = read_summary(folder, summary, job.began_at if in_workdir else None, mask)
     return replace(job, numbers=found.numbers, summary_fault=found.fault)
 
 

@@ -3,7 +3,7 @@
 import json
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
 from itertools import islice
@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.text import shortened
 
+Mask = Callable[[str], str]
 _Cell = str | bool | int | float | None
 BYTES_MAX, DEPTH_MAX, NUMBERS_MAX, TEXT_MAX = 1_000_000, 10, 200, 200
 """The limits for reading the JSON file in which a job reports metrics such as its accuracy.
@@ -51,8 +52,13 @@ def is_current(summary: Summary) -> bool:
     return False
 
 
-def read_summary(folder: str, name: str, not_before: datetime | None = None) -> Summary:
-    """Read the summary file `name` in a folder of outputs, unless it is older than `not_before`."""
+def read_summary(
+    folder: str, name: str, not_before: datetime | None = None, mask: Mask = str
+) -> Summary:
+    """Read the summary file `name` in a folder of outputs, unless it is older than `not_before`.
+
+    `mask` hides the secrets in a text.  It gets each key and string before that is shortened.
+    """
     path, version = f"{folder}/{name}", None
     try:
         about = os.stat(path)
@@ -67,7 +73,7 @@ def read_summary(folder: str, name: str, not_before: datetime | None = None) -> 
         if about.st_size > BYTES_MAX:
             raise _Unusable(f"is larger than {BYTES_MAX // 10**6} MB")
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
-            return Summary(_numbers_in(file.read(about.st_size) or b""), "", path, version)
+            return Summary(_numbers_in(file.read(about.st_size) or b"", mask), "", path, version)
     except (FileNotFoundError, NotADirectoryError):
         fault = "is missing"
     except OSError as error:
@@ -77,7 +83,7 @@ def read_summary(folder: str, name: str, not_before: datetime | None = None) -> 
     return Summary({}, f"{name} {fault}", path, version)
 
 
-def _numbers_in(content: bytes) -> dict[str, _Cell]:
+def _numbers_in(content: bytes, mask: Mask) -> dict[str, _Cell]:
     try:
         # A longer integer would be too large for the conversions that follow.
         tree = json.loads(content, parse_int=lambda text: float(text) if text[20:] else int(text))
@@ -88,7 +94,7 @@ def _numbers_in(content: bytes) -> dict[str, _Cell]:
     if not isinstance(tree, dict):
         raise _Unusable('is no JSON object, such as {"loss": 0.25}')
     numbers: dict[str, _Cell] = {}
-    for name, cell in islice(_flattened(tree, "", 1), NUMBERS_MAX + 1):
+    for name, cell in islice(_flattened(tree, "", 1, mask), NUMBERS_MAX + 1):
         column = name
         while column in numbers:  # {"a.b": 1, "a": {"b": 2}}
             column += "'"
@@ -96,17 +102,19 @@ def _numbers_in(content: bytes) -> dict[str, _Cell]:
     return numbers
 
 
-def _flattened(tree: dict[str, Any], above: str, depth: int) -> Iterator[tuple[str, _Cell]]:
+def _flattened(
+    tree: dict[str, Any], above: str, depth: int, mask: Mask
+) -> Iterator[tuple[str, _Cell]]:
     if depth > DEPTH_MAX:
         raise _Unusable(f"has more than {DEPTH_MAX} levels")
     for key, value in tree.items():
-        name = _text(above + key) or '""'
+        name = _text(above + mask(key)) or '""'
         if isinstance(value, dict):
-            yield from _flattened(value, f"{name}.", depth + 1)
+            yield from _flattened(value, f"{name}.", depth + 1, mask)
         elif isinstance(value, list):
             yield name, f"[list of {len(value)}]"
         else:
-            yield name, _text(value) if isinstance(value, str) else value
+            yield name, _text(mask(value)) if isinstance(value, str) else value
 
 
 def _text(text: str) -> str:

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -314,11 +315,5 @@ def _with_files(job: JobRecord, node: ManagedNode, home: str) -> JobRecord:
     folder = origins.find(f"{home}/{job.outputs}", job.fetch) if job.outputs else None
     summary = "" if job.outcome == "started" else lifecycle_of(node).summary
     in_workdir = bool(node.record.desired.shape.options.get("workdir"))
-    job = with_folder(job, folder, summary, in_workdir=in_workdir)
-    if job.numbers and (secrets := _secrets_of(node)):
-        numbers = {
-            references.mask(name, secrets): references.mask(n, secrets) if type(n) is str else n
-            for name, n in job.numbers.items()
-        }
-        job = replace(job, numbers=numbers)
-    return job
+    mask = partial(references.mask, secrets=_secrets_of(node) if summary else ())
+    return with_folder(job, folder, summary, in_workdir=in_workdir, mask=mask)

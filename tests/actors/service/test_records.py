@@ -11,6 +11,7 @@ from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.journal import OutputReader
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.summary import TEXT_MAX
 from tests.kits.control.jobs import write_jobs
 from tests.kits.waiting import until
 
@@ -30,7 +31,7 @@ def outcomes():
 
 
 def test_a_copy_of_the_outputs_has_numbers_and_logs_but_no_secret(user, monkeypatch):
-    monkeypatch.setenv("KEY", "s3cret-value")
+    monkeypatch.setenv("KEY", "s3cret-" + "x" * TEXT_MAX)
     command = """echo $KEY; printf '{{"loss": 0.5, "key": "%s"}}' $KEY > s.json"""
     write_jobs(user, command, KEYS + 'env.KEY = "env:KEY"')
     user("up")
