@@ -31,8 +31,17 @@ from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages import BootSpec, Lifecycle
 from cluster_reconciler.messages.lifecycle import filled_path
 from cluster_reconciler.messages.matrix import Row
-from cluster_reconciler.messages.records import JobRecord, MadeFrom, Outcome, earlier_step, task_key
+from cluster_reconciler.messages.records import (
+    EarlierStep,
+    JobRecord,
+    MadeFrom,
+    Outcome,
+    TaskKey,
+    earlier_step,
+    task_key,
+)
 
+_NEVER = datetime.fromtimestamp(0, UTC)
 _OUTCOMES: dict[str, Outcome] = {"succeeded": "succeeded", "failed": "failed", "skipped": "skipped"}
 
 
@@ -77,21 +86,30 @@ def _write(folder: RunFolder, start: StartRecord, status: RunStatus) -> None:
         if (known := latest.get(job.task)) and known.attempt == job.attempt:
             if known.outcome != "started":
                 continue
-            job = replace(job, id=known.id, made_from=known.made_from)
+            job = replace(job, id=known.id, made_from=known.made_from, patch=known.patch)
         latest[job.task] = job
         new.append((job, os.path.dirname(original_outputs_folder(view)) if job.outputs else ""))
     # The archive does not say which groups a job came after, so all others are described.
-    steps = {
-        group.name: earlier_step((task_key(group.name, *t) for t in group.tasks.items()), latest)
-        for group in start.groups
-    }
+    steps = {group.name: _step_of(group, latest) for group in start.groups}
     for job, home in new:
-        others = {name: step for name, step in steps.items() if name != job.group}
+        # If a group ran again after this job began, the job got other results, which are unknown.
+        others = {
+            name: step if began_at <= (job.began_at or _NEVER) else EarlierStep(step.tasks)
+            for name, (step, began_at) in steps.items()
+            if name != job.group
+        }
         after = others if job.made_from.after is None else job.made_from.after
         files.add(replace(job, made_from=replace(job.made_from, after=after)), home)
     files.write(syncs=True)
     with suppress(OSError):  # The archive still has the logs.
         files.keep_logs()
+
+
+def _step_of(group: GroupRecord, latest: dict[TaskKey, JobRecord]) -> tuple[EarlierStep, datetime]:
+    """Return the digests of a group's results, and the time at which its last job began."""
+    tasks = [task_key(group.name, *task) for task in group.tasks.items()]
+    times = (latest[task].began_at or _NEVER for task in tasks if task in latest)
+    return earlier_step(tasks, latest), max(times, default=_NEVER)
 
 
 def _start_of(folder: RunFolder, run: RunRecord, status: RunStatus, project: str) -> StartRecord:

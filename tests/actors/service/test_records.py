@@ -26,6 +26,12 @@ def jobs_in(home="outputs"):
     return [job for start in read([home]).starts for job in start.jobs.values()]
 
 
+def remove_records():
+    """Leave the ended run as version 0.4.0 would have left it."""
+    shutil.rmtree("outputs/.results")
+    (ended_runs()[0].path / "store.json.start").unlink()
+
+
 def outcomes():
     return [job.outcome for job in jobs_in()]
 
@@ -121,8 +127,7 @@ def test_a_run_that_only_the_archive_knows_is_taken_in_once(user):
     write_jobs(user, SCORES, KEYS + 'inputs.data = "data"')
     user("up")
     [recorded] = jobs_in()
-    shutil.rmtree("outputs/.results")
-    (ended_runs()[0].path / "store.json.start").unlink()
+    remove_records()
 
     assert take_in() == take_in() == []
 
@@ -131,3 +136,24 @@ def test_a_run_that_only_the_archive_knows_is_taken_in_once(user):
     assert job.made_from.command == recorded.made_from.command
     assert job.made_from.inputs == {"data": None}
     assert OutputReader(read(["outputs"]).logs_of(job)).read("task-0")
+
+
+def test_an_imported_job_is_not_said_to_have_used_results_that_were_made_after_it(user):
+    # given a job after two steps, of which one has run again since
+    steps = f"""
+        [groups.once]\ncommand = "echo > out"\n{OUT}
+        [groups.last]\ncommand = "echo > out"\nafter = ["task", "once"]\n{OUT}"""
+    write_jobs(user, "echo 1 > out", OUT + steps)
+    user("up -d --keep")
+    user("wait")
+    write_jobs(user, "echo 2 > out", OUT + steps)
+    user("apply --yes")
+    user("wait")
+    user("down")
+    until(ended_runs)
+    remove_records()
+
+    take_in()
+
+    [after] = [job.made_from.after for job in jobs_in() if job.group == "last"]
+    assert after["task"].results is None and after["once"].results
