@@ -6,8 +6,8 @@ from pathlib import Path
 from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import homes_for
 from cluster_reconciler.actors.records.logs import keep_log
-from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.records.writer import RecordFile, note_start
+from cluster_reconciler.actors.records.reader import read, read_file
+from cluster_reconciler.actors.records.writer import KEPT, RecordFile, note_start
 from cluster_reconciler.messages.records import JobRecord
 
 
@@ -27,12 +27,20 @@ class StartFiles:
         self.describe(start)
 
     def load(self) -> tuple[list[JobRecord], list[str]]:
-        """Return the records that earlier reconcilers of this start wrote, and any faults."""
+        """Return the job records that this start already has, and warnings about damaged files.
+
+        They include the records that `--resume` has kept, which are queued if not yet written.
+        """
         records = read(self.homes.values(), self.start.id)
         jobs = [job for start in records.starts for job in start.jobs.values()]
         for job in jobs:
             self._jobs[job.id] = job, records.home_of(job)
             self._file(records.home_of(job)).add(job, is_written=True)
+        tasks = {job.task for job in jobs}
+        for job in read_file(f"{self._store}{KEPT}").jobs.values():
+            if job.task not in tasks:
+                self.add(job)
+                jobs.append(job)
         return jobs, records.faults
 
     def describe(self, start: StartRecord) -> None:
@@ -46,7 +54,9 @@ class StartFiles:
                 self.add(job)
 
     def add(self, job: JobRecord, home: str = "") -> None:
-        """Queue a job's record for `home`, or else for the home of its group."""
+        """Queue a job's record for the outputs folder `home`, by default that of its group."""
+        if not home and (job.outputs or job.checkpoint) and job.id in self._jobs:
+            home = self._jobs[job.id][1]  # Fetched files stay there when `outputs_to` changes.
         if home := home or self.homes.get(job.group, ""):
             self._jobs[job.id] = job, home
             self._file(home).add(job)
@@ -84,6 +94,8 @@ class StartFiles:
 
     def _note(self) -> None:
         if self._noted is not self.start and self.homes:
+            if self.start.ended_at:
+                Path(f"{self._store}{KEPT}").unlink(missing_ok=True)
             note_start(self._store, self.start)
             self._noted = self.start
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
-from pathlib import Path
 from queue import Empty, SimpleQueue
 from time import monotonic
 
@@ -21,7 +20,6 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.records.format import StartRecord, start_name
 from cluster_reconciler.actors.records.groups import group_record
-from cluster_reconciler.actors.records.reader import read_file
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import KEPT, noted_start
 from cluster_reconciler.actors.reports.money import spend_of
@@ -185,7 +183,7 @@ class Recorder:
 
     def keep_logs(self) -> None:
         """Complete the kept logs, after `close` and the journal's last write.  Raises OSError."""
-        if self._files is not None and self._is_closed and not self._is_stuck:
+        if self._files is not None and self._is_closed and not self._thread.is_alive():
             self._files.keep_logs(of_all=True)
 
     def _observe(self, nodes: list[tuple[ManagedNode, float | None]]) -> None:
@@ -243,13 +241,13 @@ class Recorder:
         changed, self._jobs.changed = self._jobs.changed, []
         if self._files is None:
             return True
-        for job, home in changed:
-            self._files.add(job, home)
         try:
+            for job, home in changed:
+                self._files.add(job, home)
             self._files.write(syncs=syncs)
-        except OSError as error:
-            where = ", ".join(sorted({*self._files.homes.values()}))
-            cause = f"the records of results cannot be written in {where}: {error.strerror}"
+        except Exception as error:  # noqa: BLE001 - this thread must go on
+            where, why = ", ".join(sorted(self.homes())), getattr(error, "strerror", None)
+            cause = f"the records of results cannot be written in {where}: {why or repr(error)}"
             self._warn("records", f"{cause}; check the disk.  They are written as soon as possible")
             return False
         self._warn("records", None)
@@ -281,9 +279,6 @@ class Recorder:
         for job in jobs:
             self._jobs.put(job)
         self._jobs.changed.clear()
-        for job in read_file(f"{self._store}{KEPT}").jobs.values():
-            if job.task not in self._jobs.latest:
-                self._jobs.put(job)
         for fault in faults:
             self._warn(fault, fault)
 
@@ -309,8 +304,6 @@ class Recorder:
         spend = spend_of(state, desired.shape, self._driver.now)
         start = replace(self._start, ended_at=datetime.now(UTC))
         self._use(replace(start, spent=spend.total, is_spent=spend.is_spent) if spend else start)
-        if self._store is not None:
-            Path(f"{self._store}{KEPT}").unlink(missing_ok=True)
 
     def _skip(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:
         skipped = Groups.of(state, desired, at).skipped(desired)

@@ -36,6 +36,7 @@ _KEPT = {
     "untold",
     "continuation",
     "store.json.start",
+    "store.json.kept",
 }
 
 

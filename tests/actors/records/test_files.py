@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.records import contents
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encoded
 from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.seeds import SEED
@@ -216,3 +217,18 @@ def test_large_results_with_the_same_sampled_digest_are_not_confused(home, monke
 
     shutil.rmtree(home / "t-0")
     assert stored(home, START, old, new).outputs_of(new) is None
+
+
+def test_a_corrected_record_stays_beside_its_outputs_after_outputs_to_has_changed(home, tmp_path):
+    def start(outputs_to):
+        groups = (GroupRecord(name="t", outputs_to=outputs_to),)
+        return replace(START, project=str(tmp_path), groups=groups)
+
+    files = StartFiles(tmp_path / "store.json", start("outputs"))
+    files.add(job(0), str(home))
+    files.describe(start("other"))
+
+    files.add(job(0, cost=1.0))
+    files.write(syncs=True)
+
+    assert jobs_in(read([str(home)])) == [job(0, cost=1.0)]

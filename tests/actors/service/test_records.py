@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from cluster_reconciler.actors.control.run_dir.journal import OutputReader
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.summary import TEXT_MAX
-from tests.kits.control.jobs import write_jobs
+from tests.kits.control.jobs import spawn, write_jobs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -20,6 +21,14 @@ pytestmark = pytest.mark.process
 SCORES = """echo hello; echo '{{"loss": 0.5}}' > s.json"""
 OUT = 'restart = "never"\noutputs = ["out"]'
 KEYS = 'restart = "never"\nsummary = "s.json"\n'
+WITH_HANGING_DISK = """
+import runpy, threading
+from cluster_reconciler.actors.records.writer import RecordFile
+from cluster_reconciler.actors.runtime import recorder
+RecordFile.write = lambda file: threading.Event().wait()
+recorder.END_S = 0
+runpy.run_module("cluster_reconciler", run_name="__main__")
+"""
 
 
 def jobs_in(home="outputs"):
@@ -157,3 +166,21 @@ def test_an_imported_job_is_not_said_to_have_used_results_that_were_made_after_i
 
     [after] = [job.made_from.after for job in jobs_in() if job.group == "last"]
     assert after["task"].results is None and after["once"].results
+
+
+def test_a_resumed_run_ends_although_writing_records_hangs_and_loses_no_record(user):
+    write_jobs(user, SCORES, KEYS + "matrix.n = [1]")
+    Path("cluster.toml").write_text(
+        text := Path("cluster.toml").read_text().replace("count = 1", "")
+    )
+    user("up")
+    [first] = jobs_in()
+    Path("cluster.toml").write_text(text.replace("[1]", "[1, 2]"))
+
+    with spawn("up", "--resume", program=(sys.executable, "-c", WITH_HANGING_DISK)) as up:
+        said = up.communicate()[0]
+
+    assert (up.returncode, jobs_in()) == (0, [first]), said
+    assert take_in() == []
+    kept, new = read(["outputs"]).starts[-1].jobs.values()
+    assert (kept, new.outcome) == (first, "succeeded")
