@@ -33,6 +33,7 @@ from cluster_reconciler.actors.service.changes.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.phase import Phase
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
 from cluster_reconciler.actors.service.resume import idle_run
+from cluster_reconciler.actors.service.resume.all_done import results_if_done
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings
@@ -342,8 +343,8 @@ class Supervisor:
     def _completes_earlier_run(self, loaded: LoadedShape) -> bool:
         """Finish shutting down the shape file's previous run.
 
-        Return True if that run has unseen results, which are then shown instead of starting a new
-        run.
+        Return True if that run has unseen results, or has left nothing to resume.  Its results are
+        then shown instead of starting a new run.
         """
         settings = self._settings
         if settings.resumes == "--failed" and not has_jobs(loaded.shape):
@@ -353,6 +354,9 @@ class Supervisor:
         self.results = complete_ending(
             loaded, settings.takes_over, self._listener.warn, resumes=settings.resumes
         )
+        needs_cluster = settings.keep or settings.watch or settings.trace or settings.is_detached
+        if self.results is None and not needs_cluster:
+            self.results = results_if_done(loaded, settings.resumes, self._listener.warn)
         return self.results is not None
 
     def _start_cluster(

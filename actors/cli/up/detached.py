@@ -20,6 +20,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.detached import DetachedStart, launch_in
 from cluster_reconciler.actors.service.resume import idle_run, run_identity
+from cluster_reconciler.actors.service.resume.all_done import results_if_done
 from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, mark_reported
 from cluster_reconciler.actors.service.resume.night import offline_queue_warning, offline_warning
 from cluster_reconciler.actors.shapes.faults import format_faults
@@ -201,6 +202,8 @@ class _Caller:
         ended = complete_ending(
             loaded, options.run, self.inform, resumes=flag, timeout=options.timeout
         )
+        if not (ended or options.keep or options.watch or options.trace):
+            ended = results_if_done(loaded, flag, self.inform)
         if ended:
             self._output.last_step = partial(mark_reported, ended)
         return ended

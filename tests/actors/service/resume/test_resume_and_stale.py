@@ -204,3 +204,17 @@ def test_a_takeover_with_the_stale_flag_gives_finished_and_running_jobs_the_edit
 
     assert "stale (" not in user("wait --timeout 1m")
     assert [Path(f"outputs/t-{n}/out").read_text() for n in range(3)] == ["new\n"] * 3
+
+
+def test_resuming_a_finished_sweep_shows_its_results_and_records_no_further_start(user):
+    write_sweep(user, "a")
+    user("up")
+    Path("train.csv").write_text("new\n")
+
+    for line in "up --resume", "up -d --resume":
+        said = user(line)
+        assert "3 of 3 jobs succeeded" in said and "`results` shows" in said
+        assert "1 stale (train.csv has changed): trial-0" in said
+
+    assert len(user.json("up --resume")["results"]) == 3
+    assert len([*Path("outputs/.results").glob("*.jsonl")]) == 1

@@ -1,0 +1,58 @@
+"""Answers a resumed start from the records if it has nothing to do, so that no cluster starts."""
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control import ResumeFlag
+from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
+from cluster_reconciler.actors.records.homes import homes_of
+from cluster_reconciler.actors.records.writer import noted_start
+from cluster_reconciler.actors.service.resume.carry_over import summary_lines
+from cluster_reconciler.actors.service.resume.history import tasks_of
+from cluster_reconciler.actors.service.resume.progress import (
+    Inform,
+    history_of,
+    progress_of,
+    project_folder,
+)
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.decider.freshness import wanted_in
+from cluster_reconciler.messages.records import task_key
+
+
+def results_if_done(
+    loaded: LoadedShape, flag: ResumeFlag | None, inform: Inform
+) -> RunStatus | None:
+    """Return the last start's results if a new start would only record the same ones again."""
+    shape = loaded.shape
+    if flag is None or flag == "--failed" or folders_with_id(shape.run_id):
+        return None
+    wanted, history = wanted_in(shape), history_of(loaded)
+    if not history.starts or history.found.faults or len(wanted) < len(shape.groups):
+        return None
+    last, homes = history.starts[-1], homes_of(shape, project_folder(loaded))
+    tasks = {task for group in wanted.values() for task in group.tasks}
+    if not (tasks and last.record.ended_at) or last.record.is_spent or tasks != tasks_of(last):
+        return None
+    for job in map(last.latest().get, tasks):
+        if not job or job.outcome != "succeeded" or history.found.home_of(job) != homes[job.group]:
+            return None
+    progress = progress_of(loaded, flag, lambda line: inform(printable(line)), history)
+    if progress.to_run(flag):
+        return None
+    for line in summary_lines(progress, flag):
+        inform(printable(line))
+    status, verdicts = RecordedRun(history.found, last).results(), progress.assessment.verdicts
+    nodes = (with_verdict(n, verdicts[task_key(n.group, n.node, n.values)]) for n in status.nodes)
+    run = status.run
+    for past in (past for past in ended_runs() if past.origin().name == loaded.name):
+        noted = noted_start(past.store)
+        if noted and (noted.id, noted.project) == (last.record.id, last.project):
+            # Other subcommands know the run by this folder.
+            run = replace(run, id=id_of(past), folder=str(past.path))
+            break
+    return replace(status, run=run, nodes=tuple(nodes))
