@@ -35,6 +35,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     runs_dir,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.service.resume.carry_over import plain_start_warnings
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -79,6 +80,9 @@ def complete_ending(
         if resumes != "--failed":
             ways += f", {hint(folder, 'apply')} adds new ones, and {resumes} works after its end"
         raise RequestRefused(f"the run is still up; {ways}")
+    # A takeover would count the jobs that died with the reconciler as failed, and not run them.
+    has_died = record is not None and not (record.leaves_nodes or record.background)
+    is_cut_off = has_died and resumes in {"--resume", "--stale"} and _has_jobs_here(loaded, folder)
     if record is None and not resumes:
         last = next(_ended_runs(loaded, folder), None)
         results = last.results() if last and last.is_unreported() else None
@@ -90,9 +94,13 @@ def complete_ending(
             for warning in plain_start_warnings(loaded):
                 inform(printable(warning))
             return None
-    elif is_own and (was_spent or (results is not None and (resumes or results.finished))):
+    elif is_own and (
+        was_spent or is_cut_off or (results is not None and (resumes or results.finished))
+    ):
         run_identity.refuse_other_run(loaded, folder, named)
         inform("the last run has not come to its end yet; that is completed first")
+        if is_cut_off:
+            folder.mark_ending()
         with folder.hurried():
             results = complete_teardown(Connection(folder, None), timeout)
     else:
@@ -100,6 +108,11 @@ def complete_ending(
     if not resumes and not is_spent(results):
         inform("its jobs had ended, so nothing runs now; the next start runs them anew")
     return None if resumes else results
+
+
+def _has_jobs_here(loaded: LoadedShape, folder: RunFolder) -> bool:
+    """Return whether the stored run has jobs, and its shape file has not moved."""
+    return bool(start_id(folder.store)) and Path(full_name(loaded.file)) in folder.origin().files
 
 
 def _warn_of_repeated_work(last: RunFolder, inform: Callable[[str], None]) -> None:

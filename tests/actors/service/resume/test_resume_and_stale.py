@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -218,3 +219,16 @@ def test_resuming_a_finished_sweep_shows_its_results_and_records_no_further_star
 
     assert len(user.json("up --resume")["results"]) == 3
     assert len([*Path("outputs/.results").glob("*.jsonl")]) == 1
+
+
+def test_a_job_that_died_with_a_killed_foreground_run_continues_from_its_outputs(user):
+    on = user.folder / "on"
+    write_sweep(user, "a", then=f"test -e {on} || (touch {on}; sleep 60)")
+    with subprocess.Popen([sys.executable, "-m", "cluster_reconciler", "up", "-q"]) as first:
+        until(on.exists)
+        first.kill()
+
+    user("up --resume")
+
+    assert ran(user) == ["a", "a", "best", "prepare"]
+    assert best() == ["a-old", "a-old"]
