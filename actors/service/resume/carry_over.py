@@ -18,7 +18,7 @@ from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.writer import hand_over
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.actors.reports.versions import command_digest
-from cluster_reconciler.actors.service.resume.history import standing_in, tasks_of
+from cluster_reconciler.actors.service.resume.history import spent_in, standing_in, tasks_of
 from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.service.resume.progress import (
     History,
@@ -58,8 +58,9 @@ def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
             raise RequestRefused(f"{cause}; give the same options")
     total = shape.budget and shape.budget.total
     used_up = (last.budget_total or 0) if last.is_spent else 0
-    if total and total <= max(last.spent or 0, used_up):
-        spent = spent_text(SpendView(last.spent or 0, 0, 0, budget_total=last.budget_total))
+    so_far = spent_in(history.starts)
+    if total and total <= max(so_far, used_up):
+        spent = spent_text(SpendView(so_far, 0, 0, budget_total=last.budget_total))
         cause = f"{flag} goes on counting from the last run, with {spent}"
         raise BudgetUsedUp(f"{cause}; raise budget.total")
     return history
@@ -93,7 +94,7 @@ def carry_over(
             kept[task], jobs[job.node] = job, unfinished
     last = history.starts[-1]
     logged = [job for job in (last.latest() | kept).values() if nodes.get(job.task) == job.node]
-    stored = continued(shape, jobs, datetime.now(UTC), last.record.spent or 0.0)
+    stored = continued(shape, jobs, datetime.now(UTC), spent_in(history.starts))
     following = max((job.attempt for job in logged), default=0) + 1
     try:
         hand_over(folder.store, kept.values())

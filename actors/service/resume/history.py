@@ -61,6 +61,21 @@ def tasks_of(start: Start) -> set[TaskKey]:
     return {task_key(group.name, *task) for group in groups for task in group.tasks.items()}
 
 
+def spent_in(starts: Sequence[Start]) -> float:
+    """Return the US dollars that a run had spent by the last of these starts, given oldest first.
+
+    A start that was killed has no total, so the recorded costs of its jobs are counted instead.
+    """
+    total = 0.0
+    for start in reversed(starts):
+        if start.record.ended_at:
+            return total + (start.record.spent or 0)
+        total += sum(job.cost or 0 for job in start.jobs.values() if job.start == start.record.id)
+        if not start.record.is_continuation:
+            break
+    return total
+
+
 def numbered(
     shape: ClusterShape,
     starts: Sequence[Start],

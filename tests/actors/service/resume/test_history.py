@@ -3,10 +3,16 @@
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.reader import Start
-from cluster_reconciler.actors.service.resume.history import numbered, standing_in, tasks_of
+from cluster_reconciler.actors.service.resume.history import (
+    numbered,
+    spent_in,
+    standing_in,
+    tasks_of,
+)
 from cluster_reconciler.actors.service.resume.progress import still_counting
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.freshness import Assessment
@@ -97,3 +103,12 @@ def test_rows_keep_their_numbers_unless_a_later_result_has_taken_them(
     shape = numbered(load(str(file)).loaded.shape, starts, standing_in(starts).records, wanted)
 
     assert "".join(row["x"] for row in shape.rows["t"]) == rows
+
+
+@pytest.mark.parametrize(("resumed", "total"), [(True, 12), (False, 2)])
+def test_the_jobs_of_a_killed_run_count_against_the_budget(resumed, total):
+    ended = start("a")
+    ended.record = replace(ended.record, ended_at=datetime.now(UTC), spent=10)
+    kept, own = DONE | {"start": "earlier", "cost": 5}, DONE | {"start": "s", "cost": 2}
+
+    assert spent_in([ended, start("ab", resumed=resumed, a=kept, b=own)]) == total
