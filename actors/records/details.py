@@ -11,7 +11,7 @@ from cluster_reconciler.messages.records import JobRecord
 
 
 def with_origin(job: JobRecord, origin: origins.Origin, project: str) -> JobRecord:
-    """Return the record with the command and settings of `origin`, whose secrets are masked."""
+    """Copy the command and settings from `origin`, which has no secrets, to a job's record."""
     return replace(
         job,
         began_at=origin.began_at,
@@ -59,7 +59,10 @@ def with_folder(
 
 
 def origin_of(job: JobRecord, start: Start) -> origins.Origin:
-    """Return the label that the recorded job's folder had before it was copied."""
+    """Rebuild the metadata that says which job an outputs folder came from, using the job's record.
+
+    It is stored in an extended attribute, which `cp -r` does not copy.
+    """
     return origins.Origin(
         ids=(job.fetch,),
         run=job.run,

@@ -24,7 +24,7 @@ _ID = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
 class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A group of jobs, as the run last had it.  Paths inside the project are relative to that."""
+    """The latest settings of a group of jobs.  Paths inside the project's folder are relative."""
 
     name: str
     provider: str = ""
@@ -49,7 +49,10 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One start of a run, from `up` to the run's end, however many reconcilers have kept it."""
+    """Describes one start of a run, which lasts from `up` until the run ends.
+
+    A reconciler that takes over after a crash continues the same start.
+    """
 
     id: str
     run: str
@@ -92,7 +95,7 @@ _LINE, _JOB = msgspec.json.Decoder(_Line), msgspec.json.Decoder(JobRecord)
 
 
 def start_name(at: datetime, unique: str) -> str:
-    """Return the id for a start at this time.  Ids sort by time."""
+    """Return an id for a run that was started at this time.  Such ids sort by time."""
     return f"{at.astimezone(UTC):%Y%m%dT%H%M%SZ}-{unique}"
 
 
@@ -111,7 +114,7 @@ def encoded(record: StartRecord | JobRecord) -> bytes:
 
 
 def decoded(content: bytes) -> StartRecord | JobRecord:
-    """Parse and check one line, which may come from anybody.  Raises BadLine."""
+    """Parse and validate one line of an untrusted file of records.  Raises BadLine."""
     try:
         try:
             line = _LINE.decode(content)
@@ -163,5 +166,5 @@ def _check_times(*times: datetime | None) -> None:
 
 
 def is_inside(path: str) -> bool:
-    """Return whether the path is empty, or names something below the folder that it starts from."""
+    """Return whether the path is empty, or is a plain relative path without "." or ".."."""
     return not path or ("\0" not in path and {"", ".", ".."}.isdisjoint(path.split("/")))

@@ -10,7 +10,7 @@ from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeSpec
 
 
 def portable_digest(spec: RunNodeGroupSpec | LogicalNodeSpec) -> str:
-    """Return the digest of the command as records have it, which survives a move of the project."""
+    """Return a digest of the command that stays the same when the project's folder moves."""
     return command_digest(without_paths(spec.boot), spec.shape.image)
 
 
@@ -42,7 +42,9 @@ def group_record(
 
 
 def sources_in(group: GroupRecord, project: str) -> Sources:
-    """Return what to fingerprint for a recorded group, whose project is now in this folder."""
+    """Return the locations of a recorded group's code and data, for checking whether they have
+    changed.  `project` is the project's present folder.
+    """
     return Sources(
         command=group.command or None,
         copy=group.copy,

@@ -13,13 +13,15 @@ if TYPE_CHECKING:
 
 
 def state_home(project: str) -> str:
-    """Return the home for this project folder's runs that fetch nothing.  Raises ProviderError."""
+    """Return the folder in the state directory that keeps a project's job records if its jobs have
+    no outputs.  Raises ProviderError.
+    """
     key = sha256(os.fsencode(os.path.realpath(project))).hexdigest()[:16]
     return str(default_state_dir() / "results" / key)
 
 
 def homes_of(shape: "ClusterShape", project: str) -> dict[str, str]:
-    """Return the home of each group of jobs in the shape.  Raises ProviderError."""
+    """Map each group of jobs to the folder that keeps its records.  Raises ProviderError."""
     outputs_to: dict[str, str] = {
         group.group_id: lifecycle.outputs_to if lifecycle.outputs else ""
         for group in shape.groups
@@ -29,10 +31,10 @@ def homes_of(shape: "ClusterShape", project: str) -> dict[str, str]:
 
 
 def homes_for(outputs_to: Mapping[str, str], project: str) -> dict[str, str]:
-    """Return each group's home, given its `outputs_to`.  Raises ProviderError.
+    """Map each group to the folder that keeps its job records.  Raises ProviderError.
 
-    A group without outputs shares the home of another group, so that its records travel with the
-    project too.
+    That is normally the group's `outputs_to`.  A group without outputs uses the folder of another
+    group, so that its records are copied with the project too.
     """
     own = {group: absolute(path, project) for group, path in outputs_to.items() if path}
     shared = own[min(own)] if own else state_home(project)
@@ -40,7 +42,7 @@ def homes_for(outputs_to: Mapping[str, str], project: str) -> dict[str, str]:
 
 
 def logs_folder(home: str, start: str) -> str:
-    """Return the folder that keeps the logs of a start, laid out like a run's folder."""
+    """Return where the outputs folder `home` keeps the logs of the `up` with the id `start`."""
     return f"{home}/{RESULTS}/logs/{start}"
 
 
@@ -52,5 +54,5 @@ def relative(path: str, folder: str) -> str:
 
 
 def absolute(path: str, folder: str) -> str:
-    """Return the full form of a path that `relative` gave.  An empty path stays empty."""
+    """Return the absolute form of a path relative to `folder`.  An empty path stays empty."""
     return path and os.path.normpath(os.path.join(folder, path))

@@ -19,7 +19,10 @@ def log_name(node: str) -> str:
 
 
 def keep_log(run: Path, home: str, job: JobRecord) -> None:
-    """Bring the kept log of a job up to date with the run's folder.  Raises OSError."""
+    """Link or copy a job's log from the state folder `run` into the outputs folder `home`.
+
+    Raises OSError.
+    """
     name = f"output/{log_name(job.node)}"
     with suppress(FileNotFoundError):  # The job has no log, or the journal has just pruned it.
         _mirror(f"{run}/{name}", f"{logs_folder(home, job.start)}/{name}")

@@ -113,10 +113,13 @@ def _salvaged(line: bytes) -> Iterator[StartRecord | JobRecord]:
 
 
 class Records:
-    """The records of some homes.  What is looked up on disk is remembered, so read anew later."""
+    """Holds the job records that were read, and finds each job's outputs and logs on disk.
+
+    Lookups are cached, so call `read` again to see later changes.
+    """
 
     def __init__(self, starts: list[Start], faults: list[str], homes: dict[str, str]) -> None:
-        """Hold these starts, oldest first.  `homes` has the home of each job record, by its id."""
+        """`starts` is sorted oldest first.  `homes` maps a job record's id to its outputs_to."""
         self.starts, self.faults, self._homes = starts, faults, homes
         self._listed, self._real = cache(origins.names_in), cache(os.path.realpath)
         self._digest, self._versions = cache(digest_of), cache(self._read_versions)
@@ -126,9 +129,10 @@ class Records:
         return self._homes[job.id]
 
     def outputs_of(self, job: JobRecord) -> str | None:
-        """Return the folder that holds the job's outputs now, or None if there is none.
+        """Return the folder that holds the job's outputs now, or None if they are gone.
 
-        The label of a folder decides.  A copy has lost its label, so there the content decides.
+        A later run may have moved them to `earlier/`.  The folder is recognized by the id that its
+        fetch attached to it, or by its content if copying has lost that id.
         """
         if not job.outputs:
             return None
@@ -187,9 +191,11 @@ class Records:
         return fetched
 
     def _read_versions(self, home: str, folder: str) -> dict[str, tuple[str, ...] | None]:
-        """Return the folder and its versions in `earlier/`, each with the ids in its label.
+        """Map a job's outputs folder, and its older versions in `earlier/`, to the ids of the
+        fetches that filled each.
 
-        An unlabelled link that leads out of the home has None: only its content can vouch for it.
+        A folder without such metadata gets ().  If it is also a link that leads out of `home`, it
+        gets None, and counts only if its content matches a record.
         """
         versions: dict[str, tuple[str, ...] | None] = {}
         for candidate in origins.versions_of(folder, self._listed):
@@ -205,7 +211,10 @@ class Records:
 
 
 def read(homes: Iterable[str], only: str = "") -> Records:
-    """Read the records in these homes, of all starts or of the start with the id `only`."""
+    """Read the job records in these outputs folders.
+
+    Each start of a run has its own file.  Pass a start's id as `only` to skip the others.
+    """
     starts: dict[str, Start] = {}
     faults: list[str] = []
     job_homes: dict[str, str] = {}
@@ -241,7 +250,7 @@ def _files_in(folder: str, faults: list[str]) -> list[str]:
 
 
 def _guessed_start(name: str, jobs: list[JobRecord]) -> StartRecord:
-    """Reconstruct a start from its jobs, because all of the start's own lines are damaged."""
+    """Describe a run from its job records, if the lines about the run itself are damaged."""
     start, run = name.removesuffix(SUFFIX), jobs[-1].run
     tasks: dict[str, dict[str, dict[str, str]]] = {}
     for job in jobs:

@@ -12,10 +12,10 @@ from cluster_reconciler.messages.records import JobRecord
 
 
 class StartFiles:
-    """Routes each record to the file in its home.  It is not thread-safe."""
+    """Writes a run's job records, with one file in each `outputs_to`.  It is not thread-safe."""
 
     def __init__(self, store: Path, start: StartRecord) -> None:
-        """Serve the run with this store.  The start's `project` is an absolute path."""
+        """`store` is the run's state file.  `start.project` must be an absolute path."""
         self._store, self.start = store, start
         self.homes: dict[str, str] = {}
         """The home of each group that the run has had."""
@@ -44,7 +44,7 @@ class StartFiles:
         return jobs, records.faults
 
     def describe(self, start: StartRecord) -> None:
-        """Queue a new line for the start itself."""
+        """Queue a new description of the run, such as its edited groups, for all its files."""
         self.start = start
         self.homes |= homes_for({g.name: g.outputs_to for g in start.groups}, start.project)
         for home in {*self.homes.values(), *self._files}:
@@ -64,7 +64,7 @@ class StartFiles:
                 self._ended.add(job.id)
 
     def write(self, *, syncs: bool) -> None:
-        """Write what is queued.  Raises OSError, after trying every home."""
+        """Write the queued records.  If a file fails, write the others and then raise OSError."""
         steps: list[Callable[[], None]] = []
         if not self.start.ended_at:
             steps.append(self._note)
@@ -82,9 +82,9 @@ class StartFiles:
             self._note()
 
     def keep_logs(self, *, of_all: bool = False) -> None:
-        """Keep the logs of the jobs that have ended since the last call, or of all jobs.
+        """Save beside the records the logs of the jobs that have ended since the last call.
 
-        Raises OSError.
+        With `of_all`, save those of all jobs.  Raises OSError.
         """
         ids, self._ended = [*self._jobs] if of_all else [*self._ended], set()
         for job, home in map(self._jobs.__getitem__, ids):

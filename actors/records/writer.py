@@ -17,17 +17,20 @@ START, KEPT = ".start", ".kept"
 
 
 class RecordFile:
-    """The file of one start in one home.  It has a single writer, and is not thread-safe."""
+    """Appends records to one file in `.results/`.  No other thread or process may write to it."""
 
     def __init__(self, home: str, start: str) -> None:
         self.home, self.path = home, f"{home}/{RESULTS}/{start}{SUFFIX}"
         self._lines: dict[str, StartRecord | JobRecord] = {}
         self._unwritten: dict[str, StartRecord | JobRecord] = {}
         self._size = -1
-        self._is_new = self.is_unsynced = False
+        self._is_new = self._is_unsynced = False
 
     def add(self, record: StartRecord | JobRecord, *, is_written: bool = False) -> None:
-        """Queue a record for `write`.  The `project` of a start must be an absolute path."""
+        """Queue a record for `write`.  A StartRecord's `project` must be an absolute path.
+
+        With `is_written`, the record is only remembered, in case the file gets deleted.
+        """
         if isinstance(record, StartRecord):
             record = replace(record, project=os.path.relpath(record.project, self.home))
         for lines in (self._lines,) if is_written else (self._lines, self._unwritten):
@@ -54,12 +57,12 @@ class RecordFile:
             _append_whole(descriptor, size, data)
         finally:
             os.close(descriptor)
-        self._unwritten, self._size, self.is_unsynced = {}, size + len(data), True
+        self._unwritten, self._size, self._is_unsynced = {}, size + len(data), True
 
     def sync(self) -> None:
         """Write the queued records and flush the file to disk, or raise OSError."""
         self.write()
-        if self.is_unsynced:
+        if self._is_unsynced:
             try:
                 sync_files([self.path])
                 for folder in Path(self.path).parents[:2] if self._is_new else ():
@@ -67,7 +70,7 @@ class RecordFile:
             except OSError:
                 self._unwritten = dict(self._lines)  # The system may have dropped any of them.
                 raise
-            self._is_new = self.is_unsynced = False
+            self._is_new = self._is_unsynced = False
 
 
 def _append_whole(descriptor: int, size: int, data: bytes) -> None:
@@ -81,22 +84,27 @@ def _append_whole(descriptor: int, size: int, data: bytes) -> None:
 
 
 def hand_over(store: Path, records: Iterable[JobRecord]) -> None:
-    """Give the run that is about to start the records that it continues from.  Raises OSError."""
+    """Save the job records that `--resume` keeps beside the new run's state file `store`, where its
+    reconciler picks them up.  Raises OSError.
+    """
     _replace(f"{store}{KEPT}", records)
 
 
 def note_start(store: Path, start: StartRecord) -> None:
-    """Note beside the store which start it belongs to, for a takeover.  Raises OSError."""
+    """Save the run's description beside its state file `store`.  Raises OSError.
+
+    After a crash, this tells the next reconciler which file of records to append to.
+    """
     _replace(f"{store}{START}", [start])
 
 
 def noted_start(store: Path) -> StartRecord | None:
-    """Return the start that this store belongs to, with an absolute `project`, or None."""
+    """Return the run's description that was saved beside its state file `store`, or None."""
     return read_file(f"{store}{START}").start
 
 
 def start_id(store: Path) -> str:
-    """Return the id of the start that this store belongs to, or "" if it has no records."""
+    """Return the id that names the records of the run with this state file, or "" if none."""
     start = noted_start(store)
     return start.id if start else ""
 

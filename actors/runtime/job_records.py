@@ -36,7 +36,7 @@ _FINAL = ("succeeded", "failed")
 
 
 class JobRecords:
-    """The records of one start of a run.  It reads fetched folders, and is not thread-safe."""
+    """Turns the states of a run's nodes into job records.  It is not thread-safe."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class JobRecords:
         self._update(job, node, None, is_over=False)
 
     def record_of(self, node: ManagedNode) -> JobRecord | None:
-        """Return the record of the node's present life, if it has any.  Any thread may call it."""
+        """Return the record of the node's current try, or None.  Any thread may call this."""
         job = self.latest.get(_task_of(node))
         return job if job and self._is_of(job, node) else None
 
@@ -138,6 +138,7 @@ class JobRecords:
     def _with_result(
         self, node: ManagedNode, life: Life, result: Result, *, is_wanted: bool
     ) -> None:
+        """Record that a job has succeeded or has finally failed."""
         job = self.latest.get(_task_of(node))
         undone = self._by_id.get(job.replaces) if job and not job.began_at else None
         if undone and (life.version or self._is_of(undone, node)):
@@ -154,6 +155,7 @@ class JobRecords:
     def _without_result(
         self, node: ManagedNode, life: Life, *, is_wanted: bool, is_over: bool
     ) -> None:
+        """Record the progress of an unfinished job, or that a successful job must run again."""
         job = self.latest.get(_task_of(node))
         if job is None and (life.saved_to or life.fetched_to):  # An older release started it.
             job = self._new(node, life, self._known_of(node, life))
@@ -198,10 +200,11 @@ class JobRecords:
         self.put(job, home)
 
     def _is_open(self, job: JobRecord) -> bool:
+        """Return whether the job belongs to this `up`, and has neither succeeded nor failed."""
         return job.start == self._start.id and job.outcome not in _FINAL
 
     def _is_of(self, job: JobRecord, node: ManagedNode) -> bool:
-        """Return whether the record describes the node's present life."""
+        """Return whether the record describes the current try of the node's command."""
         life = node.life.number if node.life else 0
         return (job.start, job.attempt, job.life) == (self._start.id, node.attempt, life)
 
@@ -277,9 +280,10 @@ def _secrets_of(node: ManagedNode) -> frozenset[str]:
 
 
 def _continued_from(before: JobRecord | None, node: ManagedNode, life: Life) -> Fingerprints | None:
-    """Return what the files that a command continues from were made from, or None without any.
+    """Return the fingerprints of the code and data that produced the checkpoint from which a job
+    resumes, or None if the job starts from scratch.
 
-    Over a chain of resumes, these are the fingerprints of the first try.
+    `before` is the job's previous record.  After several resumes, the first try counts.
     """
     is_on_machine = before and before.attempt == node.attempt and life.saved_to
     if not (life.shared or is_on_machine or (life.resumes and os.path.lexists(life.resumes))):
@@ -291,7 +295,10 @@ def _continued_from(before: JobRecord | None, node: ManagedNode, life: Life) -> 
 
 
 def _with_paths(job: JobRecord, node: ManagedNode, life: Life) -> tuple[JobRecord, str]:
-    """Return the record with the life's folders, and the folder that those are relative to."""
+    """Fill in the relative paths of a job's fetched outputs and checkpoint.
+
+    Return the record and the folder that those paths start from, which is "" if it has none.
+    """
     lifecycle = lifecycle_of(node)
     # `apply` may have changed `outputs_to` since the fetch.
     home = os.path.dirname(life.fetched_to) or lifecycle.outputs_to

@@ -1,8 +1,8 @@
 """Writes the lasting records of a run's jobs, on a background thread.
 
-The store is the authority while the run is up, so a takeover writes any result that a kill has
-cost.  Two things cannot be made up for, and are awaited: the line that says what a command starts
-with, and a sync before the store forgets results.  Nothing waits for a disk that is full or hangs.
+After a crash, the next reconciler rebuilds missing records from the state file.  So the run waits
+for this thread only where that file cannot help: before a command starts, to record its code and
+data, and before the file drops finished jobs.  These waits are limited, in case the disk hangs.
 """
 
 import os
@@ -60,9 +60,9 @@ class _Waiter(Struct, frozen=True):
 
 
 class Recorder:
-    """Follows the driver's jobs and keeps their records.  Any thread may use it, except as noted.
+    """Keeps a lasting record of each job of a run.  Any thread may use it, except as noted.
 
-    A run without a project, such as that of a program's own shape, has its records only in memory.
+    A run that has no project folder, such as one defined in Python, keeps them only in memory.
     """
 
     def __init__(
@@ -139,7 +139,10 @@ class Recorder:
             self._observe(changed)
 
     def before_call(self, name: LogicalNodeId, command: NodeManagerCommand) -> None:
-        """Record what a job is given, if this provider call starts or follows its command."""
+        """Record a job's code and data before the provider call `command` starts the job.
+
+        Before a call on a job that has ended, check whether its inputs changed while it ran.
+        """
         node = self._driver.state.nodes.get(name)
         if node is None or not (_is_job(node) or is_pool(node.record.desired)):
             return
@@ -161,7 +164,9 @@ class Recorder:
             self._inputs.destroyed(node)
 
     def before_store(self, stored: Stored) -> None:
-        """Sync the records if writing this state may make the store forget a result."""
+        """Flush the records to disk before `stored` is written to the state file, if the run was
+        edited or is shutting down.  The state file may then drop finished jobs.
+        """
         if stored.draining or stored.shape is not self._stored_shape or not stored.shape.groups:
             self._stored_shape = stored.shape
             self.flush(syncs=True)
@@ -182,7 +187,10 @@ class Recorder:
         self.fingerprinter.close()
 
     def keep_logs(self) -> None:
-        """Complete the kept logs, after `close` and the journal's last write.  Raises OSError."""
+        """Save all jobs' logs beside their records.  Raises OSError.
+
+        Call this after `close`, once the logs are complete.  It does nothing if the disk hangs.
+        """
         if self._files is not None and self._is_closed and not self._thread.is_alive():
             self._files.keep_logs(of_all=True)
 
@@ -198,6 +206,7 @@ class Recorder:
         self._warn(text, None)
 
     def _until(self) -> datetime:
+        """Return when the shutdown began, or the present time if there is no shutdown."""
         before = self._driver.before_drain
         return self._ends_since or (before.at if before else self._driver.now)
 
@@ -322,7 +331,7 @@ def _job_groups(shape: ClusterShape) -> list[RunNodeGroupSpec]:
 
 
 def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:
-    """Return the start that this reconciler takes over, or else a new start."""
+    """Return the run's description for its records.  It keeps its id after a crash."""
     now = datetime.now(UTC)
     run = (store and store.run) or str(shape.run_id)
     start = StartRecord(id=start_name(now, os.urandom(4).hex()), run=run, began_at=now)

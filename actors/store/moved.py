@@ -52,7 +52,7 @@ class _Move(Struct, frozen=True):
         return self.new + path.removeprefix(self.old) if is_inside else path
 
     def local_paths(self, spec: _Spec) -> _Spec:
-        """Move the paths that only the reconciler uses."""
+        """Rewrite the paths that only the reconciler uses: `outputs_to` and a job's `copy`."""
         if (lifecycle := spec.boot.lifecycle) is None:
             return spec
         lifecycle = replace(lifecycle, outputs_to=self.path(lifecycle.outputs_to))
@@ -60,7 +60,7 @@ class _Move(Struct, frozen=True):
         return self._option(spec, COPY) if lifecycle.is_job else spec
 
     def all_paths(self, spec: _Spec) -> _Spec:
-        """Move the paths that a job's machine is given, too."""
+        """Rewrite all paths of a job, including those of its inputs, mounts and `workdir`."""
         spec = self.local_paths(spec)
         boot, lifecycle = spec.boot, spec.boot.lifecycle
         if lifecycle is None or not lifecycle.is_job:

@@ -83,7 +83,9 @@ def continued(
 def with_successes(
     stored: Stored, shape: ClusterShape, jobs: Mapping[str, EarlierJob], at: datetime
 ) -> Stored:
-    """Return the state with these jobs as successes that hold for `shape`."""
+    """Return the saved state with these jobs marked as succeeded, so that starting the run with
+    `shape` does not repeat them.
+    """
     rebuilt = continued(shape, jobs, at)
     shift = max(stored.specs, default=0)
     done = {entry.node: replace(entry, spec=entry.spec + shift) for entry in rebuilt.resting}
@@ -91,7 +93,7 @@ def with_successes(
     resting = [entry for entry in stored.resting if entry.node not in done]
 
     def updated(entry: StoredAttempt) -> StoredAttempt:
-        """Leave an attempt its lease and its bill, until its machine is known to be gone."""
+        """Mark a job that may still have a machine as succeeded, keeping its machine and cost."""
         if entry.node not in done or entry.attempt != done[entry.node].attempt:
             return entry
         new = done.pop(entry.node)

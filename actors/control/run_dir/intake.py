@@ -46,7 +46,8 @@ _OUTCOMES: dict[str, Outcome] = {"succeeded": "succeeded", "failed": "failed", "
 
 
 def take_in(project: str = "") -> list[str]:
-    """Write the missing records of the ended runs in or below this folder, or of all ended runs.
+    """Import ended runs that have no job records, such as those of version 0.4.0, from the state
+    directory.  `project` limits this to the runs in or below that folder.
 
     Return a message for each run whose records cannot be written.  The next call tries again.
     """
@@ -187,10 +188,10 @@ def _job_of(
 
 
 def _made_from(view: NodeView, origin: origins.Origin) -> MadeFrom:
-    """Return the fingerprints that follow from a job's status and origin.
+    """Work out what an imported job was made from, using its status and its outputs' metadata.
 
-    The status's digest of the command includes the paths of inputs and `.env` files, and a record's
-    does not.  It can be converted if the origin spells out the command, with nothing masked.
+    The old digest of a command covers the paths of inputs and `.env` files, which records leave
+    out.  So the digest is computed again.  It stays unknown if a secret in the command was masked.
     """
 
     def digest(env_file: tuple[str, ...], inputs: dict[str, str]) -> str:

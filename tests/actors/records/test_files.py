@@ -81,7 +81,7 @@ BAD_LINES = {
 
 
 @pytest.mark.parametrize(("line", "cause"), BAD_LINES.values(), ids=BAD_LINES)
-def test_a_bad_line_is_named_and_the_rest_is_used(home, line, cause):
+def test_a_bad_line_is_reported_and_the_other_records_are_used(home, line, cause):
     records = stored(home, START, job(0), line, job(1))
 
     [fault] = records.faults
@@ -90,7 +90,7 @@ def test_a_bad_line_is_named_and_the_rest_is_used(home, line, cause):
 
 
 @pytest.mark.parametrize("make", [os.mkfifo, os.mkdir])
-def test_what_is_no_file_is_named_and_the_other_files_are_used(home, make):
+def test_a_pipe_or_folder_among_the_record_files_is_reported_and_skipped(home, make):
     make(home / ".results/a.jsonl")
 
     records = stored(home, START, job(0))
@@ -147,7 +147,7 @@ def fetched(home, folder, text, day):
 
 
 @pytest.mark.parametrize("bytes_max", [0, contents.BYTES_MAX])
-def test_folders_without_labels_are_told_apart_by_their_content(home, monkeypatch, bytes_max):
+def test_copied_output_folders_are_told_apart_by_their_content(home, monkeypatch, bytes_max):
     monkeypatch.setattr(contents, "BYTES_MAX", bytes_max)
     folders = "earlier/t-0-1", "earlier/t-0-2", "earlier/t-0-3", "t-0"
     jobs = [fetched(home, folder, str(day), day) for day, folder in enumerate(folders)]

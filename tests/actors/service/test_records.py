@@ -71,7 +71,7 @@ def test_a_rerun_with_identical_files_has_a_new_record_and_the_same_result(user)
     assert first.id != second.id and first.result_id == second.result_id != ""
 
 
-def test_retries_share_one_record_which_is_in_the_state_directory_without_outputs(user):
+def test_a_retried_job_without_outputs_has_one_record_in_the_state_directory(user):
     write_jobs(user, "exit 3", 'restart = "on-failure"\nretries = 1')
 
     user("up", code=5)
@@ -119,7 +119,7 @@ def test_a_restart_undoes_a_success_and_the_old_record_stays(user):
     assert (old.outcome, new.outcome, new.replaces) == ("succeeded", "stopped", old.id)
 
 
-def test_records_that_cannot_be_written_hold_nothing_up_and_are_taken_in_later(user):
+def test_a_run_ends_although_its_records_cannot_be_written_and_is_imported_later(user):
     write_jobs(user, SCORES, KEYS)
     Path("outputs").mkdir()
     Path("outputs/.results").write_text("in the way")
@@ -131,7 +131,7 @@ def test_records_that_cannot_be_written_hold_nothing_up_and_are_taken_in_later(u
     assert take_in() == [] and outcomes() == ["succeeded"]
 
 
-def test_a_run_that_only_the_archive_knows_is_taken_in_once(user):
+def test_an_ended_run_without_records_is_imported_only_once(user):
     Path("data").write_text("1")
     write_jobs(user, SCORES, KEYS + 'inputs.data = "data"')
     user("up")
