@@ -51,7 +51,7 @@ class Judge:
         """Return the verdicts by record id, for the last record of each task that was wanted."""
         latest, records = start.latest(), self._records
         homes = {*map(records.home_of, latest.values())}
-        shape = self._shape_of(start, homes)
+        shape = self._shape_of(start)
         current = {name: self._now(sources) for name, sources in _sources(start, shape).items()}
         done = [job for job in latest.values() if job.outcome == "succeeded"]
         gone = {job.id for job in done if job.outputs and records.outputs_of(job) is None}
@@ -83,12 +83,9 @@ class Judge:
             self._fingerprints[files] = self._fingerprinter.now(sources)
         return replace(self._fingerprints[files], command=sources.command)
 
-    def _shape_of(self, start: Start, homes: set[str]) -> ClusterShape | None:
+    def _shape_of(self, start: Start) -> ClusterShape | None:
         """Load the start's shape file as it is now, unless it is gone or has faults."""
-        # Loading may import a plug-in, so a record must not name a file that came with the outputs.
-        is_fetched = any(Path(home) in Path(start.project).parents for home in homes)
-        is_fetched |= start.project in homes and not Path.cwd().is_relative_to(start.project)
-        if is_fetched or not os.path.isfile(start.file):
+        if _is_among_outputs(Path(start.project)) or not os.path.isfile(start.file):
             return None
         if start.file not in self._shapes:
             # The file is no code, even if no run was started from it on this machine.
@@ -96,6 +93,16 @@ class Judge:
             loaded = load(start.file).loaded
             self._shapes[start.file] = loaded.shape if loaded else None
         return self._shapes[start.file]
+
+
+def _is_among_outputs(project: Path) -> bool:
+    """Return whether the folder that a record names as its project may have come with the outputs.
+
+    A shape file there must not be loaded, because loading imports the plug-ins that it names.
+    """
+    if os.path.isdir(project / RESULTS) and not Path.cwd().is_relative_to(project):
+        return True
+    return any(os.path.isdir(folder / RESULTS) for folder in project.parents)
 
 
 def _sources(start: Start, shape: ClusterShape | None) -> dict[str, Sources]:

@@ -3,13 +3,16 @@
 import os
 import shutil
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from cluster_reconciler import all_results, connect
+from cluster_reconciler.actors.control.run_dir import judging
 from cluster_reconciler.actors.control.run_dir.experiments import short_commands
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
+from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, encoded
 from tests.kits.web.web_kit import dashboard
 
 SHAPE = """name = "sweep"
@@ -168,3 +171,24 @@ def test_a_name_selects_the_latest_run_even_if_an_older_namesake_had_a_shape_fil
 )
 def test_commands_are_shortened_to_the_arguments_that_tell_them_apart(short):
     assert short_commands(short) == short
+
+
+@pytest.mark.parametrize("project", [".", "t-0"])
+def test_a_shape_file_that_came_with_the_outputs_is_not_loaded(user, monkeypatch, project):
+    # given records without any job, which name a shape file among the outputs
+    Path("outputs/.results").mkdir(parents=True)
+    user.write(f"outputs/{project}/other.toml")
+    start = StartRecord(
+        id="a",
+        run="other",
+        run_id=1,
+        is_named=True,
+        project=project,
+        file="other.toml",
+        began_at=datetime.now(UTC),
+        groups=(GroupRecord(name="t", tasks={"t-0": {}}),),
+    )
+    Path("outputs/.results/a.jsonl").write_bytes(encoded(start))
+    monkeypatch.setattr(judging, "load", lambda file: pytest.fail(f"{file} was loaded"))
+
+    assert column(connect("other").results(), "node") == ["t-0"]
