@@ -142,7 +142,7 @@ class Run:
         folder = self._run.readable()
         reader = OutputReader(folder.path, lambda: self._run.readable().path)
         # A job that was kept from an earlier start may run again while its log is followed.
-        if self.has_ended() or (folder.is_continuation() and not follows):
+        if self.has_ended() or not follows:
             from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
             reader.elsewhere = recorded.kept_logs(folder)

@@ -165,7 +165,13 @@ def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
 
 
 def kept_logs(folder: RunFolder) -> dict[str, Path]:
-    """Return the log folder of each job whose output is with the records, not in this folder."""
+    """Find the logs that the run's own folder lacks, and return their folders by node name.
+
+    Those are the logs of the jobs that a resumed run has kept, or all logs of a `RecordedRun`.
+    """
+    noted = start_of(folder)
+    if not (isinstance(folder, RecordedRun) or (noted and noted.is_continuation)):
+        return {}
     records, start = records_of(folder)
     if start is None:
         return {}

@@ -192,3 +192,15 @@ def test_a_shape_file_that_came_with_the_outputs_is_not_loaded(user, monkeypatch
     monkeypatch.setattr(judging, "load", lambda file: pytest.fail(f"{file} was loaded"))
 
     assert column(connect("other").results(), "node") == ["t-0"]
+
+
+@pytest.mark.process
+@pytest.mark.usefixtures("_sweep")
+def test_a_resumed_run_that_is_still_up_shows_the_logs_of_the_jobs_that_it_kept(user):
+    Path("cluster.toml").write_text(SHAPE.replace("[1, 2]", "[1, 2, 3]"))
+
+    user("up -d --keep --resume")
+    user("wait")
+
+    assert "seed 1" in user("logs t-0")
+    assert "seed 3" in user("logs t-2")
