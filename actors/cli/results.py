@@ -16,6 +16,7 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.messages.matrix import row_text
 
 ROWS_MAX = 20
@@ -51,7 +52,7 @@ def result_lines(status: RunStatus, *, condensed: bool = True) -> Iterator[str]:
             yield f"    {printable(row[0].error)}"
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
-    yield from map(printable, stale_lines(jobs, with_remarks=not condensed))
+    yield from map(printable, stale_lines(jobs, with_remarks=not condensed or is_controller()))
 
 
 def result_text(status: RunStatus) -> str:

@@ -22,6 +22,8 @@ from cluster_reconciler.messages.verdicts import (
 )
 
 NAMED_MAX = 3
+UNCHECKED = "not checked for changes"
+GONE = "its outputs are gone"
 
 _STEPS = {
     "not_done": "is not done",
@@ -49,7 +51,7 @@ def reason_text(reason: Reason) -> str:
         case AfterStep(group, why):
             return f"after {group}, which {_STEPS[why]}"
         case OutputsGone():
-            return "its outputs are gone"
+            return GONE
         case _:
             assert_never(reason)
 
@@ -64,7 +66,7 @@ def remarks_on(done: Done) -> list[str]:
     remarks = []
     if done.unknown:
         parts = ("earlier steps" if part == "after" else part for part in done.unknown)
-        remarks.append(f"not checked for changes: {', '.join(parts)}")
+        remarks.append(f"{UNCHECKED}: {', '.join(parts)}")
     if done.added:
         remarks.append(f"added to the code since: {some(done.added, NAMED_MAX)}")
     return remarks

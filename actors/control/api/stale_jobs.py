@@ -6,7 +6,8 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
-from cluster_reconciler.actors.reports.staleness import reason_text, remarks_on
+from cluster_reconciler.actors.reports.staleness import GONE, UNCHECKED, reason_text, remarks_on
+from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.verdicts import Done, Stale, Verdict
 
@@ -14,16 +15,27 @@ NAMED_MAX = 10
 
 
 def with_verdict(job: NodeView, verdict: Verdict | None) -> NodeView:
-    """Return the job's status with `stale` and `remarks` filled in, if the job has succeeded."""
-    if job.result != "succeeded" or not isinstance(verdict, Done | Stale):
+    """Return the job's status with `stale` and `remarks` filled in, if the job has succeeded.
+
+    Without a verdict, a job that is not known to be stale gets the remark that it was not checked.
+    """
+    if job.result != "succeeded":
         return job
+    if not isinstance(verdict, Done | Stale):
+        return job if job.stale else replace(job, stale=None, remarks=(UNCHECKED,))
     stale, remarks = _texts(verdict)
-    return replace(job, stale=stale, remarks=remarks)
+    seen_to_differ = {"code": job.has_old_code, "command": job.has_old_command}
+    # A part that cannot be compared now does not clear a difference that the run has seen.
+    is_open = isinstance(verdict, Done) and any(map(seen_to_differ.get, verdict.unknown))
+    return replace(job, stale=None if is_open else stale, remarks=remarks)
 
 
 def with_verdicts_of(judged: RunStatus, status: RunStatus) -> RunStatus:
-    """Return `status` with the verdicts that another status has on the same successes."""
-    known = {job.node: job for job in judged.nodes if job.stale is not None}
+    """Copy each job's `stale` and `remarks` from `judged` to `status`, and return the result.
+
+    Both are statuses of the same run.  A job that has run again between the two is left as it is.
+    """
+    known = {job.node: job for job in judged.nodes if job.stale is not None or job.remarks}
 
     def marked(job: NodeView) -> NodeView:
         other = known.get(job.node)
@@ -37,7 +49,11 @@ def with_verdicts_of(judged: RunStatus, status: RunStatus) -> RunStatus:
 def notes_of(job: NodeView) -> list[str]:
     """Return the notes for the table of `results` that say why this job is out of date."""
     notes = [f"ran with {part}" for part in _older_parts(job)]
-    return [*notes, f"stale: {'; '.join(job.stale)}"] if job.stale else notes
+    reasons = job.stale or ()
+    if GONE in reasons:  # Programs know this note without a prefix.
+        notes.insert(0, GONE)
+    changes = "; ".join(reason for reason in reasons if reason != GONE)
+    return [*notes, f"stale: {changes}"] if changes else notes
 
 
 def stale_lines(jobs: Iterable[NodeView], *, with_remarks: bool = False) -> Iterator[str]:
@@ -48,7 +64,7 @@ def stale_lines(jobs: Iterable[NodeView], *, with_remarks: bool = False) -> Iter
             texts = [f"succeeded with {part}" for part in _older_parts(job)]
         else:
             texts = [f"stale ({reason})" for reason in job.stale]
-            texts += (f"done ({remark})" for remark in job.remarks if with_remarks)
+        texts += (f"done ({remark})" for remark in job.remarks if with_remarks)
         for text in texts:
             names.setdefault(text, []).append(job.node)
     for text, nodes in names.items():
@@ -58,7 +74,8 @@ def stale_lines(jobs: Iterable[NodeView], *, with_remarks: bool = False) -> Iter
 @lru_cache(maxsize=64)  # The tasks of a sweep share a few verdicts.
 def _texts(verdict: Done | Stale) -> tuple[tuple[str, ...], tuple[str, ...]]:
     if isinstance(verdict, Done):
-        return (), tuple(remarks_on(verdict))
+        unseen = [f"{UNCHECKED}: edits since the upload to the controller"] * is_controller()
+        return (), (*remarks_on(verdict), *unseen)
     return tuple(map(reason_text, verdict.reasons)), ()
 
 

@@ -20,6 +20,7 @@ from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.records.groups import portable_digest, sources_in
 from cluster_reconciler.actors.records.reader import Records, Start
 from cluster_reconciler.actors.records.summary import Summary
+from cluster_reconciler.actors.reports.staleness import GONE
 from cluster_reconciler.actors.runtime.snapshots import left_out_of
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.freshness import Wanted, assess, wanted_in
@@ -138,12 +139,12 @@ def judged(folder: RunFolder, status: RunStatus) -> Judged:
     for node in status.nodes:
         task = task_key(node.group, node.node, node.values)
         job = latest.get(task)
-        if job and job.outcome == node.state:
-            nodes.append(with_verdict(node, verdicts.get(job.id, _UNKNOWN)))
-            if job.numbers or (job.outputs and records.outputs_of(job) is None):
-                summaries[node.node] = Summary(job.numbers, job.summary_fault, version=job.id)
-        else:
-            was_stale = node.stale or node.has_old_code or node.has_old_command
-            nodes.append(node if was_stale else with_verdict(node, _UNKNOWN))
+        if job is None or job.outcome != node.state:
+            nodes.append(with_verdict(node, None))
+            continue
+        nodes.append(with_verdict(node, verdicts.get(job.id)))
+        is_gone = job.outputs and records.outputs_of(job) is None
+        if job.numbers or (is_gone and job.summary_fault):
+            summaries[node.node] = Summary(job.numbers, GONE if is_gone else "", version=job.id)
     status = replace(status, nodes=tuple(nodes), warnings=(*status.warnings, *judge.warnings))
     return Judged(status, summaries, (*warnings, *judge.warnings))

@@ -17,12 +17,11 @@ from cluster_reconciler.actors.control.api.result_table import Cell, ResultTable
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.summary import NUMBERS_MAX, Summary, is_current, read_summary
+from cluster_reconciler.actors.reports.staleness import GONE
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.lifecycle import filled_path
 
 _FIXED = ("node", "state", "duration", "cost", "note")
-
-
 _NONE = Summary()
 
 
@@ -31,7 +30,7 @@ class Judged(Struct, frozen=True):
 
     status: RunStatus
     summaries: dict[str, Summary] = {}
-    """The recorded summaries, by node name.  No file is read for these jobs."""
+    """The recorded summaries, by node name.  They stand in for files that are gone."""
     warnings: tuple[str, ...] = ()
 
 
@@ -73,7 +72,7 @@ def table_of(
         cells = (
             *(*job.leading, job.node, *map(job.values.get, settings)),
             *(job.state, job.duration, job.cost, *map(job.numbers.get, numbers)),
-            "; ".join(filter(None, notes)) or None,
+            "; ".join(filter(None, dict.fromkeys(notes))) or None,
         )
         return dict(zip(columns, cells, strict=True))
 
@@ -102,8 +101,10 @@ class Summaries:
             jobs = [job for job in jobs if job.node in names or job.group in names]
         else:
             jobs = [job for job in jobs if job.values or job.group in groups] or jobs
-        summaries = dict(judged.summaries)
-        summaries |= self._of([job for job in jobs if job.node not in summaries], groups)
+        summaries = self._of(jobs, groups)
+        for node, recorded in judged.summaries.items():
+            if not summaries.get(node, _NONE).version:
+                summaries[node] = recorded
         # Of a gang, usually one member writes the results.
         written = {job.group for job in jobs if summaries.get(job.node, _NONE).version}
         gangs = {name for name in written & groups.keys() if groups[name].together}
@@ -153,7 +154,7 @@ def _read(job: NodeView, group: GroupView, listed: origins.Listing) -> Summary:
     name = filled_path(str(group.summary), job.values)
     if (folder := current_outputs_folder(job, listed)) is None:
         is_gone = job.outputs and not job.checkpoint
-        return Summary(fault="its outputs are gone" if is_gone else f"{name} is missing")
+        return Summary(fault=GONE if is_gone else f"{name} is missing")
     # From a folder that outlasts the job, the file of an earlier run is fetched too.
     origin = origins.read(folder) if group.workdir else None
     began = origin.began_at if origin else None

@@ -93,8 +93,14 @@ def test_an_ended_runs_results_are_compared_with_the_project_as_it_is_now(user, 
     shutil.rmtree("results/of/t/t-0")
     table = connect().results()
     assert column(table, "loss") == [11, 12]
-    assert column(table, "note") == ["stale: its outputs are gone", None]
+    assert column(table, "note") == ["its outputs are gone", None]
     assert "mixed mean of 1 stale and 1 current" in user("results --mean-over seed")
+
+    # A summary that the user has corrected counts for as long as it exists.
+    Path("results/of/t/t-1/m.json").write_text('{"loss": 7}')
+    assert column(connect().results(), "loss") == [11, 7]
+    os.remove("results/of/t/t-1/m.json")
+    assert column(connect().results(), "loss") == [11, 12]
 
 
 @pytest.mark.process

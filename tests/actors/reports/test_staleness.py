@@ -56,3 +56,13 @@ def test_the_mark_of_older_code_is_shown_unless_the_job_is_judged_to_be_done():
     done = with_verdict(unjudged, Done())
     assert [*stale_lines([unjudged, done])] == ["1 succeeded with older code: t-0"]
     assert (notes_of(unjudged), notes_of(done)) == (["ran with older code"], [])
+
+
+def test_a_job_stays_marked_as_older_code_if_its_code_cannot_be_compared():
+    job = with_verdict(replace(JOB, has_old_code=True), Done(("code",)))
+    assert notes_of(job) == ["ran with older code"]
+
+
+def test_a_success_without_a_verdict_is_reported_as_not_checked():
+    lines = stale_lines([with_verdict(JOB, None)], with_remarks=True)
+    assert [*lines] == ["1 done (not checked for changes): t-0"]

@@ -92,3 +92,17 @@ def test_a_job_that_continues_from_the_files_of_other_code_is_stale(user):
     said = user(f"{run} --failed -- sh train")
 
     assert "1 stale (continued from a checkpoint, since which train has changed): job-0" in said
+
+
+def test_the_table_of_a_live_run_names_removed_outputs_once_and_warns_of_unchecked_data(user):
+    write_sweep(1, 2)
+    write("data/rows", '{"loss": 1}')
+    user("up -d --keep")
+    user("wait")
+
+    shutil.rmtree("outputs/t-0")
+    shutil.rmtree("data")
+
+    table = user.json("results")
+    assert [row["note"] for row in table["rows"]] == ["its outputs are gone", None]
+    assert table["warnings"] == ["1 done (not checked for changes: inputs): t-1"]

@@ -307,7 +307,7 @@ def test_fetched_results_are_compared_with_the_laptops_files_and_need_no_control
     laptop.write("cluster.toml", JOB.replace("cp input result", "tee result < input"))
     laptop.write("input", "first\n")
     laptop("up", "-d")
-    laptop("wait")
+    assert "not checked for changes: edits since the upload" in laptop("wait").said
     assert "stale" not in laptop("results").said
 
     laptop.write("input", "second\n")
