@@ -14,7 +14,8 @@ Cell = str | bool | int | float | None
 
 EXPERIMENT = ("run", "date", "commit")
 """The columns in front of `node` in the table of all runs."""
-SUPERSEDED = "superseded: its run has repeated or dropped this task"
+SUPERSEDED = "superseded"
+"""In the table of all runs, the state of a job whose task its own run has repeated or dropped."""
 
 _NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 """Matches a cell of the results table that is a number, such as `-1.5e3`.  `assets/plot.js` uses
@@ -76,7 +77,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         stale = set(self.stale)
         alike: dict[tuple[Cell, ...], list[dict[str, Cell]]] = {}
         apart = (*(name for name in self._leading[:1] if name not in settings), *others)
-        for row in (row for row in self.rows if row["note"] != SUPERSEDED):
+        for row in (row for row in self.rows if row["state"] != SUPERSEDED):
             key = group_of(str(row["node"])), *(row[name] for name in apart)
             alike.setdefault(key, []).append(row)
 

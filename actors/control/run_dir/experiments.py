@@ -63,11 +63,11 @@ def _rows(records: Records, names: Sequence[str]) -> tuple[list[JobRow], list[st
                     JobRow(
                         job.node,
                         settings_of(job),
-                        job.outcome,
+                        SUPERSEDED if verdict is None else job.outcome,
                         job.duration,
                         job.cost,
                         job.numbers,
-                        notes=(job.summary_fault * is_expected, *notes_on(verdict)),
+                        notes=(job.summary_fault * is_expected, *notes_on(job.outcome, verdict)),
                         is_stale=isinstance(verdict, Stale),
                         leading=(label, date, commit or None),
                     )
@@ -75,9 +75,11 @@ def _rows(records: Records, names: Sequence[str]) -> tuple[list[JobRow], list[st
     return rows, judge.warnings
 
 
-def _notes_on(verdict: Verdict | None) -> Sequence[str]:
-    view = with_verdict(NodeView("", "", "", "succeeded", result="succeeded"), verdict)
-    return [SUPERSEDED] if verdict is None else [*notes_of(view), *view.remarks]
+def _notes_on(outcome: str, verdict: Verdict | None) -> Sequence[str]:
+    if verdict is None:
+        return [f"{outcome}, but its run has since repeated or dropped this task"]
+    view = with_verdict(NodeView("", "", "", outcome, result=outcome), verdict)
+    return [*notes_of(view), *view.remarks]
 
 
 def _experiments(records: Records) -> list[_Experiment]:

@@ -210,3 +210,37 @@ def test_a_resumed_run_that_is_still_up_shows_the_logs_of_the_jobs_that_it_kept(
 
     assert "seed 1" in user("logs t-0")
     assert "seed 3" in user("logs t-2")
+
+
+@pytest.mark.process
+def test_a_result_that_its_run_has_repeated_is_listed_as_superseded_and_counts_in_no_mean(user):
+    Path("code").mkdir()
+    Path("code/train").write_text(TRAIN)
+    Path("cluster.toml").write_text(SHAPE)
+    user("up -d --keep")
+    user("wait")
+
+    Path("cluster.toml").write_text(SHAPE.replace("layers 1", "layers 4"))
+    user("apply --yes")
+    user("wait")
+
+    assert column(all_results(sort="loss"), "state") == ["superseded"] * 2 + ["succeeded"] * 2
+    assert column(all_results(mean_over=["seed", "command"]), "loss") == [41.5]
+
+
+@pytest.mark.process
+def test_a_result_of_uncommitted_code_shows_its_commit_with_a_plus_and_its_patch(user):
+    git = "git -c user.name=n -c user.email=n@example.org"
+    commit = f"git init -q && git add . && {git} commit -qm first && git rev-parse HEAD"
+    Path("code").mkdir()
+    Path("code/train").write_text("false")
+    head = subprocess.check_output(["sh", "-c", commit], cwd="code", text=True)
+    Path("code/train").write_text(TRAIN)
+    Path("cluster.toml").write_text(SHAPE)
+
+    user("up")
+
+    assert column(all_results(), "commit") == [f"{head[:8]}+"] * 2
+    patch = user.json("origin results/of/t/t-0")["patch"]
+    assert f"+{TRAIN}" in Path(patch).read_text()
+    assert f"patch      {patch}" in user("origin results/of/t/t-0")

@@ -233,6 +233,17 @@ def test_the_results_tab_compares_all_runs_and_marks_the_stale_results(page, des
     expect(page.locator(".row", has_text="stale")).to_have_count(2)
 
 
+def test_the_list_of_nodes_tags_a_stale_job_with_the_reason(page, desk, address):
+    group = '[groups.t]\ncopy = "."\nrestart = "never"\ncommand = "sh t"\n'
+    desk.up("edited", group, files={"t": "true"})
+    desk.run("edited", "wait")
+    (desk.folder / "edited/t").write_text("false")
+
+    visit(page, address, "edited")
+
+    expect(page.locator("#row-t-0").get_by_title("t has changed")).to_have_text("stale")
+
+
 def test_a_wide_results_table_keeps_settings_and_failures_in_view(page, desk, address):
     # given many numbers, of which the first is a constant, and a job that has failed
     many = "".join(f', "a_long_name_of_a_number_{n}": $seed' for n in range(9))
