@@ -6,6 +6,7 @@ reads files, so the driver's thread must not call it.  Whatever cannot be read i
 
 import hashlib
 import os
+import re
 import stat
 import threading
 import time
@@ -42,6 +43,13 @@ MIXED = "+"
 """Joins the fingerprints of an input before and after a job during which it changed.  No data ever
 has the joined fingerprint, so the result stays stale even if the change is undone.
 """
+_HARMLESS_NAME = re.compile(
+    r"(tokeni[sz](er|ers|e|ed|ation)(_(name|path|dir|file|id|type|model|name_or_path))?"
+    r"|(^|_)(max|min|num|n|new|total|train)_tokens|(^|_)(pad|bos|eos|unk|sep|cls|mask)_token"
+    r"|(^|_)(label|text|sort|metric)_key)$",
+    re.IGNORECASE,
+)
+"""Matches the names of common settings that only look secret, such as `TOKENIZER`."""
 
 
 class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -294,7 +302,7 @@ def _env_digest(sources: Sources) -> str | None:
         variables = resolve_env({}, sources.env_file)
     except (ReferenceUnresolved, ValueError):
         return None
-    secrets = secrets_among(variables) if variables else set()
+    secrets = secrets_among(variables, _HARMLESS_NAME) if variables else set()
     plain = sorted(
         (name, mask(value, secrets))
         for name, value in variables.items()

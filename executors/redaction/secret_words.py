@@ -103,13 +103,18 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(sorted(named.union(literal_secrets(boot))))
 
 
-def secrets_among(variables: Mapping[str, str]) -> set[str]:
-    """Return what looks like a secret in the variables of `.env` files."""
+def secrets_among(
+    variables: Mapping[str, str], harmless: re.Pattern[str] | None = None
+) -> set[str]:
+    """Return what looks like a secret in the variables of `.env` files.
+
+    The part of a variable's name that matches `harmless` is no sign of a secret.
+    """
     text = "\0".join(variables.values())
     pulled_in = [item for item in environment().items() if item[1] in text]  # By `${NAME}`.
     secrets: set[str] = set()
     for name, value in (*variables.items(), *pulled_in):
-        if looks_like_secret(LITERAL + value, name):
+        if looks_like_secret(LITERAL + value, harmless.sub("", name) if harmless else name):
             secrets.update((value, *_PASSWORD.findall(value)))
     return secrets
 

@@ -110,6 +110,26 @@ def test_only_plain_variables_that_reach_the_job_count(project, old, new, counts
     assert (recorded(project) != before) is counts
 
 
+@pytest.mark.parametrize(
+    ("line", "counts"),
+    [
+        ("TOKENIZER=gpt", True),
+        ("MAX_TOKENS=1e", True),
+        ("PAD_TOKEN=pad", True),
+        ("TOKENIZER_API_KEY=hunter", False),
+        ("LAUNCHPAD_TOKEN=hunter", False),
+        ("TOKENIZER=https://me:hunter@host/", False),
+    ],
+)
+def test_a_setting_whose_name_only_looks_secret_is_part_of_the_fingerprint(project, line, counts):
+    (project / ".env").write_text(f"{line}2")
+    before = recorded(project)
+
+    (project / ".env").write_text(f"{line}3")
+
+    assert (recorded(project) != before) is counts
+
+
 def test_an_edit_behind_a_link_to_a_file_changes_the_input(project):
     (project / "data/link").symlink_to("../train.py")
     (project / "data/loop").symlink_to(".")
