@@ -21,13 +21,13 @@ from cluster_reconciler.executors.node.trees.listing import version_of
 from cluster_reconciler.executors.synced import write_whole
 
 SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins"})
-"""The names of what changes through mere use of the data."""
+"""The folders that are not hashed, because merely using the data changes them."""
 SAVED_BYTES_MIN, OPENING_BYTES = 2**20, 2**14
 """Hashes are saved once this much has been read.  Opening a file counts as OPENING_BYTES."""
 SAVE_S, UNUSED_S = 30.0, 90 * 86400
 MANY_FILES, REUSE_FACTOR = 2000, 10
-"""A scan of many files stays valid for this many times as long as listing them took.  Otherwise
-a sweep of short tasks would do little else than scan.
+"""Jobs may reuse a scan of more than MANY_FILES files, for REUSE_FACTOR times as long as listing
+them took.  Otherwise a sweep of short tasks would do little else than list files.
 """
 
 _Hashes = dict[bytes, tuple[tuple[int, ...], str]]
@@ -56,16 +56,16 @@ class HashedInput:
         self._began: float | None = None
         """When the scan that is in progress began."""
         self._latest: Scan | None = None
-        self._valid_until = float("-inf")
+        self._latest_began = self._reusable_until = float("-inf")
 
-    def scan(self, asked_at: float, wait_s: float | None) -> Scan | None:
+    def scan(self, asked_at: float, wait_s: float | None, *, may_reuse: bool) -> Scan | None:
         """Return the content as of the monotonic time `asked_at`, or None if it cannot be read.
 
         Raises TimeoutError once a scan has taken `wait_s`, and that scan continues.  So only the
-        first callers wait for huge data.
+        first callers wait for huge data.  With `may_reuse`, a recent scan of many files will do.
         """
         with self._changed:
-            while self._valid_until < asked_at:
+            while (self._reusable_until if may_reuse else self._latest_began) < asked_at:
                 if self._stop.is_set():
                     return None
                 if self._began is None:
@@ -80,28 +80,29 @@ class HashedInput:
             return self._latest
 
     def join(self, seconds: float) -> None:
-        """Wait until no scan is in progress, but no longer than this, since a disk may hang."""
+        """Wait until no scan is in progress, but at most `seconds`, since a disk may hang."""
         with self._changed:
             self._changed.wait_for(lambda: self._began is None, seconds)
 
     def _run(self, began: float) -> None:
-        scan, valid_until, self._reading_s = None, began, 0.0
+        scan, reusable_until, self._reading_s = None, began, 0.0
         try:
             with suppress(OSError, ValueError):  # The start of a job reports unreadable data.
                 self._hashes = self._hashes or self._load()
                 scan = self._read()
                 if len(scan.listing) > MANY_FILES:
                     now = time.monotonic()
-                    valid_until = now + REUSE_FACTOR * (now - began - self._reading_s)
+                    reusable_until = now + REUSE_FACTOR * (now - began - self._reading_s)
             self._save()
         finally:
             with self._changed:
-                self._latest, self._valid_until, self._began = scan, valid_until, None
+                self._latest, self._latest_began = scan, began
+                self._reusable_until, self._began = reusable_until, None
                 self._changed.notify_all()
 
     def _read(self) -> Scan:
-        listing, changed_at = {}, os.stat(self._source).st_ctime
-        for path, full_path in _walk(self._source):
+        listing, changed_at = {}, os.lstat(self._source).st_ctime
+        for path, full_path in _walk(os.path.realpath(self._source, strict=True)):
             raise_if_set(self._stop)
             with suppress(FileNotFoundError):
                 info = os.lstat(full_path)
@@ -158,13 +159,26 @@ class HashedInput:
 
 
 def _walk(source: str) -> Iterator[tuple[str, str]]:
-    """Yield the relative and full path of `source` and of everything in it."""
+    """Yield the relative and full path of `source`, which is no link, and of everything in it.
+
+    A link to a folder is followed, unless that folder is already covered or contains `source`.
+    """
     yield "", source
     waiting = [("", source)] if os.path.isdir(source) else []
+    covered, above = {Path(source)}, Path(source).parents
     while waiting:
         prefix, folder = waiting.pop()
         with suppress(FileNotFoundError), os.scandir(folder) as entries:
-            for entry in (entry for entry in entries if entry.name not in SKIPPED):
-                yield prefix + entry.name, entry.path
-                if entry.is_dir(follow_symlinks=False):
-                    waiting.append((f"{prefix}{entry.name}/", entry.path))
+            # Sorted, so that of two links to one folder the same is followed in every copy.
+            for entry in sorted(entries, key=lambda entry: entry.name):
+                if entry.name in SKIPPED:
+                    continue
+                path, is_folder = entry.path, entry.is_dir(follow_symlinks=False)
+                if entry.is_symlink() and os.path.isdir(path):
+                    real = Path(path).resolve()
+                    if real not in above and covered.isdisjoint((real, *real.parents)):
+                        covered.add(real)
+                        path, is_folder = str(real), True
+                yield prefix + entry.name, path
+                if is_folder:
+                    waiting.append((f"{prefix}{entry.name}/", path))

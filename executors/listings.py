@@ -35,11 +35,13 @@ def path_of(results: str, fingerprint: str) -> str:
     return f"{results}/{FOLDER}/{fingerprint}.json"
 
 
-def write(results: str, fingerprint: str, listing: Listing) -> None:
-    """Store the listing unless it is too long, or raise OSError."""
-    if len(listing) <= FILES_MAX:
-        text = json.dumps({"version": VERSION, "files": listing}, indent=0)
-        write_whole(path_of(results, fingerprint), text.encode())
+def write(results: str, fingerprint: str, listing: Listing) -> int:
+    """Store the listing and return its length, or return 0 if it is too long.  Raises OSError."""
+    if len(listing) > FILES_MAX:
+        return 0
+    text = json.dumps({"version": VERSION, "files": listing}, indent=0)
+    write_whole(path_of(results, fingerprint), text.encode())
+    return len(listing)
 
 
 def read(folders: Iterable[str], fingerprint: str) -> Listing | None:

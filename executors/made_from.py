@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -39,6 +40,10 @@ from cluster_reconciler.messages.verdicts import Difference
 WAIT_S = 2.0
 CACHE = "input-hashes"
 REMEMBERED_FILES_MAX = 3 * listings.FILES_MAX
+STORED_FILES_MAX = 10 * listings.FILES_MAX
+"""No more listings of inputs are stored once they name this many files in all.  If each task adds a
+file to its input, they would grow with the square of the tasks.
+"""
 MIXED = "+"
 """Joins the fingerprints of an input before and after a job during which it changed.  No data ever
 has the joined fingerprint, so the result stays stale even if the change is undone.
@@ -139,24 +144,56 @@ class Fingerprinter:
         self._reported_slow: set[str] = set()
         self._listings: dict[str, Listing] = {}
         """The listings by fingerprint, the least recently computed first."""
+        self._stored_files = 0
         self._cache: Path | None = None
         with suppress(ProviderError):
             self._cache = default_state_dir() / CACHE
 
     def now(
-        self, sources: Sources, snapshot: str = "", wait_s: float | None = WAIT_S
+        self,
+        sources: Sources,
+        snapshot: str = "",
+        wait_s: float | None = WAIT_S,
+        *,
+        may_reuse: bool = False,
     ) -> Fingerprints:
         """Return the current fingerprints.  The code is that of `snapshot`, if one is given.
 
-        An input that takes longer than `wait_s` is unknown, and is hashed on in the background.
+        An input slower than `wait_s` is unknown, and hashing continues in the background.
+        `may_reuse` accepts a recent scan of many files.  Never judge a result with it.
         """
-        scans = {name: self._scan(path, wait_s) for name, path in sources.inputs.items()}
+        scans = {
+            name: self.scan(path, wait_s, may_reuse=may_reuse)
+            for name, path in sources.inputs.items()
+        }
         return Fingerprints(
             code=self._code(sources, snapshot),
             command=sources.command,
             env_file=_env_digest(sources),
             inputs={name: scan.fingerprint if scan else None for name, scan in scans.items()},
         )
+
+    def scan(self, source: str, wait_s: float | None, *, may_reuse: bool = False) -> Scan | None:
+        """Return the content of the input at `source`, or None if it is unreadable or too slow.
+
+        Only a background thread touches the disk, so `wait_s` holds even if the disk hangs.
+        """
+        hashed = self._inputs.setdefault(source, HashedInput(source, self._cache, self._stop))
+        wait = partial(hashed.scan, time.monotonic(), may_reuse=may_reuse)
+        with suppress(TimeoutError, RuntimeError):  # The latter if no thread can be started.
+            try:
+                scan = wait(WAIT_S if wait_s is None else wait_s)
+            except TimeoutError:
+                with self._lock:
+                    is_new = source not in self._reported_slow
+                    self._reported_slow.add(source)
+                if is_new:
+                    self._report(f"still reading the input {source}, to know when it changes")
+                scan = wait(wait_s)
+            if scan:
+                self._remember(scan.fingerprint, scan.listing)
+            return scan
+        return None
 
     def after_job(
         self, node: str, sources: Sources, given: MadeFrom, began_at: datetime, *, is_linked: bool
@@ -172,7 +209,7 @@ class Fingerprinter:
         for name, before in given.inputs.items():
             if name not in sources.inputs or (before and (not is_linked or MIXED in before)):
                 continue
-            scan = self._scan(sources.inputs[name], WAIT_S)
+            scan = self.scan(sources.inputs[name], WAIT_S, may_reuse=True)
             if scan is None or scan.fingerprint == before:
                 continue
             if before is None and scan.changed_at < began_at.timestamp():
@@ -187,12 +224,13 @@ class Fingerprinter:
 
     def keep(self, results: str, given: Fingerprints) -> None:
         """Store the listings behind these fingerprints in the folder `results`, if possible."""
-        for joined in filter(None, (given.code, *(given.inputs or {}).values())):
+        inputs = given.inputs if self._stored_files < STORED_FILES_MAX else None
+        for joined in filter(None, (given.code, *(inputs or {}).values())):
             for name in joined.split(MIXED):
                 listing = self._listings.get(name)
                 if listing is not None and not os.path.exists(listings.path_of(results, name)):
                     with suppress(OSError):  # Only the names of changed files are lost.
-                        listings.write(results, name, listing)
+                        self._stored_files += listings.write(results, name, listing)
 
     def differences(
         self, results: Sequence[str], pairs: Iterable[tuple[Fingerprints, Fingerprints]]
@@ -232,25 +270,6 @@ class Fingerprinter:
         paths = difference.changed + difference.removed
         more = f" (and {len(paths) - 1} more)" if len(paths) > 1 else ""
         return f"{Path(source, paths[0])}{more}" if paths else ""
-
-    def _scan(self, source: str, wait_s: float | None) -> Scan | None:
-        asked_at = time.monotonic()
-        with suppress(OSError, ValueError, RuntimeError):  # Also a timeout, or no free thread.
-            real = os.path.realpath(source)
-            hashed = self._inputs.setdefault(real, HashedInput(real, self._cache, self._stop))
-            try:
-                scan = hashed.scan(asked_at, WAIT_S if wait_s is None else wait_s)
-            except TimeoutError:
-                with self._lock:
-                    is_new = real not in self._reported_slow
-                    self._reported_slow.add(real)
-                if is_new:
-                    self._report(f"still reading the input {source}, to know when it changes")
-                scan = hashed.scan(asked_at, wait_s)
-            if scan:
-                self._remember(scan.fingerprint, scan.listing)
-            return scan
-        return None
 
     def _code(self, sources: Sources, snapshot: str) -> str | None:
         if snapshot:

@@ -54,7 +54,7 @@ class JobInputs:
         spec = node.record.desired
         sources = sources_of(spec, portable_digest(spec))
         if spec.provider in self._linking:
-            return self._fingerprinter.now(sources, life.code)
+            return self._fingerprinter.now(sources, life.code, may_reuse=True)
         machine = life.place.attempt if life.place else node.attempt
         held = self._copies.get(machine, dict.fromkeys(sources.inputs))
         if held is not None:

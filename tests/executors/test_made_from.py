@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.executors import code, fingerprints, input_hashes, listings
+from cluster_reconciler.executors import code, fingerprints, input_hashes, listings, made_from
 from cluster_reconciler.executors.made_from import Fingerprinter, Sources
 from cluster_reconciler.messages.records import Fingerprints, MadeFrom
 from cluster_reconciler.messages.verdicts import Difference
+from tests.kits.waiting import DEADLINE_S
 
 SOURCES = Sources(
     copy=".",
@@ -26,6 +27,7 @@ SOURCES = Sources(
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr(made_from, "WAIT_S", DEADLINE_S)
     folder = tmp_path / "project"
     (folder / "data").mkdir(parents=True)
     for name in ("train.py", "data/a.csv", "data/b.csv"):
@@ -130,15 +132,54 @@ def test_a_setting_whose_name_only_looks_secret_is_part_of_the_fingerprint(proje
     assert (recorded(project) != before) is counts
 
 
-def test_an_edit_behind_a_link_to_a_file_changes_the_input(project):
-    (project / "data/link").symlink_to("../train.py")
-    (project / "data/loop").symlink_to(".")
+@pytest.mark.parametrize("target", ["../store/c.csv", "../store"])
+def test_an_edit_behind_a_symbolic_link_changes_the_input(project, target):
+    (project / "store").mkdir()
+    (project / "store/c.csv").touch()
+    (project / "store/loop").symlink_to(".")
+    (project / "data/link").symlink_to(target)
+    (project / "data/project").symlink_to("..")
     os.mkfifo(project / "data/pipe")
     before = recorded(project)
+    assert recorded(project) == before
 
-    (project / "train.py").write_text("other")
+    (project / "store/c.csv").write_text("other")
 
     assert recorded(project).inputs != before.inputs
+
+
+def test_a_scan_of_many_files_is_reused_only_on_request(project, fingerprinter, monkeypatch):
+    monkeypatch.setattr(input_hashes, "MANY_FILES", 1)
+    monkeypatch.setattr(input_hashes, "REUSE_FACTOR", 1e12)
+    sources = SOURCES.under(str(project))
+    before = fingerprinter.now(sources, wait_s=None)
+
+    (project / "data/a.csv").write_text("other")
+
+    assert fingerprinter.now(sources, wait_s=None, may_reuse=True) == before
+    assert fingerprinter.now(sources, wait_s=None) != before
+
+
+def test_the_calling_thread_never_touches_the_disk_of_an_input(project, fingerprinter, monkeypatch):
+    threads, lstat = set(), os.lstat
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "lstat", lambda path: threads.add(threading.get_ident()) or lstat(path))
+        fingerprinter.now(Sources(inputs={"data": f"{project}/data"}), wait_s=None)
+
+    assert threads
+    assert threading.get_ident() not in threads
+
+
+def test_listings_of_ever_changing_data_stop_being_stored(project, fingerprinter, monkeypatch):
+    monkeypatch.setattr(made_from, "STORED_FILES_MAX", 4)
+
+    for version in range(5):
+        (project / "data/a.csv").write_text("x" * version)
+        given = fingerprinter.now(Sources(inputs={"data": f"{project}/data"}), wait_s=None)
+        fingerprinter.keep(f"{project}/outputs", given)
+
+    assert len(os.listdir(project / "outputs/listings")) == 2
 
 
 def test_what_cannot_be_read_is_unknown(project, fingerprinter):
@@ -176,12 +217,12 @@ def test_slow_data_is_unknown_reported_once_and_stoppable(
     sources = Sources(inputs={"data": f"{project}/data"})
 
     answers = [fingerprinter.now(sources, wait_s=0).inputs for _ in range(2)]
-    assert is_reading.wait(60)
+    assert is_reading.wait(DEADLINE_S)
     fingerprinter.close()
 
     assert answers == [{"data": None}] * 2
     assert lines == [f"still reading the input {project}/data, to know when it changes"]
-    assert has_stopped.wait(60)
+    assert has_stopped.wait(DEADLINE_S)
 
 
 @pytest.mark.parametrize(("hours", "is_known"), [(1, True), (-1, False)])
