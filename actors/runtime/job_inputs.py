@@ -6,15 +6,17 @@ copy, at its first start, which then serves all its retries and tasks.
 
 import threading
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from datetime import datetime
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.records.groups import portable_digest
-from cluster_reconciler.decider import ClusterState, Life, ManagedNode
-from cluster_reconciler.executors.made_from import Fingerprinter, Sources, sources_of
+from cluster_reconciler.decider import Life, ManagedNode
+from cluster_reconciler.executors.made_from import Fingerprinter, sources_of
 from cluster_reconciler.messages import NodeAttemptId
-from cluster_reconciler.messages.records import Fingerprints, JobRecord, MadeFrom
+from cluster_reconciler.messages.records import Fingerprints, JobRecord
 
 Inputs = dict[str, str | None]
 
@@ -26,16 +28,22 @@ class JobInputs:
         self,
         fingerprinter: Fingerprinter,
         linking: Collection[str],
-        state: Callable[[], ClusterState],
+        driver: Driver,
         to_wall_time: Callable[[datetime], datetime],
+        correct: Callable[[JobRecord, Inputs], None],
     ) -> None:
-        """`linking` names the providers that give their nodes links instead of copies."""
+        """Prepare to follow the jobs of `driver`.
+
+        `linking` names the providers that give their nodes links instead of copies.  `correct` is
+        called, from any thread, with a job's record and the fingerprints to replace in it.
+        """
         self._fingerprinter, self._linking = fingerprinter, linking
-        self._state, self._to_wall_time = state, to_wall_time
+        self._driver, self._began_at = driver, driver.now
+        self._to_wall_time, self._correct = to_wall_time, correct
         self._copies: dict[NodeAttemptId, Inputs | None] = {}
-        """What each machine that this reconciler created holds, or None before its first start."""
+        """The inputs on each machine that this reconciler created, or None before their upload."""
         self._checked: dict[NodeAttemptId, int] = {}
-        """The number of each attempt's latest life whose end has been checked."""
+        """For each attempt, the number of the last execution that `at_end` has checked."""
         self._unhashed: dict[tuple[str, str], list[tuple[JobRecord, datetime]]] = {}
         """By an input's name and path, the jobs that ended before it was hashed."""
         self._lock = threading.Lock()
@@ -50,7 +58,7 @@ class JobInputs:
         self._checked.pop(node.attempt, None)
 
     def at_start(self, node: ManagedNode, life: Life) -> Fingerprints:
-        """Return what the command or setup that is about to start is given."""
+        """Return the fingerprints of the code, variables and data for a command about to start."""
         spec = node.record.desired
         sources = sources_of(spec, portable_digest(spec))
         if spec.provider in self._linking:
@@ -64,39 +72,47 @@ class JobInputs:
         self._copies[machine] = given.inputs
         return given
 
-    def at_end(
-        self, node: ManagedNode, life: Life, job: JobRecord
-    ) -> list[tuple[JobRecord, Inputs]]:
-        """Check the inputs of a command that has ended, once.  Return the records to correct."""
-        spec = node.record.desired
-        is_linked, sources = spec.provider in self._linking, sources_of(spec, None)
-        machine = self._state().nodes.get(life.place.node) if life.place else node
-        if machine and life.place and machine.attempt != life.place.attempt:
-            machine = None
-        since = life.began_at if is_linked else machine.started_at if machine else None
+    def at_end(self, node: ManagedNode, life: Life, job: JobRecord) -> None:
+        """Correct the record of an ended command if its inputs changed or were not yet hashed."""
+        since = self._got_inputs_at(node, life)
         if since is None or self._checked.get(node.attempt) == life.number:
-            return []
+            return
         self._checked[node.attempt], since = life.number, self._to_wall_time(since)
+        spec = node.record.desired
+        sources = sources_of(spec, None)
         made = self._fingerprinter.after_job(
-            job.node, sources, job.made_from, since, is_linked=is_linked
+            job.node, sources, job.made_from, since, is_linked=spec.provider in self._linking
         )
         inputs = made.inputs or {}
-        corrections = [(job, inputs)] if made != job.made_from else []
-        for name, path in sources.inputs.items():
-            if inputs.get(name):
-                corrections += self._fill_in(name, path)
-            else:
-                with self._lock:
-                    self._unhashed.setdefault((name, path), []).append((job, since))
-        return corrections
+        if made != job.made_from:
+            self._correct(job, inputs)
+        for key in (item for item in sources.inputs.items() if not inputs.get(item[0])):
+            with self._lock, suppress(RuntimeError):  # Without a thread, the input stays unknown.
+                if key not in self._unhashed:
+                    threading.Thread(
+                        target=self._fill_in, args=key, name="late-hashes", daemon=True
+                    ).start()
+                self._unhashed.setdefault(key, []).append((job, since))
 
-    def _fill_in(self, name: str, path: str) -> list[tuple[JobRecord, Inputs]]:
-        """Give an input's fingerprint to the jobs that ended too early, if it is older than all."""
-        with self._lock:
-            jobs = self._unhashed.pop((name, path), [])
-        if not jobs:
-            return []
-        sources, unknown = Sources(inputs={name: path}), MadeFrom(inputs={name: None})
-        earliest = min(since for _, since in jobs)
-        made = self._fingerprinter.after_job("", sources, unknown, earliest, is_linked=False)
-        return [(job, made.inputs or {}) for job, _ in jobs]
+    def _got_inputs_at(self, node: ManagedNode, life: Life) -> datetime | None:
+        """Return the earliest time at which the job can have got its inputs, if that is known."""
+        if node.record.desired.provider in self._linking:
+            return life.began_at
+        machine = self._driver.state.nodes.get(life.place.node) if life.place else node
+        if machine is None or (life.place and machine.attempt != life.place.attempt):
+            return None
+        # A machine that was taken over without a stored start time bears the time of the takeover.
+        is_undated = machine.attempt not in self._copies and machine.started_at == self._began_at
+        return None if is_undated else machine.started_at
+
+    def _fill_in(self, name: str, path: str) -> None:
+        """Wait for an input's hash, and record it for the ended jobs that saw this very data."""
+        while True:
+            with self._lock:
+                if not (jobs := self._unhashed.pop((name, path))):
+                    return
+                self._unhashed[name, path] = []
+            scan = self._fingerprinter.scan(path, None, may_reuse=True)
+            for job, since in jobs:
+                if scan and scan.changed_at < since.timestamp():
+                    self._correct(job, {name: scan.fingerprint})

@@ -81,7 +81,13 @@ class Recorder:
         self._jobs = JobRecords(self._start, driver.desired, describe, to_wall_time)
         self._files: StartFiles | None = None
         self.fingerprinter = Fingerprinter(self._mention, partial(warn, "inputs"))
-        self._inputs = JobInputs(self.fingerprinter, linking, lambda: driver.state, to_wall_time)
+        self._inputs = JobInputs(
+            self.fingerprinter,
+            linking,
+            driver,
+            to_wall_time,
+            lambda job, inputs: self._work.put(partial(self._correct, job, inputs)),
+        )
         self._seen: dict[LogicalNodeId, object] = {}
         self._work: SimpleQueue[Callable[[], object] | _Waiter] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="recorder", daemon=True)
@@ -157,9 +163,8 @@ class Recorder:
                 self.flush()
         elif is_command and life.end and lifecycle_of(node).inputs:
             self.flush()
-            job = self._jobs.record_of(node)
-            for corrected, inputs in self._inputs.at_end(node, life, job) if job else ():
-                self._work.put(partial(self._correct, corrected, inputs))
+            if job := self._jobs.record_of(node):
+                self._inputs.at_end(node, life, job)
         if type(command) is DestroyLease:
             self._inputs.destroyed(node)
 

@@ -6,41 +6,39 @@ import pytest
 
 from cluster_reconciler import Cluster
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.executors import fingerprints, made_from
+from cluster_reconciler.executors import fingerprints
 from cluster_reconciler.executors.providers.process import ProcessProvider
-from tests.kits.waiting import until
+from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
 
 
-def two_tasks(folder, command):
+def two_tasks(folder):
     (folder / "data").write_text("first")
     (folder / "cluster.toml").write_text(
         "[groups.t]\ncount = 2\nparallel = 1\nrestart = 'never'\ninputs = { data = 'data' }\n"
-        f"command = '{command}'"
+        "command = 'true'"
     )
     shape = load(str(folder / "cluster.toml")).loaded.shape
     return Cluster.start(shape, providers=[ProcessProvider(folder / "state")])
 
 
-def recorded(cluster, outcome="succeeded"):
+def recorded(cluster):
     jobs = cluster.internals.recorder.latest().values()
-    return [job.made_from.inputs["data"] for job in jobs if job.outcome == outcome]
+    return [job.made_from.inputs["data"] for job in jobs if job.outcome == "succeeded"]
 
 
 def test_tasks_do_not_wait_for_slow_data_and_get_its_fingerprint_later(tmp_path, monkeypatch):
-    # given data that is still being read when the second task has started
+    # given data that is still being read when both tasks have ended
     is_read = threading.Event()
-    monkeypatch.setattr(fingerprints, "digest_of", lambda *_: is_read.wait(120) and b"1")
-    command = f"cd {tmp_path}; mkdir first || until test -e go; do sleep 0.05; done"
-    with two_tasks(tmp_path, command) as cluster:
-        until(lambda: recorded(cluster) == recorded(cluster, "started") == [None], "t-1 starts")
+    monkeypatch.setattr(fingerprints, "digest_of", lambda *_: is_read.wait(DEADLINE_S) and b"1")
+    with two_tasks(tmp_path) as cluster:
+        until(lambda: recorded(cluster) == [None, None], "both tasks succeed")
 
-        # when the reading ends before that task
+        # when
         is_read.set()
-        sources = made_from.Sources(inputs={"data": f"{tmp_path}/data"})
-        data = cluster.internals.recorder.fingerprinter.now(sources, wait_s=None).inputs["data"]
-        (tmp_path / "go").touch()
 
         # then
-        until(lambda: recorded(cluster) == [data, data], "both tasks have the fingerprint")
+        until(lambda: all(recorded(cluster)), "both tasks have a fingerprint")
+        scan = cluster.internals.recorder.fingerprinter.scan(f"{tmp_path}/data", None)
+        assert recorded(cluster) == [scan.fingerprint] * 2

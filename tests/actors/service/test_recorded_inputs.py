@@ -6,8 +6,11 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.runtime import commits
+from cluster_reconciler.executors.made_from import Fingerprinter
 from tests.kits.control.customer import shop
 from tests.kits.file_trees import write
+from tests.kits.waiting import DEADLINE_S, until
 
 __all__ = ["shop"]
 
@@ -20,6 +23,16 @@ copy = "app"
 inputs = { data = "data" }
 outputs = ["out"]
 """
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    """Wait for hashes and for git even on a busy machine."""
+    scan = Fingerprinter.scan
+    monkeypatch.setattr(
+        Fingerprinter, "scan", lambda self, path, _wait_s, **how: scan(self, path, None, **how)
+    )
+    monkeypatch.setattr(commits, "GIT_S", DEADLINE_S)
 
 
 def git(*words):
@@ -73,3 +86,27 @@ def test_an_edit_of_the_data_counts_only_for_tasks_on_new_machines(user, shop, r
     seen = {Path("outputs", job.outputs, "out").read_text() for job in jobs}
     assert None not in recorded
     assert len(recorded) == len(seen) == versions
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_after_a_takeover_a_reused_machine_is_not_credited_with_newer_data(user, shop, is_edited):
+    # given a killed run, whose machine has its copy of the data
+    Path("data").write_text("first")
+    shop.write(
+        "reuse = true\nparallel = 1\nrestart = 'never'\ninputs.data = 'data'\noutputs = ['out']\n"
+        "command = 'cp data out; cd FOLDER; touch began; until test -e go; do sleep 0.1; done'"
+    )
+    user("up -d --yes")
+    until((shop.folder / "began").exists)
+    user.kill()
+
+    # when
+    if is_edited:
+        Path("data").write_text("second")
+    (shop.folder / "go").touch()
+    user("up --yes")
+
+    # then
+    first, second = read([f"{user.folder}/outputs"]).starts[0].latest().values()
+    assert Path("outputs", second.outputs, "out").read_text() == "first"
+    assert second.made_from.inputs == ({"data": None} if is_edited else first.made_from.inputs)
