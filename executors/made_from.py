@@ -58,7 +58,7 @@ _HARMLESS_NAME = re.compile(
 
 
 class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """All that is needed to fingerprint a group, also without its shape file."""
+    """Says where a group's code, variables and data are, so that no shape file is needed."""
 
     command: str | None = None
     """The digest of the group's command."""
@@ -66,7 +66,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     left_out: tuple[str, ...] = ()
     """The patterns and absolute paths that are not copied."""
     left_out_paths: tuple[str, ...] = ()
-    """The paths from `left_out` while they are relative, to tell them from patterns."""
+    """The paths that `relative_to` took out of `left_out`, where they would pass for patterns."""
     has_workdir: bool = False
     env_file: tuple[str, ...] = ()
     env_names: tuple[str, ...] = ()
@@ -130,7 +130,7 @@ def without_paths(boot: BootSpec) -> BootSpec:
 
 
 class Fingerprinter:
-    """Fingerprints groups, and remembers the listings behind the results.  It is thread-safe."""
+    """Hashes the code, variables and data of groups, and names changed files.  Thread-safe."""
 
     def __init__(
         self,
@@ -198,10 +198,10 @@ class Fingerprinter:
     def after_job(
         self, node: str, sources: Sources, given: MadeFrom, began_at: datetime, *, is_linked: bool
     ) -> MadeFrom:
-        """Correct what a job was `given` at its start, now that its command has ended.
+        """Return `given`, the fingerprints from a job's start, corrected now that it has ended.
 
-        An input that was not hashed in time is filled in if it has not changed since.  With
-        `is_linked` the job has used the originals, so a change to them is reported and recorded.
+        An input that was not hashed in time is filled in if it has not changed since `began_at`.
+        With `is_linked` the job has used the originals, so a change is reported and recorded.
         """
         if not given.inputs:
             return given
@@ -223,7 +223,7 @@ class Fingerprinter:
         return replace(given, inputs=inputs)
 
     def keep(self, results: str, given: Fingerprints) -> None:
-        """Store the listings behind these fingerprints in the folder `results`, if possible."""
+        """Try to save each fingerprint's list of files and hashes in the folder `results`."""
         inputs = given.inputs if self._stored_files < STORED_FILES_MAX else None
         for joined in filter(None, (given.code, *(inputs or {}).values())):
             for name in joined.split(MIXED):

@@ -84,7 +84,7 @@ def test_stored_listings_name_the_files_that_differ(project, fingerprinter, tmp_
     }
 
 
-def test_a_shape_file_that_only_one_side_knows_is_no_difference():
+def test_a_file_marked_as_a_shape_file_in_either_listing_is_not_compared():
     assert listings.difference({"a.toml": listings.NOT_COUNTED}, {"a.toml": "1"}) == Difference()
 
 
@@ -104,7 +104,9 @@ def test_a_damaged_or_newer_listing_is_unknown(project, text):
     ("old", "new", "counts"),
     [("LR=1", "LR=2", True), ("first", "second", False), ("DEN=1", "DEN=2 # note", False)],
 )
-def test_only_plain_variables_that_reach_the_job_count(project, old, new, counts):
+def test_secret_and_overridden_variables_do_not_change_the_env_file_digest(
+    project, old, new, counts
+):
     before, file = recorded(project), project / ".env"
 
     file.write_text(file.read_text().replace(old, new))
@@ -182,7 +184,7 @@ def test_listings_of_ever_changing_data_stop_being_stored(project, fingerprinter
     assert len(os.listdir(project / "outputs/listings")) == 2
 
 
-def test_what_cannot_be_read_is_unknown(project, fingerprinter):
+def test_missing_files_and_a_workdir_have_unknown_fingerprints(project, fingerprinter):
     missing = SOURCES.under(f"{project}/missing")
 
     assert fingerprinter.now(missing) == Fingerprints(inputs={"data": None})
@@ -202,7 +204,7 @@ def test_the_next_process_reads_only_the_data_that_has_changed(project, monkeypa
     assert read == [f"{project}/data/a.csv"]
 
 
-def test_slow_data_is_unknown_reported_once_and_stoppable(
+def test_slow_hashing_gives_no_fingerprint_is_reported_once_and_stops_on_close(
     project, fingerprinter, lines, monkeypatch
 ):
     is_reading, has_stopped = threading.Event(), threading.Event()
@@ -238,11 +240,11 @@ def test_a_late_hash_counts_if_the_data_is_older_than_the_job(
 
 
 @pytest.mark.parametrize(
-    ("file", "is_linked", "is_marked"),
+    ("file", "is_linked", "is_stale"),
     [("a.csv", True, True), ("a.csv", False, False), ("cache", True, False)],
 )
-def test_a_job_is_marked_if_a_linked_file_was_rewritten_while_it_ran(
-    project, fingerprinter, lines, file, is_linked, is_marked
+def test_a_job_stays_stale_if_a_linked_file_was_rewritten_while_it_ran(
+    project, fingerprinter, lines, file, is_linked, is_stale
 ):
     sources = SOURCES.under(str(project))
     given = MadeFrom(inputs=fingerprinter.now(sources, wait_s=None).inputs)
@@ -250,6 +252,6 @@ def test_a_job_is_marked_if_a_linked_file_was_rewritten_while_it_ran(
     (project / "data" / file).write_text("other")
     after = fingerprinter.after_job("t-0", sources, given, datetime.now(UTC), is_linked=is_linked)
 
-    assert (f"t-0: its input {project}/data/{file} changed" in "".join(lines)) is is_marked
+    assert (f"t-0: its input {project}/data/{file} changed" in "".join(lines)) is is_stale
     once_undone = fingerprinter.differences([], [(after, given)])
-    assert [*once_undone.values()] == [Difference((file,))] * is_marked
+    assert [*once_undone.values()] == [Difference((file,))] * is_stale

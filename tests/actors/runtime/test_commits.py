@@ -14,8 +14,15 @@ from cluster_reconciler.actors.runtime.commits import (
 )
 from cluster_reconciler.executors.origins import Commit
 from cluster_reconciler.messages import BootSpec
+from tests.kits.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    """Wait for git even on a busy machine."""
+    monkeypatch.setattr("cluster_reconciler.actors.runtime.commits.GIT_S", DEADLINE_S)
 
 
 def git(folder, *words):
