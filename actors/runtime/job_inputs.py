@@ -38,19 +38,24 @@ class JobInputs:
         called, from any thread, with a job's record and the fingerprints to replace in it.
         """
         self._fingerprinter, self._linking = fingerprinter, linking
-        self._driver, self._began_at = driver, driver.now
+        self._driver = driver
         self._to_wall_time, self._correct = to_wall_time, correct
         self._copies: dict[NodeAttemptId, Inputs | None] = {}
-        """The inputs on each machine that this reconciler created, or None before their upload."""
+        """The inputs that this reconciler has sent to each machine."""
+        self._taken_over: dict[NodeAttemptId, datetime | None] = {}
+        """The machines that may hold inputs from an earlier reconciler, with their start times."""
         self._checked: dict[NodeAttemptId, int] = {}
         """For each attempt, the number of the last execution that `at_end` has checked."""
         self._unhashed: dict[tuple[str, str], list[tuple[JobRecord, datetime]]] = {}
         """By an input's name and path, the jobs that ended before it was hashed."""
         self._lock = threading.Lock()
 
-    def created(self, node: ManagedNode) -> None:
-        """Note that the node's machine is new, and so has no inputs yet."""
-        self._copies.setdefault(node.attempt, None)
+    def begin(self) -> None:
+        """Note the machines that are taken over.  Call it before the driver's first step."""
+        for node in self._driver.state.nodes.values():
+            # Without a stored start time, the node bears the time of the takeover.
+            is_dated = node.started_at != node.retry.ambiguous_since
+            self._taken_over[node.attempt] = node.started_at if is_dated else None
 
     def destroyed(self, node: ManagedNode) -> None:
         """Forget the node's machine."""
@@ -64,7 +69,8 @@ class JobInputs:
         if spec.provider in self._linking:
             return self._fingerprinter.now(sources, life.code, may_reuse=True)
         machine = life.place.attempt if life.place else node.attempt
-        held = self._copies.get(machine, dict.fromkeys(sources.inputs))
+        unknown: Inputs = dict.fromkeys(sources.inputs)
+        held = unknown if machine in self._taken_over else self._copies.get(machine)
         if held is not None:
             given = self._fingerprinter.now(replace(sources, inputs={}), life.code)
             return replace(given, inputs=held)
@@ -101,9 +107,7 @@ class JobInputs:
         machine = self._driver.state.nodes.get(life.place.node) if life.place else node
         if machine is None or (life.place and machine.attempt != life.place.attempt):
             return None
-        # A machine that was taken over without a stored start time bears the time of the takeover.
-        is_undated = machine.attempt not in self._copies and machine.started_at == self._began_at
-        return None if is_undated else machine.started_at
+        return self._taken_over.get(machine.attempt, machine.started_at)
 
     def _fill_in(self, name: str, path: str) -> None:
         """Wait for an input's hash, and record it for the ended jobs that saw this very data."""

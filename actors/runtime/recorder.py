@@ -35,7 +35,6 @@ from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages import (
     ClusterShape,
-    CreateLease,
     DestroyLease,
     LogicalNodeId,
     NodeManagerCommand,
@@ -108,6 +107,7 @@ class Recorder:
             costs = {entry.node: entry.cost for entry in (*stored.resting, *stored.attempts)}
             nodes = stored.nodes_with_lives(self._driver.now).items()
             self._observe([(node, costs.get(name)) for name, node in nodes if _is_job(node)])
+        self._inputs.begin()
         self.look(self._driver.state.nodes)
         if self._start.groups or _job_groups(self._desired.shape):
             self._observe([])
@@ -154,9 +154,7 @@ class Recorder:
             return
         life = node.life or Life()
         is_command = _is_job(node) and not life.is_setup
-        if type(command) is CreateLease:
-            self._inputs.created(node)
-        elif type(command) is StartBootstrap and not command.adopt_only:
+        if type(command) is StartBootstrap and not command.adopt_only:
             given = self._inputs.at_start(node, life)
             if is_command:
                 self._work.put(partial(self._started, node, life, given))
