@@ -24,11 +24,12 @@ from cluster_reconciler.actors.reports.staleness import GONE
 from cluster_reconciler.actors.runtime.snapshots import left_out_of
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.freshness import Wanted, assess, wanted_in
+from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.fingerprints import shape_files
 from cluster_reconciler.executors.made_from import Fingerprinter, Sources, sources_of
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.records import Fingerprints, task_key
+from cluster_reconciler.messages.records import Fingerprints, JobRecord, task_key
 from cluster_reconciler.messages.verdicts import Done, Verdict
 
 _UNKNOWN = Done(("code", "command", "env_file", "inputs"))
@@ -136,6 +137,7 @@ def judged(folder: RunFolder, status: RunStatus) -> Judged:
         judge.warnings.append(f"the records of run {status.run.name} have no end: {cause}")
     nodes: list[NodeView] = []
     summaries = {}
+    in_workdir = {group.group for group in status.groups if group.workdir}
     for node in status.nodes:
         task = task_key(node.group, node.node, node.values)
         job = latest.get(task)
@@ -143,8 +145,21 @@ def judged(folder: RunFolder, status: RunStatus) -> Judged:
             nodes.append(with_verdict(node, None))
             continue
         nodes.append(with_verdict(node, verdicts.get(job.id)))
-        is_gone = job.outputs and records.outputs_of(job) is None
-        if job.numbers or (is_gone and job.summary_fault):
-            summaries[node.node] = Summary(job.numbers, GONE if is_gone else "", version=job.id)
+        if summary := _recorded_summary(job, records, in_workdir=job.group in in_workdir):
+            summaries[node.node] = summary
     status = replace(status, nodes=tuple(nodes), warnings=(*status.warnings, *judge.warnings))
     return Judged(status, summaries, (*warnings, *judge.warnings))
+
+
+def _recorded_summary(job: JobRecord, records: Records, *, in_workdir: bool) -> Summary | None:
+    """Return the job's recorded numbers, with the reason if its summary file cannot be used."""
+    if not (job.numbers or job.summary_fault):
+        return None
+    folder = records.outputs_of(job)
+    fault = GONE if job.outputs and not folder else ""
+    if folder and in_workdir and not origins.read(folder):
+        # A copy has new file times, so only the record knows that an earlier job wrote the file.
+        fault = job.summary_fault
+    if job.numbers:
+        return Summary(job.numbers, fault, version=job.id)
+    return Summary(fault=fault) if fault else None

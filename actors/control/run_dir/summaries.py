@@ -30,7 +30,7 @@ class Judged(Struct, frozen=True):
 
     status: RunStatus
     summaries: dict[str, Summary] = {}
-    """The recorded summaries, by node name.  They stand in for files that are gone."""
+    """The recorded summaries, by node name.  Each counts if its file is gone, or it has a fault."""
     warnings: tuple[str, ...] = ()
 
 
@@ -103,7 +103,7 @@ class Summaries:
             jobs = [job for job in jobs if job.values or job.group in groups] or jobs
         summaries = self._of(jobs, groups)
         for node, recorded in judged.summaries.items():
-            if not summaries.get(node, _NONE).version:
+            if recorded.fault or not summaries.get(node, _NONE).version:
                 summaries[node] = recorded
         # Of a gang, usually one member writes the results.
         written = {job.group for job in jobs if summaries.get(job.node, _NONE).version}

@@ -244,3 +244,22 @@ def test_a_result_of_uncommitted_code_shows_its_commit_with_a_plus_and_its_patch
     patch = user.json("origin results/of/t/t-0")["patch"]
     assert f"+{TRAIN}" in Path(patch).read_text()
     assert f"patch      {patch}" in user("origin results/of/t/t-0")
+
+
+@pytest.mark.process
+def test_a_summary_that_an_earlier_job_left_in_a_workdir_is_ignored_in_a_copy_too(user):
+    Path("work").mkdir()
+    Path("work/m.json").write_text('{"loss": 1}')
+    os.utime("work/m.json", (1e9, 1e9))
+    keys = 'command = "true"\nrestart = "never"\nworkdir = "work"\nsummary = "m.json"'
+    Path("cluster.toml").write_text(f"[groups.t]\n{keys}")
+    user("up")
+
+    subprocess.run(["sh", "-c", "cp -r outputs new; rm -r outputs; mv new outputs"], check=True)
+    forget_ended_runs()
+
+    table = connect().results()
+    assert (table.numbers, column(table, "note")) == (
+        (),
+        ["m.json is older than the job's last start"],
+    )
