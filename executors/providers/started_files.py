@@ -1,6 +1,7 @@
 """Remembers, in the state directory, the shape files from which this user's runs were started.
 
-These files do not count as the code of any run, because several runs may share a folder.
+These files do not count as the code of any run, because several runs may share a folder.  A file
+that takes the output of `up` is remembered in the same way.
 """
 
 import hashlib
@@ -36,6 +37,17 @@ def note(file: str) -> None:
         if real not in noted.values():
             name = hashlib.sha256(os.fsencode(real)).hexdigest()[:32]
             (folder / name).write_bytes(os.fsencode(f"{real}\0"))
+
+
+def note_own_log() -> None:
+    """Remember the files that stdout and stderr go to, as in `up > log.txt`.
+
+    Such a file grows during the run, so as code it would make every result stale.  Only Linux
+    reveals its path.
+    """
+    for path in {os.path.realpath(f"/proc/self/fd/{stream}") for stream in (1, 2)}:
+        if os.path.isfile(path):
+            note(path)
 
 
 def recall() -> frozenset[str]:

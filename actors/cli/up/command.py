@@ -29,6 +29,7 @@ from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.executors.providers import started_files
 
 _CODES = {
     RunEnd.COMPLETED: exit_codes.DONE,
@@ -48,6 +49,7 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     if options.handed_over:
         take_secrets()
     rerun = rerun or rerun_command(options.file)
+    started_files.note_own_log()
     loading = _with_idle_timeout(options)
     if loading and loading.loaded:
         from cluster_reconciler.actors.cli.up import attached  # noqa: PLC0415 - rarely needed

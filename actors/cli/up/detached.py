@@ -27,6 +27,7 @@ from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
+from cluster_reconciler.executors.providers import started_files
 
 
 @reporting.reported
@@ -40,6 +41,7 @@ def up(options: Options, output: Output) -> int:
     if options.logs and options.verb == "up":
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
     metrics_address(options)
+    started_files.note_own_log()
     loading = load(options.file, starts=True)
     # `run` has already printed the warnings.
     for caution in () if options.verb == "run" else loading.cautions:

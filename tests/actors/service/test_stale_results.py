@@ -2,9 +2,13 @@
 
 import json
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+
+from tests.kits.exec_kit import PROGRAM
 
 pytestmark = pytest.mark.process
 
@@ -106,3 +110,17 @@ def test_the_table_of_a_live_run_names_removed_outputs_once_and_warns_of_uncheck
     table = user.json("results")
     assert [row["note"] for row in table["rows"]] == ["its outputs are gone", None]
     assert table["warnings"] == ["1 done (not checked for changes: inputs): t-1"]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux names the file behind stdout")
+@pytest.mark.parametrize("flags", [[], ["-d"]])
+def test_the_redirected_output_of_up_in_the_code_folder_makes_no_result_stale(user, flags):
+    write_sweep(1)
+    write("data/rows", '{"loss": 1}')
+
+    with open("code/log.txt", "w") as log:
+        subprocess.run([*PROGRAM, "up", *flags], stdout=log, stderr=log, check=True)
+    user("wait")
+
+    assert "stale (" not in Path("code/log.txt").read_text()
+    assert stale(user) == {"t-0": []}
