@@ -57,7 +57,7 @@ class Assessment(Struct, frozen=True):
     """The verdict on every wanted task."""
 
     groups: dict[str, Wanted]
-    """The groups, each behind those that it comes after."""
+    """The groups in the order of their dependencies, the earliest steps first."""
     verdicts: dict[TaskKey, Verdict]
 
 
@@ -191,7 +191,7 @@ class _Present(Struct, frozen=True):
     differences: Differences
 
     def compare(self, made: MadeFrom) -> Done | Stale:
-        """Judge a result that was made from `made`."""
+        """Compare a job's recorded code, data and earlier steps (`made`) with the present ones."""
         reasons: list[Reason] = [*self._changes(made)]
         unknown = [*self._unknown(made)]
         if made.checkpoint is not None:
@@ -286,5 +286,8 @@ def _differs(old: str | None, new: str | None) -> bool:
 
 
 def _is_unknown(old: str | None, new: str | None) -> bool:
-    """Return whether a fingerprint is missing for something that the group has."""
+    """Return whether two fingerprints cannot be compared, because at least one is None.
+
+    An empty fingerprint means that there is nothing to compare, so the result is then False.
+    """
     return None in (old, new) and "" not in (old, new)

@@ -54,9 +54,10 @@ def origin(options: Options, output: Output) -> int:
 def _recorded(
     folder: str, records_in: Callable[[str], Records]
 ) -> tuple[origins.Origin | None, str]:
-    """Return the folder's origin and the path of its patch, from the records above the folder.
+    """Look up an outputs folder in the records of its parent folders, which `records_in` reads.
 
-    A copy of a folder has lost its label, so only the records know its origin.
+    Return the folder's origin, and the path of the patch with its job's uncommitted changes.
+    Return `(None, "")` if no record matches.
     """
     for home in Path(folder).parents[:3]:  # The deepest is `checkpoints/NODE/TIME-ID`.
         records = records_in(str(home))

@@ -396,7 +396,11 @@ class Runs:
 
 
 def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
-    """Find the current project's runs that only its records know, in the form of `_folders`."""
+    """Find the current project's runs that are recorded, but no longer in the state directory.
+
+    Return them like `_folders`.  Of the runs with one name and shape file, only the latest is
+    returned, unless `name` is the id of another.
+    """
     began, past = monotonic(), past_runs()
     latest: dict[tuple[str, str], RunFolder] = {}
     for folder in (*(run for run in past if is_exactly(run, name)), *run_folders(), *past):

@@ -110,9 +110,9 @@ class Connection:
             return status
 
     def judged(self, status: RunStatus) -> Judged:
-        """Return the status with today's verdicts, and the summaries that the records have.
+        """Mark the stale jobs of a run that has no reconciler, and add their recorded numbers.
 
-        A reconciler judges its own jobs, so its status is returned as it is.
+        If the run has a reconciler, the status stays as it is; see `with_verdicts`.
         """
         if status.run.pid is not None or not status.run.jobs:
             return Judged(status)

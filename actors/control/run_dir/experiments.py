@@ -105,7 +105,11 @@ def _experiments(records: Records) -> list[_Experiment]:
 
 
 def _chosen(experiments: list[_Experiment], names: Sequence[str]) -> list[_Experiment]:
-    """Keep the named runs, and in those the named jobs, or else the jobs that `results` shows."""
+    """Filter the runs and their jobs by `names`, which may name runs, groups or nodes.
+
+    If no group or node is named, jobs with a `matrix` or a `summary` are preferred.  Raises
+    RequestRefused for an unknown name.
+    """
     runs = {name for start, _ in experiments for name in _names_of(start)}.intersection(names)
     parts = set(names) - runs
     known = (name for _, jobs in experiments for job in jobs for name in (job.group, job.node))
@@ -158,7 +162,10 @@ def _group_settings(job: JobRecord) -> Iterator[tuple[str, str]]:
 
 
 def _keep_differences(variants: Collection[dict[str, str]]) -> None:
-    """Remove from a group's variants the settings that all share, and the shared command words."""
+    """Delete, in place, each setting that has the same value in all of these dictionaries.
+
+    The setting `command` is shortened to the arguments that differ.
+    """
     known = [settings for settings in variants if settings]  # A skipped job has recorded none.
     varied = _varied(known)
     short = short_commands({settings.get("command", "") for settings in known})

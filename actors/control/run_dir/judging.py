@@ -1,6 +1,6 @@
-"""Asks the rule whether recorded results still match the project, where no reconciler can.
+"""Finds the stale results of a run that has no reconciler, because it has ended or was killed.
 
-It loads shape files and reads code and data, so clients import it only when they need it.
+This module is slow to import, so clients import it only when they need it.
 """
 
 import os
@@ -36,7 +36,10 @@ _UNKNOWN = Done(("code", "command", "env_file", "inputs"))
 
 
 class Judge:
-    """Judges starts by the project's present files, reading each of those once.  Close it."""
+    """Compares recorded results with the project's present code, data and shape files.
+
+    Each file is read only once, so use a new object to see later edits.  Call `close` afterwards.
+    """
 
     def __init__(self, records: Records) -> None:
         self.warnings = [*records.faults]
@@ -50,7 +53,10 @@ class Judge:
         self._fingerprinter.close()
 
     def verdicts(self, start: Start) -> dict[str, Verdict]:
-        """Return the verdicts by record id, for the last record of each task that was wanted."""
+        """Return whether each job of a recorded run is done, stale or not done, by record id.
+
+        A job is left out if its run has since repeated or dropped its task.
+        """
         latest, records = start.latest(), self._records
         homes = {*map(records.home_of, latest.values())}
         shape = self._shape_of(start)
@@ -108,7 +114,11 @@ def _is_among_outputs(project: Path) -> bool:
 
 
 def _sources(start: Start, shape: ClusterShape | None) -> dict[str, Sources]:
-    """Return what each group would be made from now: as in the shape, or else as recorded."""
+    """Return each group's command digest and the paths of its code and data, by group name.
+
+    They come from `shape`, which is the shape file as it is now.  For a group that is not in
+    `shape`, they come from the records.
+    """
     groups = {group.name: group for group in start.record.groups}
     # A group has no command if its record was reconstructed later, and then nothing is known.
     sources = {name: sources_in(g, start.project) for name, g in groups.items() if g.command}
@@ -122,7 +132,10 @@ def _sources(start: Start, shape: ClusterShape | None) -> dict[str, Sources]:
 
 
 def judged(folder: RunFolder, status: RunStatus) -> Judged:
-    """Return a stored status with today's verdicts, and the recorded summary of each job."""
+    """Mark the stale jobs in the stored `status` of a run that has no reconciler.
+
+    The result also has the jobs' recorded numbers, and warnings about damaged records.
+    """
     warnings = status.warnings
     if is_archived(folder):
         # The run's own last warnings say nothing about its results.

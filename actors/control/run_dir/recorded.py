@@ -1,4 +1,4 @@
-"""Finds the records of a project, and presents a start that only they know as an ended run."""
+"""Finds a project's records of results, and shows a run from those records alone."""
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -144,7 +144,7 @@ def _group_view(group: GroupRecord, project: str) -> GroupView:
 
 
 def start_of(folder: RunFolder) -> StartRecord | None:
-    """Return the start that this run belongs to, or None if the run has no records."""
+    """Return the record that was written when this run started, or None if there is none."""
     return folder.start.record if isinstance(folder, RecordedRun) else noted_start(folder.store)
 
 
@@ -154,7 +154,10 @@ def start_label(start: StartRecord) -> str:
 
 
 def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
-    """Read the records in this run's homes, and return them with the run's own start, if any."""
+    """Read all records that are stored with this run's outputs.
+
+    Return those records, and the part that belongs to this run, or None if no part does.
+    """
     if isinstance(folder, RecordedRun):
         return folder.records, folder.start
     if (noted := noted_start(folder.store)) is None:
@@ -184,7 +187,10 @@ def kept_logs(folder: RunFolder) -> dict[str, Path]:
 
 
 def past_runs(directory: Path | None) -> list[RunFolder]:
-    """Return the archived runs, and those that only this directory's records know, latest first."""
+    """Return the ended runs, the latest first.
+
+    They come from the state directory, and from the records of the project in `directory`.
+    """
     archived = ended_runs()
     if directory is None:
         return archived
@@ -210,9 +216,10 @@ def project_records(directory: Path) -> Records:
 
 
 def _settle_in(root: str, start: Start, records: Records) -> bool:
-    """Return whether the start belongs to the project `root`, and correct its path if it has moved.
+    """Return whether a recorded run belongs to the project in the folder `root`.
 
-    Several projects may share an `outputs_to` that lies outside them.
+    Several projects may share an `outputs_to`.  If the run was recorded before the project moved to
+    `root`, this also updates `start.project`.
     """
     if _is_in(start.project, root):
         return True
@@ -232,7 +239,10 @@ def _noted_starts() -> Iterator[StartRecord]:
 
 
 def _read_with_named_homes(homes: Sequence[str], root: str) -> Records:
-    """Read these homes, and those in which the project's starts have further groups."""
+    """Read the records in the outputs folders `homes`.
+
+    A run of the project in `root` may name further outputs folders, which are read too.
+    """
     records = read(homes)
     own = (start for start in records.starts if _is_in(start.project, root))
     named = {home for start in own for home in _homes_in(start.record, start.project)}
@@ -247,7 +257,7 @@ def _homes_in(start: StartRecord, project: str) -> list[str]:
 
 
 def _homes_near(folder: str) -> Iterator[str]:
-    """Yield the folder, those in it that have records, and the homes that its shape files name."""
+    """Yield the folders that may hold records of the project in `folder`."""
     yield folder
     yield from map(os.path.dirname, sorted(glob(f"{escape(folder)}/*/{RESULTS}")))
     with suppress(ProviderError):
@@ -260,7 +270,7 @@ def _homes_near(folder: str) -> Iterator[str]:
 
 
 def _outputs_to_in(tree: object) -> Iterator[str]:
-    """Yield each value of the key `outputs_to`, which has a short and a nested form."""
+    """Yield each value of the key `outputs_to`, at any depth of a parsed shape file."""
     items: Iterable[tuple[object, object]] = ()
     if isinstance(tree, dict | list):
         items = tree.items() if isinstance(tree, dict) else enumerate(tree)

@@ -26,7 +26,7 @@ _NONE = Summary()
 
 
 class Judged(Struct, frozen=True):
-    """A run's status with today's verdicts, and what the records add to its table."""
+    """A run's status with its stale jobs marked, and the recorded numbers of its jobs."""
 
     status: RunStatus
     summaries: dict[str, Summary] = {}
