@@ -216,7 +216,9 @@ def test_results_table_never_shows_another_runs_summary_file_after_the_outputs_f
     monkeypatch,
 ):
     reader, ours, reads, read = Summaries(), job(0, '{"loss": 1}'), [], summary_file._numbers_in
-    monkeypatch.setattr(summary_file, "_numbers_in", lambda text: reads.append(text) or read(text))
+    monkeypatch.setattr(
+        summary_file, "_numbers_in", lambda *args: reads.append(args) or read(*args)
+    )
     assert table_of(ours, reader=reader) == table_of(ours, reader=reader)
     assert len(reads) == 1
 
