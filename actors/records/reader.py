@@ -124,6 +124,16 @@ class Records:
         self._listed, self._real = cache(origins.names_in), cache(os.path.realpath)
         self._digest, self._versions = cache(digest_of), cache(self._read_versions)
 
+    def add(self, record: StartRecord, jobs: list[tuple[JobRecord, str]]) -> None:
+        """Add or replace one start of a run.  Each of its `jobs` comes with its `outputs_to`.
+
+        Call this before any lookup, since those are cached.
+        """
+        start = Start(record, record.project, {job.id: job for job, _ in jobs})
+        others = (other for other in self.starts if other.record.id != record.id)
+        self.starts = sorted([*others, start], key=lambda each: each.record.began_at)
+        self._homes |= {job.id: home for job, home in jobs}
+
     def home_of(self, job: JobRecord) -> str:
         """Return the folder that the record's paths are relative to."""
         return self._homes[job.id]

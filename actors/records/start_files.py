@@ -43,6 +43,10 @@ class StartFiles:
                 jobs.append(job)
         return jobs, records.faults
 
+    def jobs(self) -> list[tuple[JobRecord, str]]:
+        """Return the written and the queued job records, each with its `outputs_to`."""
+        return [*self._jobs.values()]
+
     def describe(self, start: StartRecord) -> None:
         """Queue a new description of the run, such as its edited groups, for all its files."""
         self.start = start

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import (
 from cluster_reconciler.actors.records.details import with_folder, with_origin
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, is_inside, start_name
 from cluster_reconciler.actors.records.homes import relative
+from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.reports.versions import command_digest
@@ -56,21 +57,53 @@ def take_in(project: str = "") -> list[str]:
     for folder in reversed(ended_runs()):
         if (run := folder.record()) is None:
             continue
-        own = run.directory if run.is_command else os.path.dirname(run.file)
+        own = _project_of(run)
         if not (os.path.isdir(own) and f"{os.path.realpath(own)}/".startswith(inside)):
             continue
         noted = noted_start(folder.store)
         status = None if noted and noted.ended_at else folder.results(finds_outputs=False)
         if status and jobs_of(status):
             try:
-                _write(folder, noted or _start_of(folder, run, status, own), status)
+                files = _imported(folder, noted or _start_of(folder, run, status, own), status)
+                files.write(syncs=True)
+                with suppress(OSError):  # The archive still has the logs.
+                    files.keep_logs()
             except OSError as error:
                 text = f"the results of run {status.run.name} cannot be recorded: {error}"
                 faults.append(printable(f"{text}; check that folder and its disk"))
     return faults
 
 
-def _write(folder: RunFolder, start: StartRecord, status: RunStatus) -> None:
+def last_ended(name: str, project: str) -> RunFolder | None:
+    """Return the archived folder of the project's latest ended run with this name, or None."""
+    for folder in ended_runs():
+        run = folder.record()
+        if run and (run.name or str(run.run_id), _project_of(run)) == (name, project):
+            return folder
+    return None
+
+
+def add_unrecorded(folder: RunFolder, found: Records) -> None:
+    """Add the archived run's results to `found` if any are missing there.  No file is written."""
+    run, status = folder.record(), folder.results(finds_outputs=False)
+    if not (run and status and (jobs := jobs_of(status))):
+        return
+    start = noted_start(folder.store) or _start_of(folder, run, status, _project_of(run))
+    ended = (past for past in found.starts if past.record.id == start.id and past.record.ended_at)
+    known = {task for past in ended for task in past.latest()}
+    if not known or any(
+        j.result and task_key(j.group, j.node, j.values) not in known for j in jobs
+    ):
+        files = _imported(folder, start, status)
+        found.add(files.start, files.jobs())
+
+
+def _project_of(run: RunRecord) -> str:
+    return run.directory if run.is_command else os.path.dirname(run.file)
+
+
+def _imported(folder: RunFolder, start: StartRecord, status: RunStatus) -> StartFiles:
+    """Queue a record for each job in an archived run's `status` that has no final record yet."""
     start = replace(start, ended_at=datetime.fromtimestamp(ended_at(folder), UTC))
     if spend := status.run.spend:
         start = replace(
@@ -101,9 +134,7 @@ def _write(folder: RunFolder, start: StartRecord, status: RunStatus) -> None:
         }
         after = others if job.made_from.after is None else job.made_from.after
         files.add(replace(job, made_from=replace(job.made_from, after=after)), home)
-    files.write(syncs=True)
-    with suppress(OSError):  # The archive still has the logs.
-        files.keep_logs()
+    return files
 
 
 def _step_of(group: GroupRecord, latest: dict[TaskKey, JobRecord]) -> tuple[EarlierStep, datetime]:

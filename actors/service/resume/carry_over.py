@@ -43,7 +43,7 @@ NAMED_MAX = 3
 
 def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
     """Return the run's history.  Raises RequestRefused if this flag cannot continue from it."""
-    history = history_of(loaded)
+    history = history_of(loaded, restores_deleted=flag == "--failed")
     if not history.starts:
         if flag == "--failed":
             cause = f"--failed: no results of an earlier run of {loaded.file} are kept"

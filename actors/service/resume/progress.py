@@ -8,9 +8,8 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.client.selection import current_directory
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import is_command
-from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.intake import add_unrecorded, last_ended, take_in
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
@@ -80,19 +79,31 @@ def project_folder(loaded: LoadedShape) -> str:
     return os.path.dirname(full_name(loaded.file))
 
 
-def history_of(loaded: LoadedShape, only: str = "") -> History:
-    """Read the records of the shape file's run, or only those of the start with this id."""
+def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = False) -> History:
+    """Read the job records of the shape file's run.  `only` limits them to the start with that id.
+
+    If the last run could not write its records, its results are taken from the state directory.
+    With `restores_deleted`, that also happens if the user has deleted the records.
+    """
     project, run = project_folder(loaded), loaded.name or str(loaded.shape.run_id)
     homes: list[str] = []
     faults: list[str] = []
+    last = noted = None
     with suppress(ProviderError):
         homes += homes_of(loaded.shape, project).values()
         if homes:
-            faults = take_in(project)
+            faults, last = take_in(project), last_ended(run, project)
+            noted = noted_start(last.store) if last else None
+            # The last run may have had another `outputs_to`.
+            before = homes_for(
+                {g.name: g.outputs_to for g in noted.groups} if noted else {}, project
+            )
             # Of a record that is in several homes, the reader takes the last.
-            homes[:0] = sorted({state_home(project), *_last_homes(run, project)} - {*homes})
+            homes[:0] = sorted({state_home(project), *before.values()} - {*homes})
     found = read(homes, only)
     found.faults += faults
+    if last and not only and (restores_deleted or not (noted and noted.ended_at)):
+        add_unrecorded(last, found)
     named = (start for start in found.starts if start.record.run == run)
     return History([start for start in named if only or _is_of(start, loaded, project)], found)
 
@@ -142,15 +153,6 @@ def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, 
         return is_current or task not in standing.asked_again
 
     return {task: job for task, job in standing.records.items() if counts(task)}
-
-
-def _last_homes(run: str, project: str) -> Iterable[str]:
-    """Return where the run's last start kept its records, since `outputs_to` may have changed."""
-    for folder in ended_runs():
-        start = noted_start(folder.store) if folder.origin().name in {run, ""} else None
-        if start and (start.run, start.project) == (run, project):
-            return homes_for({g.name: g.outputs_to for g in start.groups}, project).values()
-    return ()
 
 
 def _is_of(start: Start, loaded: LoadedShape, project: str) -> bool:

@@ -232,3 +232,36 @@ def test_a_job_that_died_with_a_killed_foreground_run_continues_from_its_outputs
 
     assert ran(user) == ["a", "a", "best", "prepare"]
     assert best() == ["a-old", "a-old"]
+
+
+def write_two_tasks(user, command, more=""):
+    Path("cluster.toml").write_text(
+        "name = 'job'\n[groups.t]\nrestart = 'never'\noutputs = ['out']\nmatrix.x = ['a', 'b']\n"
+        f"command = 'echo $x >> {user.folder}/ran; echo $x > out; {command}'\n{more}"
+    )
+
+
+@pytest.mark.parametrize(("flag", "repeated"), [("--failed", ["b"]), ("--resume", ["a", "b"])])
+def test_only_the_failed_flag_remembers_successes_after_all_outputs_are_deleted(
+    user, flag, repeated
+):
+    write_two_tasks(user, "test $x = a")
+    user("up", code=5)
+    ran(user)
+    shutil.rmtree("outputs")
+
+    user(f"up {flag}", code=5)
+
+    assert ran(user) == repeated
+
+
+def test_resuming_repeats_no_success_although_the_records_cannot_be_written(user):
+    write_two_tasks(user, "test $x = a")
+    Path("outputs").mkdir()
+    Path("outputs/.results").write_text("in the way")
+    user("up", code=5)
+    ran(user)
+
+    for flag in "--failed", "--resume":
+        assert "cannot be recorded" in user(f"up {flag}", code=5)
+        assert ran(user) == ["b"]
