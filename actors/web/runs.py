@@ -148,7 +148,7 @@ class Watched:
         self._end = _End()
         self._cost = INTERVAL_S / 4
         """The seconds that the last status request took, or an estimate before the first."""
-        self._history, self._logs = History(folder.path), Logs(self._kept_logs)
+        self._history, self._logs = History(folder.path), Logs(partial(kept_logs, folder))
         self._for_orders, self._for_files, self._for_logs = Lane(), Lane(), Lane()
         self._summaries, self._for_results = Summaries(), Lane()
 
@@ -211,9 +211,6 @@ class Watched:
         """Compare an ended run's results with the project.  The list of runs does not need that."""
         began = monotonic()
         return Seen.of(self._connection().judged(self._known()).status), _pause_since(began)
-
-    def _kept_logs(self) -> dict[str, Path]:
-        return kept_logs(self._folder) if is_archived(self._folder) else {}
 
     def _connection(self) -> Connection:
         return Connection(self._folder, None, polls=True)

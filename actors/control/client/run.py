@@ -137,12 +137,11 @@ class Run:
             status = self._status_alone()
         return status
 
-    def _output(self, *, follows: bool = False) -> OutputReader:
+    def _output(self) -> OutputReader:
         """Return a reader of the nodes' output, including what only the records have kept."""
         folder = self._run.readable()
         reader = OutputReader(folder.path, lambda: self._run.readable().path)
-        # A job that was kept from an earlier start may run again while its log is followed.
-        if self.has_ended() or not follows:
+        if self.has_ended():
             from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
             reader.elsewhere = recorded.kept_logs(folder)
@@ -202,7 +201,7 @@ class Run:
             raise RequestRefused("--all includes the previous output; give one of them, not both")
         folder = self._run.readable()
         status = folder.last_status()
-        reader = self._output(follows=follow)
+        reader = self._output()
         groups = [group.group for group in status.groups]
         for name in names:
             if not (name in groups or _named(status, [name]) or reader.attempts(name)):

@@ -168,22 +168,11 @@ def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
 
 
 def kept_logs(folder: RunFolder) -> dict[str, Path]:
-    """Find the logs that the run's own folder lacks, and return their folders by node name.
-
-    Those are the logs of the jobs that a resumed run has kept, or all logs of a `RecordedRun`.
-    """
-    noted = start_of(folder)
-    if not (isinstance(folder, RecordedRun) or (noted and noted.is_continuation)):
+    """Return the log folders of a `RecordedRun` by node name.  Any other run has its own logs."""
+    if not isinstance(folder, RecordedRun):
         return {}
-    records, start = records_of(folder)
-    if start is None:
-        return {}
-    return {
-        job.node: logs
-        for job in start.latest().values()
-        if isinstance(folder, RecordedRun) or job.start != start.record.id
-        if (logs := records.logs_of(job))
-    }
+    jobs = folder.start.latest().values()
+    return {job.node: logs for job in jobs if (logs := folder.records.logs_of(job))}
 
 
 def past_runs(directory: Path | None) -> list[RunFolder]:
