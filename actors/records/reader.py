@@ -180,12 +180,22 @@ class Records:
         """Return the latest record of the job whose outputs or checkpoints are in this folder."""
         folder = os.path.realpath(folder)
         name = os.path.basename(folder)
-        for job in reversed(self._by_fetch):
-            outputs = self.outputs_of(job) if name.startswith(job.outputs) else None
-            found = outputs, self.checkpoint_of(job)
+        # A folder in `earlier/` has a suffix after its recorded name.
+        prefixes = (name[:end] for end in range(len(name), 0, -1))
+        for job in (job for prefix in prefixes for job in self._by_name.get(prefix, ())):
+            found = self.outputs_of(job), self.checkpoint_of(job)
             if folder in map(os.path.realpath, filter(None, found)):
                 return job
         return None
+
+    @cached_property
+    def _by_name(self) -> dict[str, list[JobRecord]]:
+        """Return the records by the name of their outputs or checkpoint folder, latest first."""
+        named: dict[str, list[JobRecord]] = {}
+        for job in reversed(self._by_fetch):
+            for path in filter(None, (job.outputs, job.checkpoint)):
+                named.setdefault(os.path.basename(path), []).append(job)
+        return named
 
     @cached_property
     def _by_fetch(self) -> list[JobRecord]:
