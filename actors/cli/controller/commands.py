@@ -302,14 +302,25 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
 def _upload_results(link: Link, project: "Project", output: Output) -> None:
     """Give the project's results to a controller that has none, so that it can resume from them.
 
-    That is the case if the jobs have run elsewhere so far, or if the project has moved.
+    That is the case if the jobs have run elsewhere so far, or if the project has moved.  A
+    controller that has results keeps them, and the user is warned if the local ones are newer.
     """
     from cluster_reconciler.actors.cli.controller.outputs import look
+    from cluster_reconciler.actors.records.reader import read
     from cluster_reconciler.executors.origins import RESULTS
 
     run = project.run
     homes = {home for home in run.outputs if os.path.isdir(f"{home}/{RESULTS}")}
-    if not homes or (remote := look(link, run)).is_up or remote.results:
+    if not homes or (remote := look(link, run)).is_up:
+        return
+    if remote.results:
+        names = {run.name, *map(str, run.run_ids)}
+        own = [start.record.id for start in read(homes).starts if start.record.run in names]
+        if own and own[-1] not in remote.starts:
+            output.inform_escaped(
+                f"warning: {run.host} lacks the results of the last start, which ran elsewhere, and "
+                "repeats those jobs; to avoid that, end this run and resume without the controller"
+            )
         return
     for home in sorted(homes):
         # Such a folder has more than results, and its ignored files must stay here.

@@ -164,7 +164,9 @@ class _Host:
             status = run.results()
             if status and status.run.succeeded:
                 ends.append(ended_at(run))
-        return requests.Found(is_up, results, time.time() - max(ends, default=0))
+        homes = (Path(self.mirror.of(top), origins.RESULTS) for top in request.outputs)
+        starts = tuple(file.stem for home in homes for file in home.glob("*.jsonl"))
+        return requests.Found(is_up, results, time.time() - max(ends, default=0), starts)
 
     def _ask(self, ask: requests.Ask, stream: Stream) -> None:
         from cluster_reconciler.actors.control.api import protocol

@@ -178,6 +178,8 @@ class Found(Struct, frozen=True):
     """How many seconds ago the controller's latest run with a successful job ended.  This helps to
     detect results that the user has not seen yet.
     """
+    starts: tuple[str, ...] = ()
+    """The ids of the starts of which the controller has job records in these output folders."""
 
 
 class Chosen(Struct, frozen=True):

@@ -299,8 +299,15 @@ def test_a_sweep_that_was_begun_on_the_laptop_is_resumed_on_the_controller(lapto
     assert not (laptop.project / "outputs/earlier").exists()
 
     laptop.write("input", "new")
-    assert "copying the results" not in laptop("up", "--stale").said
+    said = laptop("up", "--stale").said
+    assert "copying the results" not in said and "lacks the results" not in said
     assert laptop.outputs("result") == {"job-0": "new", "job-1": "new"}
+
+    # but the controller does not get the results of a later start on the laptop
+    laptop.write("cluster.toml", sweep.replace('controller = "h0"', "") + "matrix.x = ['c']")
+    laptop("up", "--resume")
+    laptop.write("cluster.toml", sweep + "matrix.x = ['c']")
+    assert "h0 lacks the results of the last start" in laptop("up", "--resume").said
 
 
 def test_fetched_results_are_compared_with_the_laptops_files_and_need_no_controller(laptop):
