@@ -199,14 +199,16 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """
     renews_code: bool = False
     """Whether the next try gets the group's latest snapshot instead of `code`."""
+    is_discarded: bool = False
+    """Whether the job must start from scratch on its next machine, as `up --stale` asks.
+
+    Version 0.4.0 ignores this field and restores the saved files, as it does after any edit.
+    """
 
     @property
     def next_code(self) -> str:
         """Return the code snapshot for the next try, or "" if that is the group's latest."""
         return "" if self.renews_code else self.code
-
-    is_discarded: bool = False
-    """Whether the job's next machine gets none of its saved work, because that is out of date."""
 
     @property
     def runs(self) -> bool:
@@ -265,9 +267,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
         Return "" if the job has to start from scratch.
         """
-        if self.result is JobResult.SUCCEEDED:
-            return self.saved_to if type(self.fetch) is NotFetched else ""
         saved = self.saved_to or ("" if self.is_torn else self.fetched_to or self.resumes)
+        if self.result is JobResult.SUCCEEDED:
+            saved = self.saved_to if type(self.fetch) is NotFetched else ""
         return "" if self.is_discarded else saved
 
     @property

@@ -44,7 +44,7 @@ def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, infor
         return  # This is another project, which lacks the results.
     if (updated := moved(stored, old, new)) != stored:
         _write(folder, updated)
-        inform(f"the project has moved from {old}; its jobs keep their results")
+        inform(f"the project has moved from {old}; the results that were collected are kept")
     files = KeptFiles(loaded, history.found)
     for past in history.starts:
         for job in past.latest().values():
@@ -110,17 +110,20 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, info
     Raises RequestRefused.
     """
     stored, start = stored_in(folder), start_id(folder.store)
-    if stored is None or stored.draining or not start:
+    if stored is None or stored.draining:
         return
     history = history_of(loaded, start)
-    if not history.starts:
+    if not (start and history.starts):
+        if flag == "--stale" and any(entry.life and entry.life.is_done for entry in stored.resting):
+            cause = "this run has no records yet, so --stale cannot tell which jobs are out of date"
+            inform(f"warning: {cause}; use --stale again after its end")
         return
     progress = replace(progress_of(loaded, flag, inform, history), shape=loaded.shape)
     running, digests = progress.to_run(flag), command_digests(loaded.shape)
     ended = {
         (str(entry.node), int(entry.attempt))
         for entry in (*stored.resting, *stored.attempts)
-        if entry.life and entry.life.is_done
+        if entry.life and entry.life.is_done and not entry.life.is_overtaken
     }
     kept = {
         job.node: success_of(job, history.found.home_of(job), digests)

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 
+from cluster_reconciler.decider import JobResult, Life
 from cluster_reconciler.messages import (
     CommandEnded,
     EndCause,
@@ -237,3 +238,10 @@ def test_a_repeatedly_preempted_job_resumes_from_its_last_completely_fetched_che
     world.run(120)
 
     assert world.running["g-0"].life.resumes == "/results/earlier/g-0"
+
+
+@pytest.mark.parametrize("result", [None, JobResult.SUCCEEDED])
+def test_a_job_whose_saved_work_is_discarded_does_not_get_its_checkpoint_back(result):
+    life = Life(1, result=result, fetch=GONE, saved_to="copy", is_discarded=True)
+
+    assert life.goes_on_from == ""

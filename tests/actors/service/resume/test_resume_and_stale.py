@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.control.client.selection import find_run
+from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -234,10 +236,10 @@ def test_a_job_that_died_with_a_killed_foreground_run_continues_from_its_outputs
     assert best() == ["a-old", "a-old"]
 
 
-def write_two_tasks(user, command, more=""):
+def write_two_tasks(user, command):
     Path("cluster.toml").write_text(
         "name = 'job'\n[groups.t]\nrestart = 'never'\noutputs = ['out']\nmatrix.x = ['a', 'b']\n"
-        f"command = 'echo $x >> {user.folder}/ran; echo $x > out; {command}'\n{more}"
+        f"command = 'echo $x >> {user.folder}/ran; echo $x > out; {command}'\n"
     )
 
 
@@ -265,3 +267,13 @@ def test_resuming_repeats_no_success_although_the_records_cannot_be_written(user
     for flag in "--failed", "--resume":
         assert "cannot be recorded" in user(f"up {flag}", code=5)
         assert ran(user) == ["b"]
+
+
+def test_the_stale_flag_warns_if_it_takes_over_a_run_that_has_no_records(user):
+    write_two_tasks(user, "true")
+    user("up -d --keep")
+    until(lambda: RunStore(find_run(None).store).read().resting)
+    user.kill()
+    shutil.rmtree("outputs/.results")
+
+    assert "--stale cannot tell which jobs are out of date" in user("up -d --stale")
