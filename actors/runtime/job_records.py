@@ -20,7 +20,7 @@ from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outpu
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.redaction import secret_references as references
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets, secrets_of
-from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages import Fetched, LogicalNodeId, LogicalNodeSpec, NodeGroupId
 from cluster_reconciler.messages.records import (
     EarlierStep,
     Fingerprints,
@@ -127,6 +127,14 @@ class JobRecords:
                 self._without_result(node, life, is_wanted=is_wanted, is_over=is_over)
             elif not owes_outputs(node) or (is_over and result.outcome is JobResult.FAILED):
                 self._with_result(node, life, result, is_wanted=is_wanted)
+
+    def withdraw(self, spec: LogicalNodeSpec) -> None:
+        """Record that a job's result no longer counts, because the job will run from scratch."""
+        self._nodes.get(spec.group_id, {}).pop(spec.logical_node_id, None)
+        job = self.latest.get(task_key(spec.group_id, spec.logical_node_id, spec.values))
+        if job and job.outcome in _FINAL:
+            blank = self._blank(job.group, job.node, job.values)
+            self.put(replace(blank, attempt=job.attempt, replaces=job.id))
 
     def skip(self, group: NodeGroupId, cause: str) -> None:
         """Record that those tasks of the group that have not begun will not run."""

@@ -127,7 +127,8 @@ class Recorder:
         for name in touched:
             node = driver.state.nodes.get(name)
             if node is None:
-                self._seen.pop(name, None)
+                if self._seen.pop(name, None) and name in driver.desired.nodes:
+                    self._work.put(partial(self._jobs.withdraw, driver.desired.nodes[name]))
             elif (life := node.life) is not None and _is_job(node):
                 cost, is_gone = driver.costs.get(name), node.record.stage is DESTROYED
                 ending = life.end, life.outcome, life.is_overtaken, owes_outputs(node), is_gone

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.service.changes.warm import variables_of, why_set
 from cluster_reconciler.actors.service.notify import notifier
 from cluster_reconciler.actors.service.notify.alerts import Alerts
 from tests.kits.control.customer import shop
+from tests.kits.waiting import until
 
 __all__ = ["shop"]
 
@@ -148,3 +149,22 @@ def test_the_check_for_changed_environment_variables_covers_only_those_that_node
     monkeypatch.setenv(name, "other")
 
     assert (variables_of(loaded) != before) == counts
+
+
+@pytest.mark.process
+def test_resuming_completes_a_repeat_of_all_jobs_that_was_interrupted_on_kept_machines(user, shop):
+    ran, hold = user.folder / "ran", user.folder / "hold"
+    command = f"echo $CLUSTER_RECONCILER_INDEX >> {ran}; test ! -e {hold} || exec sleep 300"
+    shop.write(f'{KEPT}parallel = 1\ncommand = "{command}"', count=3)
+    user("up --yes")
+    ran.unlink()
+    hold.touch()
+    user("up --yes -d")
+    until(lambda: ran.exists() and ran.read_text())
+    user("down")
+    ran.unlink()
+    hold.unlink()
+
+    user("up --yes --failed")
+
+    assert sorted(ran.read_text().split()) == ["0", "1", "2"]
