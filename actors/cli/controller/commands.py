@@ -318,8 +318,8 @@ def _upload_results(link: Link, project: "Project", output: Output) -> None:
         own = [start.record.id for start in read(homes).starts if start.record.run in names]
         if own and own[-1] not in remote.starts:
             output.inform_escaped(
-                f"warning: {run.host} lacks the results of the last start, which ran elsewhere, and "
-                "repeats those jobs; to avoid that, end this run and resume without the controller"
+                f"warning: {run.host} lacks the results of the last start, which ran elsewhere, "
+                "and repeats those jobs; to avoid that, use `down` and resume without a controller"
             )
         return
     for home in sorted(homes):

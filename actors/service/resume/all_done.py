@@ -27,7 +27,10 @@ from cluster_reconciler.messages.records import task_key
 def results_if_done(
     loaded: LoadedShape, flag: ResumeFlag | None, inform: Inform
 ) -> RunStatus | None:
-    """Return the last start's results if a new start would only record the same ones again."""
+    """Return the last run's results if `--resume` or `--stale` has nothing to do, or else None.
+
+    `--failed` always gets None, because users rely on it to start a run and send a notification.
+    """
     shape = loaded.shape
     if flag is None or flag == "--failed" or folders_with_id(shape.run_id):
         return None

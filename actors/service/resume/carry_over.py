@@ -28,7 +28,7 @@ from cluster_reconciler.actors.service.resume.progress import (
     project_folder,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.store.file import RunStore, Stored
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.decider.freshness import wanted_in
@@ -42,7 +42,11 @@ NAMED_MAX = 3
 
 
 def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
-    """Return the run's history.  Raises RequestRefused if this flag cannot continue from it."""
+    """Read the records of the shape file's earlier runs, and check that they can be resumed.
+
+    Raises BudgetUsedUp if the budget is spent.  For `--failed`, raises RequestRefused if there is
+    no earlier run, or if `run` was given another `-n`.
+    """
     history = history_of(loaded, restores_deleted=flag == "--failed")
     if not history.starts:
         if flag == "--failed":
@@ -69,9 +73,8 @@ def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
 def carry_over(
     loaded: LoadedShape, progress: Progress, flag: ResumeFlag, folder: RunFolder, inform: Inform
 ) -> None:
-    """Put the results, spend and logs that the start keeps into the new run's folder.
-
-    Raises RequestRefused.
+    """Set up a new run in `folder` with the results, costs and logs of earlier runs, so that it
+    skips the jobs that are done.  Raises RequestRefused.
     """
     shape, history, dropped = progress.shape, progress.history, set(progress.from_scratch(flag))
     if flag == "--failed":
@@ -96,12 +99,7 @@ def carry_over(
     logged = [job for job in (last.latest() | kept).values() if nodes.get(job.task) == job.node]
     stored = continued(shape, jobs, datetime.now(UTC), spent_in(history.starts))
     following = max((job.attempt for job in logged), default=0) + 1
-    try:
-        hand_over(folder.store, kept.values())
-        RunStore(folder.store).write(replace(stored, next_attempt=following))
-    except OSError as error:
-        cause = f"{folder.store} cannot be written: {error.strerror}"
-        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+    write_store(folder, replace(stored, next_attempt=following), kept.values())
     files.copy_logs(logged, folder)
     notes = summary_lines(progress, flag), _old_work(progress, kept.values()), _left(history, shape)
     for lines in notes:
@@ -109,8 +107,26 @@ def carry_over(
             inform(line)
 
 
+def write_store(folder: RunFolder, stored: Stored, kept: Iterable[JobRecord] | None = None) -> None:
+    """Write the run's state file, or raise RequestRefused.
+
+    For a new run, `kept` has the job records that it takes over from earlier runs.
+    """
+    try:
+        if kept is not None:
+            hand_over(folder.store, kept)
+        RunStore(folder.store).write(stored)
+    except OSError as error:
+        cause = f"{folder.store} cannot be written: {error.strerror}"
+        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+
+
 def command_digests(shape: ClusterShape) -> dict[tuple[str, str], str]:
-    """Map each group, with its command's digest in records, to the digest that a status shows."""
+    """Return a table that converts the hash of each group's command from its form in job records to
+    its form in the state file.
+
+    Only the second form covers local paths.  A key is the group's name and the first form.
+    """
     return {
         (group.group_id, portable_digest(group)): command_digest(group.boot, group.shape.image)
         for group in shape.groups
@@ -118,7 +134,10 @@ def command_digests(shape: ClusterShape) -> dict[tuple[str, str], str]:
 
 
 def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -> EarlierJob:
-    """Convert the record of a success for the store.  `digests` comes from `command_digests`."""
+    """Convert the record of a successful job to an entry for the run's state file.
+
+    `home` is the job's `outputs_to`, and `digests` comes from `command_digests`.
+    """
     command = job.made_from.command or ""
     return EarlierJob(
         job.attempt,
@@ -133,7 +152,7 @@ def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -
 
 
 def summary_lines(progress: Progress, flag: ResumeFlag) -> Iterator[str]:
-    """Say how many jobs a start runs, and which stale results it repeats or keeps."""
+    """Yield messages that say how many jobs will run, and which stale jobs are among them."""
     running, verdicts = progress.to_run(flag), progress.assessment.verdicts
     yield f"{flag} runs {len(running)} of {counted(len(verdicts), 'job')}"
     stale = {task: v.reasons for task, v in verdicts.items() if isinstance(v, Stale)}
@@ -148,7 +167,9 @@ def summary_lines(progress: Progress, flag: ResumeFlag) -> Iterator[str]:
 
 
 def plain_start_warnings(loaded: LoadedShape) -> Iterator[str]:
-    """Say how many finished tasks a plain start repeats, and which old folders it leaves."""
+    """Yield the warnings for an `up` without `--resume`: how many finished tasks it repeats, and
+    which old output folders will remain among the new ones.
+    """
     history = history_of(loaded)
     if not history.starts:
         return
@@ -197,25 +218,28 @@ def _unfinished(job: JobRecord, found: Records) -> EarlierJob | None:
 
 
 def _refuse_without_inputs(progress: Progress, running: set[TaskKey]) -> None:
-    """Refuse to repeat a success only because its outputs are gone, which `--failed` never does."""
+    """Raise RequestRefused if a task in `running` needs an earlier job's deleted outputs.
+
+    `--resume` would run that earlier job again, but `--failed` must not.
+    """
     groups, verdicts = progress.assessment.groups, progress.assessment.verdicts
-    for name, group in groups.items():
-        steps = () if running.isdisjoint(group.tasks) else group.after
+    busy = {group for group, _ in running}
+    for name in sorted(busy):
+        # A group that comes after a running group is repeated anyway.
+        steps = (step for step in groups[name].after if busy.isdisjoint(groups[step].after))
         for task in (task for step in steps for task in groups[step].tasks):
             verdict = verdicts[task]
             if isinstance(verdict, Stale) and OutputsGone() in verdict.reasons:
-                earlier = (groups[step].tasks for step in groups[task[0]].after)
-                if all(map(running.isdisjoint, earlier)):
-                    job = progress.records[task]
-                    raise RequestRefused(
-                        f"--failed: {name} needs the outputs of {job.node}, but what it fetched to "
-                        f"{progress.history.found.home_of(job)}/{job.outputs} is gone; "
-                        "put it back, or let --resume run that job again"
-                    )
+                job = progress.records[task]
+                raise RequestRefused(
+                    f"--failed: {name} needs the outputs of {job.node}, but what it fetched to "
+                    f"{progress.history.found.home_of(job)}/{job.outputs} is gone; "
+                    "put it back, or let --resume run that job again"
+                )
 
 
 def _old_work(progress: Progress, kept: Iterable[JobRecord]) -> Iterator[str]:
-    """Warn of the jobs that continue from files which were made before a change."""
+    """Yield warnings about jobs that resume from files made with older code or data."""
     found, alike = progress.history.found, dict[str, list[JobRecord]]()
     for job in kept:
         verdict = progress.assessment.verdicts.get(job.task)
@@ -235,7 +259,7 @@ def _old_work(progress: Progress, kept: Iterable[JobRecord]) -> Iterator[str]:
 
 
 def _left(history: History, shape: ClusterShape) -> Iterator[str]:
-    """Name the run's earlier folders of outputs that no job of this shape will replace."""
+    """Yield a message naming the old output folders that no job of this shape will replace."""
     nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
     left = {
         short_path(folder)

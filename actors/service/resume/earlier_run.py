@@ -62,8 +62,10 @@ def complete_ending(
 
     If that run was over but its reconciler died before cleaning up, finish the cleanup now.
 
-    With the flag `resumes`, the result is always None.  `named` is the run that
-    the user has asked to take over.  Raises ControlError.
+    Return the run's results if the user has not seen them and `resumes` is None.  The caller must
+    then show them and call `mark_reported`.  Otherwise return None.
+
+    `named` is the run that the user has asked to take over.  Raises ControlError.
     """
     try:
         folder = run_identity.folder_of(loaded)

@@ -24,9 +24,9 @@ class Standing(Struct, frozen=True):
 
 
 def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Standing:
-    """Find each task's record in these starts, which are given oldest first.
+    """Choose the record that counts for each task.  `starts` has each `up` so far, oldest first.
 
-    The tasks in `asked` are treated as if the last start had wanted them.
+    The tasks in `asked` are treated as if the last `up` had been meant to run them too.
     """
     standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
     anew: set[TaskKey] = set()
@@ -56,7 +56,7 @@ def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Stand
 
 
 def tasks_of(start: Start) -> set[TaskKey]:
-    """Return the tasks that the start wanted."""
+    """Return all tasks that this start of a run was given, including those that never began."""
     groups = start.record.groups
     return {task_key(group.name, *task) for group in groups for task in group.tasks.items()}
 
@@ -82,10 +82,10 @@ def numbered(
     records: Mapping[TaskKey, JobRecord],
     wanted: Container[TaskKey],
 ) -> ClusterShape:
-    """Return the shape with its rows numbered as in `records`, or else as in the last start.
+    """Return the shape with its `matrix` rows numbered so that tasks keep their node names.
 
-    Two starts may have given a number to different rows.  The older result then gets a number that
-    no start has used.
+    A row's number comes from its entry in `records`, or else from the last of the `starts`.  If two
+    results have the same number, the older gets an unused number.  `wanted` has the shape's tasks.
     """
     known = {}
     for name in shape.rows:

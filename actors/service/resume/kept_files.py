@@ -28,9 +28,10 @@ class KeptFiles:
         self._loaded, self._found = loaded, found
 
     def label(self, job: JobRecord) -> None:
-        """Label the job's folders as this run's, because a running cluster finds them by label.
+        """Update the `origin` metadata of the job's output and checkpoint folders.
 
-        A copy of a folder has no label, and that of a moved folder names the old shape file.
+        A run recognizes its folders by that metadata.  Copying a project loses it, and after a move
+        it names the old shape file.
         """
         outputs, checkpoint = self._found.outputs_of(job), self._found.checkpoint_of(job)
         with suppress(OSError):  # A folder without a label is still found in its first place.
@@ -40,8 +41,9 @@ class KeptFiles:
                 self._label(checkpoint, job, "")
 
     def placed(self, job: JobRecord, node: str, home: str) -> JobRecord:
-        """Give a success a folder under another node's name or in another home, and return its
-        record for that place.  The old folder stays.  Raises OSError.
+        """Link or copy a successful job's outputs to the folder for `node` in the directory `home`.
+
+        Return the job's record with the new name.  The old folder stays.  Raises OSError.
         """
         new = replace(job, node=node, outputs=job.outputs and folder_name(node))
         source, target = self._found.outputs_of(job), f"{home}/{new.outputs}"

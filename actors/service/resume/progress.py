@@ -52,7 +52,7 @@ class Progress(Struct, frozen=True):
         return to_run(self.assessment, Mode.STALE if flag == "--stale" else Mode.RESUME)
 
     def from_scratch(self, flag: ResumeFlag) -> list[str]:
-        """Return the nodes whose result or unfinished work a start with this flag does not use."""
+        """Return the jobs that must drop their earlier result or checkpoint under this flag."""
 
         def is_dropped(task: TaskKey) -> bool:
             verdict = self.assessment.verdicts[task]
@@ -145,7 +145,11 @@ def progress_of(
 
 
 def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, JobRecord]:
-    """Return the records without the successes that were asked for again and may be out of date."""
+    """Return each task's record, except for doubtful successes.
+
+    A success is doubtful if a later `up` was meant to repeat it, and `assessment` does not prove
+    that it is up to date.
+    """
 
     def counts(task: TaskKey) -> bool:
         verdict = assessment.verdicts.get(task)

@@ -11,7 +11,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import ResumeFlag
-from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
@@ -20,6 +19,7 @@ from cluster_reconciler.actors.service.resume.carry_over import (
     command_digests,
     success_of,
     summary_lines,
+    write_store,
 )
 from cluster_reconciler.actors.service.resume.earlier_run import stored_in
 from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
@@ -33,7 +33,10 @@ from cluster_reconciler.messages import NodeGroupId
 
 
 def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, inform: Inform) -> None:
-    """Point the stored jobs to the project's new folder if it has moved.  Raises RequestRefused."""
+    """Correct the paths in the run's state file if the project's folder has moved.
+
+    Raises RequestRefused.
+    """
     before = record.owner or record.first_file
     old, new = os.path.dirname(before), os.path.dirname(loaded.file)
     if old in {"", new} or os.path.exists(before) or (stored := stored_in(folder)) is None:
@@ -43,7 +46,7 @@ def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, infor
     if not (start and history.starts) and record.inode != projects.inode_of(Path(new)):
         return  # This is another project, which lacks the results.
     if (updated := moved(stored, old, new)) != stored:
-        _write(folder, updated)
+        write_store(folder, updated)
         inform(f"the project has moved from {old}; the results that were collected are kept")
     files = KeptFiles(loaded, history.found)
     for past in history.starts:
@@ -52,9 +55,9 @@ def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, infor
 
 
 def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
-    """Add the recorded successes that a damaged or outdated store lacks.
+    """Repair a damaged or outdated state file from the job records, so that no success repeats.
 
-    `last` is the run's last shape file, which is used if the whole store is lost.
+    `last` is the shape file that the run last used.  It is needed if the whole state is lost.
     """
     store, stored, is_refused = RunStore(folder.store), None, False
     try:
@@ -105,9 +108,10 @@ def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> Non
 
 
 def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, inform: Inform) -> None:
-    """Keep or repeat the stored jobs as the flag asks, even after an edit of the shape file.
+    """Mark in the state file which jobs keep their results under `flag`, and which run again.
 
-    Raises RequestRefused.
+    This prepares the takeover of a run whose reconciler has died.  Without it, an edit of the shape
+    file would repeat successful jobs.  Raises RequestRefused.
     """
     stored, start = stored_in(folder), start_id(folder.store)
     if stored is None or stored.draining:
@@ -135,12 +139,4 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, info
         stored = with_reruns(stored, set(progress.from_scratch(flag)))
         for line in summary_lines(progress, flag):
             inform(line)
-    _write(folder, stored)
-
-
-def _write(folder: RunFolder, stored: Stored) -> None:
-    try:
-        RunStore(folder.store).write(stored)
-    except OSError as error:
-        cause = f"{folder.store} cannot be written: {error.strerror}"
-        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None
+    write_store(folder, stored)

@@ -62,7 +62,7 @@ def test_which_successes_of_a_finished_sweep_outlast_later_starts(later, kept):
     assert successes(standing_in([FINISHED, *later]).records) == kept
 
 
-def test_a_plain_start_without_a_matrix_withdraws_the_earlier_successes():
+def test_starting_all_jobs_anew_discards_earlier_successes_if_there_is_no_matrix():
     starts = [start("ab", has_matrix=False, a=DONE), start("ab", has_matrix=False)]
 
     assert standing_in(starts).records == {}
@@ -77,7 +77,9 @@ def test_a_plain_start_without_a_matrix_withdraws_the_earlier_successes():
         (Stale((OutputsGone(),)), "b"),
     ],
 )
-def test_a_success_that_a_later_start_wanted_again_counts_only_if_it_is_current(verdict, kept):
+def test_a_success_that_an_interrupted_run_was_to_repeat_is_kept_only_if_it_is_up_to_date(
+    verdict, kept
+):
     standing = standing_in([FINISHED, start("ac")])
     assessment = Assessment({}, dict.fromkeys(standing.records, verdict))
 

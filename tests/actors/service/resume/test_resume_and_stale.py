@@ -115,7 +115,7 @@ def test_unfinished_work_continues_on_another_provider_and_says_what_has_changed
     assert best() == ["a-old", "b-old"]
 
 
-def test_a_plain_start_says_what_it_repeats_and_which_folders_are_left_over(user):
+def test_up_without_resume_says_what_it_repeats_and_which_folders_are_left_over(user):
     write_sweep(user, "abc")
     user("up")
 
@@ -133,7 +133,7 @@ def test_a_plain_start_says_what_it_repeats_and_which_folders_are_left_over(user
     assert best() == [f"{x}-old" for x in "abcde"]
 
 
-def test_a_takeover_in_a_renamed_folder_repeats_nothing_and_fetches_to_the_new_path(user):
+def test_a_takeover_in_a_renamed_folder_keeps_finished_jobs_and_fetches_to_the_new_path(user):
     wait = f"until [ $x = a -o -e {user.folder}/go ]; do sleep 0.05; done"
     write_sweep(user, "ab", then=wait)
     user("up -d")
