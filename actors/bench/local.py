@@ -102,8 +102,10 @@ def _start(folder: Path, nodes: int, command: str, trace: Path | None = None) ->
 
 
 def _await_rest(done: Path, keeper: int) -> None:
-    """Wait until the node has finished printing, which it signals by creating the file `done`, and
-    both its keeper process and this process have stopped using CPU.
+    """Wait until a benchmark node has printed all its output, and that output has been processed.
+
+    The node creates the file `done` after printing.  Processing is over when this process and the
+    node's supervising process, whose pid is `keeper`, are both nearly idle.
     """
     deadline = time.monotonic() + LIMIT_S
     while time.monotonic() < deadline:

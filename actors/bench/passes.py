@@ -27,14 +27,15 @@ _NO_VALUES = (type, FunctionType, MethodType, ModuleType)
 
 
 def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
-    """Benchmark the planner, and return the times in microseconds and their ratios.
+    """Benchmark the planner on `ready`, a cluster whose nodes are all running.
 
-    Three things are timed: a reconcile pass over all nodes, a plain loop over the nodes as a
-    baseline, and replanning after the loss of one node.  For replanning, up to `planned` nodes are
-    lost in turn, and the median wall time is taken.
+    Return these times in microseconds, and the ratio of a full pass to each of the other two:
 
-    Each measurement is repeated `turns` times.  The fastest result counts, because other programs
-    can only add time.
+    - `full_pass`: planning for the whole cluster, per node.
+    - `bare_walk`: a plain loop over the cluster, per node, as a baseline.
+    - `plan`: replanning after one node is lost (median wall time of up to `planned` losses).
+
+    Each is the best of `turns` repetitions, because other programs can only add time.
     """
     state, desired = ready.state.copied(), ready.desired
     latest = max(node.ready_at for node in state.nodes.values() if node.ready_at is not None)
@@ -107,9 +108,11 @@ def _after_loss(
 
 
 def memory_cost(ready: Ready) -> dict[str, float]:
-    """Measure how many bytes per node the desired shape, the cluster state and the planner use.
+    """Return the memory used by the desired shape, the cluster state and the planner, each in bytes
+    per node.
 
-    An object that several of them share is counted only for the first in that order.
+    They are measured in that order, and an object that was already counted is not counted again.
+    The planner is measured both when idle and when it has an action for every node.
     """
     nodes = len(ready.state.nodes)
     seen: set[int] = set()

@@ -38,10 +38,11 @@ TRIAL_NODES = 3
 
 
 class OurCluster:
-    """A simulated cluster managed by this project's driver, for benchmarking against other tools.
+    """This project's side of a benchmark against other tools: the real driver, managing simulated
+    nodes.
 
-    Only the driver is timed, not the simulated provider.  Each node goes through every startup
-    step: lease, bootstrap, swarm join and hand-over.
+    No startup step is skipped, from requesting a node's machine until the node has joined the
+    cluster and is ready.  Time spent in the simulated provider is not counted.
     """
 
     def __init__(self, nodes: int) -> None:

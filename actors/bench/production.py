@@ -90,7 +90,10 @@ class Production:
             self.driver.desired = ready.desired
 
     def connect(self, submit: Callable[[PlannedEffect], None] | None = None) -> None:
-        """Set up the executors; call this before sending the first message."""
+        """Connect the driver to stub executors, which pass each provider operation to `submit`.
+
+        Call this before sending the driver its first message.
+        """
         self.executors = StubExecutors(submit)
         self.host.connect(self.actor, self.driver, cast(Executors, self.executors), self.writer)
 

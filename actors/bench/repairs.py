@@ -116,7 +116,9 @@ def repair_cost(ready: Ready, *, rate: int = RATE, seconds: float) -> dict[str, 
 
 
 def far_apart(names: Sequence[T]) -> Iterator[T]:
-    """Yield each name once, in an order that jumps far through the list at each step."""
+    """Yield all `names` in a fixed, scattered order, in which consecutive items come from distant
+    parts of the list.
+    """
     golden = round(len(names) * 0.618)
     # A step that shares a divisor with the length would skip some names.
     step = next(step for step in count(max(1, golden)) if gcd(step, len(names)) == 1)

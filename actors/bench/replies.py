@@ -66,7 +66,10 @@ def shape_of(nodes: int, *, in_flight: int | None = None) -> ClusterShape:
 
 
 def session_of(start: PlannedEffect) -> BootstrapSessionId:
-    """Make up a session id for this simulated node startup, unique to the node's attempt."""
+    """Return a fake session id for `start`, a simulated operation that starts a node.
+
+    The id is derived from the attempt id, so a replacement node gets a different id.
+    """
     return BootstrapSessionId(start.operation.attempt * 100)
 
 

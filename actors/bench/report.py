@@ -96,9 +96,10 @@ class Missing(Struct, frozen=True):
 
 
 class ProfileLine(Struct, frozen=True):
-    """One row of the benchmark's profile: a function's calls and CPU time per node failure.
+    """One function's row in a CPU profile of how the driver handles node failures.
 
-    The profile covers the time from reporting the failure to the request to destroy the machine.
+    The call count and times are averages per failure.  Each failure is profiled from when it is
+    reported until the driver asks to destroy the machine.
     """
 
     function: str

@@ -110,8 +110,9 @@ class _Size:
             yield from memory_cost(self.ready_for("memory of a node")).items()
 
     def ready_for(self, measurement: str) -> Ready:
-        """Report `measurement` as the current step, and return a fully started cluster to run it
-        on.
+        """Return a simulated cluster with all nodes running, for a benchmark to use.
+
+        `measurement` is the benchmark's name, which is shown as a progress message.
         """
         ready = self._in_batches[0]
         self._report(measurement)

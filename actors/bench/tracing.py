@@ -76,10 +76,11 @@ def of_a_message(runs: Sequence[Sequence[Stretch]]) -> float:
 
 
 def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Stretch], float]:
-    """Run the same workload without and with tracing, interleaved.
+    """Measure the overhead of tracing, by running a workload with and without a trace to `path`.
 
-    Return the driver's CPU times without tracing, those with tracing, and the factor by which
-    tracing raises the CPU time of all threads together.
+    The two runs take turns.  Return (untraced times, traced times, ratio).  The times cover only
+    the driver's thread.  The ratio is traced to untraced CPU time, and includes the thread that
+    writes the file.
     """
     path.unlink(missing_ok=True)  # Each run writes a new file, so that their costs are equal.
     plain: list[Stretch] = []
@@ -97,10 +98,11 @@ def _pair(nodes: int, repairs: int, path: Path) -> tuple[list[Stretch], list[Str
 
 
 def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch]) -> Iterator[None]:
-    """Start a simulated cluster, then fail and replace `repairs` of its nodes.
+    """Start a simulated cluster and have it replace `repairs` lost nodes, measuring the CPU time.
 
-    After each batch of messages, append its CPU time to `stretches` and yield.  The final entry is
-    the time taken to shut down.
+    The generator yields after each batch of messages, so that the caller can interleave two runs.
+    Each batch appends a measurement to `stretches`, and so does the final shutdown.  If `trace` is
+    given, a trace is written to that file.
     """
     production = Production(shape_of(nodes), trace=trace)
     production.connect(production.reply)
@@ -129,10 +131,10 @@ def _run(nodes: int, repairs: int, trace: Path | None, stretches: list[Stretch])
 
 
 def replay_speed(path: Path, *, quick: bool) -> tuple[int, float]:
-    """Replay a trace, and return its number of messages and the messages replayed per CPU second.
+    """Time a replay of the trace file at `path`, including reading the file.
 
-    The time includes reading the file.  With `quick`, plans and effects are not compared with the
-    recorded ones, as in the `trace` subcommand.
+    Return (number of messages, messages per CPU second).  `quick` selects the faster mode that the
+    `trace` subcommand uses, which does not check plans and provider calls against the recording.
     """
     with quiet():
         begun = thread_time()

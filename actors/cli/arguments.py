@@ -515,7 +515,9 @@ def duration(text: str) -> timedelta:
 
 
 def unattended(text: str) -> Unattended:
-    """Parse a duration, or the word "finish"."""
+    """Parse the option that says how long nodes keep running without a reconciler: a duration, or
+    the word "finish".
+    """
     return FINISH if text == FINISH else parse_text(text)
 
 

@@ -74,11 +74,11 @@ def _report(options: Options, output: Output, lasting: ExitStack) -> Conformance
 def _run(
     prepared: Prepared, laws: Sequence[str], options: Options, output: Output, lasting: ExitStack
 ) -> ConformanceReport:
-    """Run the provider conformance checks named in `laws`, print each result, and return the
-    report.
+    """Test a provider with the conformance checks named in `laws`, printing each result.  Return
+    the full report.
 
-    The signal handlers stay installed until `lasting` closes, so that Ctrl-C cannot keep the caller
-    from listing leftover machines.
+    The signal handlers that this installs remain until the caller closes `lasting`.  The caller can
+    therefore print which machines are left without being interrupted by Ctrl-C.
     """
     run = prepared.run
     file = ReportFile(f"kind {prepared.kind}", *prepared.quote.lines[:2])

@@ -41,10 +41,11 @@ def _without_ipv6(match: re.Match[str]) -> str:
 
 
 class ReportFile:
-    """The shareable report file of `doctor --conformance`.
+    """Writes the results of `doctor --conformance` to a text file, redacted so that the user can
+    share it.
 
-    The checks cost money, so each result is written immediately and survives if the process is
-    killed.
+    Each result is written at once.  The checks rent real machines, so results should not be lost if
+    the process is killed.
     """
 
     def __init__(self, *about: str) -> None:

@@ -52,7 +52,10 @@ def dashboard(options: Options, output: Output) -> int:
 
 
 def serve_with(listen: _Listen, options: Options, output: Output) -> int:
-    """Serve the dashboard that `listen(port, run)` creates, until Ctrl-C.  Raises ControlError."""
+    """Serve the web dashboard until the user presses Ctrl-C, and return the exit code.
+
+    `listen(port, run)` is called to create the server.  Raises ControlError.
+    """
     asyncio.run(_serve(_listening(listen, options), options, output))
     return DONE
 
@@ -103,9 +106,11 @@ async def _serve(server: _Server, options: Options, output: Output) -> None:
 
 
 def _redirect_page(address: str, stack: ExitStack) -> Path:
-    """Write a private HTML file that redirects to the dashboard, and return its path.
+    """Write a temporary HTML page that redirects to the dashboard's `address`, and return its path.
 
-    This keeps the token off the browser's command line, which all users can read.
+    The address contains an access token, which other users could see on the browser's command line.
+    So the browser is given this page instead, which only this user can read.  Closing `stack`
+    deletes the page.
     """
     folder = stack.enter_context(TemporaryDirectory(prefix="dashboard-"))
     page = Path(folder, "open.html")
@@ -119,7 +124,11 @@ def _redirect_page(address: str, stack: ExitStack) -> Path:
 
 
 def _open(page: Path, output: Output) -> None:
-    """Open the page in a graphical browser.  A text browser would only take over the terminal."""
+    """Open `page` in a web browser, or ask the user to do so if that is not possible.
+
+    Without a display or a `BROWSER` variable, nothing is launched, because a text-mode browser
+    would take over the terminal.
+    """
     has_screen = any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")))
     if not ((has_screen or sys.platform == "darwin") and webbrowser.open(page.as_uri())):
         output.inform("no browser can be opened here; open the address yourself")

@@ -110,9 +110,9 @@ def restore_log() -> None:
 
 
 def _log_file(path: str, inform: Callable[[str], None]) -> Writer:
-    """Return a log sink that appends to this path, and reopens it after logrotate.
+    """Return a log sink that appends to the file at `path`, and reopens the file if it is rotated.
 
-    The sink stops after its first failed write.
+    If a write fails, the sink calls `inform` with an error message and writes nothing more.
     """
     file: TextIO = open(path, "a", encoding="utf-8")  # noqa: SIM115  # closed below
 

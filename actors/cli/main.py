@@ -37,12 +37,15 @@ def main(
     imported: Callable[[], object] = bool,
     choose: Callable[[Options], Verb | None] | None = None,
 ) -> int:
-    """Run the command line, and return the exit code.
+    """Run the command-line program with `arguments` (by default `sys.argv`), and return its exit
+    code.
 
-    `exit_now`, such as `os._exit`, is called with the code when the process must exit immediately,
-    without Python's slow shutdown.  `imported` is called once the subcommand's module is loaded.
-    `choose` may return a function to run instead of the subcommand; by default, subcommands for a
-    run on a controller host are forwarded there.
+    The other parameters are optional hooks:
+
+    - `exit_now(code)`, such as `os._exit`, ends the process without Python's slow shutdown.
+    - `imported()` is called once the subcommand's module has been imported.
+    - `choose(options)` may return a function to run in place of the subcommand.  The default
+      forwards the subcommand to a controller host if the run is managed there.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()

@@ -137,9 +137,10 @@ def as_json(report: msgspec.Struct) -> str:
 
 
 def prepare_streams() -> None:
-    """Open /dev/null in place of any of stdin, stdout and stderr that is closed.
+    """If the program was started with stdin, stdout or stderr closed, connect that stream to
+    /dev/null.
 
-    Otherwise the next file opened would take that descriptor and receive the stream's output.
+    Otherwise an unrelated file could get descriptor 0, 1 or 2, and be mistaken for that stream.
     """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
@@ -149,10 +150,11 @@ def prepare_streams() -> None:
 
 
 def write_all(stream: TextIO, text: str) -> None:
-    """Write the whole text unbuffered, escaping characters that the stream cannot encode.
+    """Write all of `text` directly to the stream's file descriptor, escaping characters that cannot
+    be encoded.
 
-    The buffer is bypassed because Python aborts at exit if a blocked thread still holds the
-    buffer's lock.
+    A buffered write would hold a lock while it blocks.  If a thread held that lock when the program
+    exits, Python would abort.
     """
     try:
         descriptor = stream.fileno()

@@ -66,7 +66,11 @@ def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
 
 
 def _hint_if_begun(loaded: shape_file.LoadedShape, output: Output) -> None:
-    """Mention how many jobs `up --failed` would run, if an earlier run has done some of them."""
+    """Tell the user if `up --failed` would run fewer jobs than the printed plan shows.
+
+    The plan assumes a fresh start, but an earlier run of this shape file may have completed some
+    jobs.
+    """
     from cluster_reconciler.actors.control.api.jobs import rerun_command
     from cluster_reconciler.actors.control.run_dir.projects import full_name
     from cluster_reconciler.actors.service.resume.earlier_run import jobs_in, left_to_run

@@ -70,7 +70,11 @@ def _leave_process_one() -> None:
 
 
 def _serve(program: int) -> NoReturn:
-    """Act as init: reap children and forward signals, then exit with the program's code."""
+    """Do the job of PID 1 in a container: reap orphaned processes, and forward signals to the child
+    whose pid is `program`.
+
+    When that child exits, exit with the same code.
+    """
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == program:

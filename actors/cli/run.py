@@ -53,9 +53,9 @@ def _rerun_text(options: Options, name: str) -> str:
 
 @contextmanager
 def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
-    """Generate and validate the shape file for these options; yield it with the run's name.
+    """Turn the options of the `run` subcommand into a shape file, and load that file.
 
-    Raises RequestRefused.
+    Yield (loaded file, run name).  Warnings are printed, and invalid options raise RequestRefused.
     """
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to another one")
@@ -82,7 +82,10 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
 
 
 def in_folder(here: Path) -> str:
-    """Return a shell prefix that makes a `--notify` command run in the user's directory."""
+    """Return a line of shell that changes to the directory `here`, or exits if it cannot.
+
+    It is put in front of the user's `--notify` command.
+    """
     return f"cd {shlex.quote(str(here))} || exit\n"
 
 
@@ -169,10 +172,11 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
     variable = re.compile(rf"(\$(?:{names})(?!\w)|\$\{{(?:{names})\}})")
 
     def quoted(number: int, word: str) -> str:
-        """Quote an argument for the shell, leaving matrix variables to be expanded.
+        """Shell-quote `word`, the command's argument at index `number`, so that only its matrix
+        variables are expanded.
 
-        The script of `sh -c` or `python -c` is quoted whole, because a substituted value would be
-        run as code.
+        Nothing is expanded in the script that follows `sh -c` or `python -c`, where a variable's
+        value would be run as code.
         """
         is_code = _RUNS_CODE.search(" ".join(words[:number]))
         parts = [word] if is_code else variable.split(word)
@@ -200,9 +204,10 @@ def _exactly(span: timedelta) -> str:
 
 
 def _inputs(given: list[str], here: Path) -> dict[str, str]:
-    """Parse the `--inputs` options into a map from name to absolute path.
+    """Parse the `--inputs [NAME=]PATH` options into {name: absolute path}.
 
-    The default name is the relative path for a path under `here`, or else its last component.
+    Relative paths start from the directory `here`.  Without `NAME=`, a path inside `here` is named
+    by its relative path, such as `data/train`.  Any other path is named by its last component.
     """
     inputs: dict[str, str] = {}
     for text in given:

@@ -185,8 +185,11 @@ class Parser(argparse.ArgumentParser):
         raise WrongUsage(UsageFault(error, f"{self.prog} --help", verb, near))
 
     def completion(self, shell: str) -> str:
-        """Return the completion script for one of `SHELLS`.  It is static, because running this
-        program at each Tab would be too slow."""
+        """Return the tab-completion script for `shell`, which must be in `SHELLS`.
+
+        The subcommands and options are written into the script, because starting this program on
+        every Tab press would be too slow.
+        """
         try:
             import shtab  # noqa: PLC0415  # optional, no subcommand needs it
         except ModuleNotFoundError:

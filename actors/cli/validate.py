@@ -35,8 +35,9 @@ class ValidateReport(Struct, frozen=True):
 
 
 def validate(options: Options, output: Output) -> int:
-    """Check the given shape files.  Return exit code 2 if any has errors, or warnings with
-    `--strict`.
+    """Run the `validate` subcommand, which checks shape files, and return its exit code.
+
+    The code is 2 if any file has an error.  With `--strict`, warnings count as errors.
     """
     old = load(options.against) if options.against else None
     against = _report(old) if old else None

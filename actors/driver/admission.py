@@ -60,10 +60,11 @@ def refuse_unknown_providers(shape: ClusterShape, known: Collection[str]) -> Non
 def accepted_offer(
     shape: ClusterShape, desired: ExpandedShape, providers: Collection[str] | None
 ) -> ExpandedShape | None:
-    """Validate a newly requested cluster shape, and return it expanded into individual nodes.
+    """Check that the cluster may switch from its current shape, `desired`, to the new `shape`.
 
-    Return None if it equals the current shape, `desired`.  `providers` lists the available
-    providers, or is None to allow any.  Raises ShapeRefused.
+    Return the new shape with its groups expanded into individual nodes, or None if nothing would
+    change.  Groups may use only the providers named in `providers`, unless that is None.  Raises
+    ShapeRefused if a check fails.
     """
     accepted = desired.shape
     if not isinstance(shape, ClusterShape):
@@ -94,9 +95,10 @@ def accepted_offer(
 
 
 def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
-    """Return `shape` with its generation (version number) set to one above that of `accepted`.
+    """Return the new `shape` with a generation (version number) assigned.
 
-    If the two shapes have the same content, the generation of `accepted` is kept.
+    `accepted` is the shape now in use.  Its generation is increased by one if anything has changed,
+    and is reused otherwise.
     """
     same = replace(shape, generation=accepted.generation).canonical()
     return same if same == accepted else replace(same, generation=accepted.generation + 1)
@@ -124,10 +126,12 @@ def why_refused(
     attempt: NodeAttemptId,
     observation: NodeObservation,
 ) -> str | None:
-    """Return why a report about a node (`observation`) must be ignored, or None if it is valid.
+    """Check whether `observation`, a report about one `attempt` of a node, fits the node's current
+    state.
 
-    For example, the report may concern an earlier attempt.  If an ignored report says that
-    something was created, such as a machine, the reason includes the id of what was created.
+    Return None if it does.  Otherwise return the reason to ignore it, for example that the node has
+    since been replaced.  If the report announces a new resource such as a machine, the reason gives
+    its id, so that it can still be traced.
     """
     if node is None:
         reason: str | None = f"stale: there is no node {node_id}"
@@ -145,10 +149,10 @@ def why_refused(
 
 
 def observation_of(result: ExecutorResult) -> NodeObservation:
-    """Convert an executor's result to an `OperationSucceeded` or `OperationFailed` observation.
+    """Convert the result of a provider call to `OperationSucceeded` or `OperationFailed`.
 
-    A malformed result, with both an outcome and an error or with neither, becomes a failure after
-    which it is unknown whether the operation took effect.
+    Exactly one of `result.outcome` and `result.error` should be set.  Any other result is treated
+    as an ambiguous failure: the call may or may not have taken effect.
     """
     if result.error is not None and result.outcome is None:
         return OperationFailed(result.operation, result.error)
@@ -173,9 +177,10 @@ class Machines:
     def checked(
         self, nodes: _Nodes, node_id: LogicalNodeId, observation: NodeObservation
     ) -> NodeObservation:
-        """Return the observation unchanged, unless it gives this node another node's machine.
+        """Guard against a provider giving `node_id` a machine that another node already owns.
 
-        In that case, return an observation that the request failed or found no machine.
+        If `observation` reports such a machine, return a replacement which says that the request
+        failed or found no machine.  Return any other observation unchanged.
         """
         if type(observation) is not OperationSucceeded:
             return observation
@@ -207,9 +212,9 @@ class Machines:
     def _take(
         self, nodes: _Nodes, node_id: LogicalNodeId, machine: _Machine
     ) -> LogicalNodeId | None:
-        """Record that the machine belongs to `node_id`, unless another node already owns it.
+        """Try to register `node_id` as the owner of `machine`, and return None on success.
 
-        Return the id of that other node, or None if there is no conflict.
+        If another node in `nodes` already has that machine, return that node's id instead.
         """
         if nodes is not self._nodes or len(self._given) > 2 * len(nodes) + _FORGOTTEN_MIN:
             self._nodes = nodes

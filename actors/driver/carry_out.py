@@ -28,13 +28,13 @@ from cluster_reconciler.actors.reports.events import ClusterEvent
 
 
 def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: DriverHost) -> None:
-    """Execute the instructions that the driver has returned (`outputs`), in order, through `host`.
+    """Have `host` execute `outputs`, the instructions that the driver has returned, in order.
 
-    Immediate answers from the executors go straight back to the driver, so that the trace records
-    them with the message that caused them.
+    Some instructions get an immediate answer, such as whether a cancellation worked.  The driver
+    handles that answer at once, so that a trace records it together with its cause.
 
-    A failing instruction does not stop the others, because the driver's state already assumes that
-    all were executed.  The first exception is raised at the end.
+    If an instruction raises an exception, the rest are still executed, because the driver already
+    assumes that they were.  The first exception is then re-raised.
     """
     failed: Exception | None = None
     for output in outputs:
@@ -62,11 +62,13 @@ def carry_out(outputs: Sequence[Output], driver: Driver, now: datetime, host: Dr
 def _ask_executors(
     output: Submit | Withdraw | Expire | Retire, host: DriverHost
 ) -> Answered | None:
-    """Pass one instruction from the driver to the executors, which make the provider calls.
+    """Hand the driver's instruction `output` to `host`, which starts and cancels provider calls.
 
-    Return an `Answered` for the driver in two cases.  After an exception, it holds the error.
-    After a cancellation (`Withdraw` or `Expire`), it says whether the call was stopped before it
-    began.  Otherwise return None.
+    Return the feedback that the driver needs, or None if it needs none:
+
+    - If `host` raises an exception, the feedback holds that exception.
+    - For a cancellation (`Withdraw` or `Expire`), it says whether the call was stopped before it
+      began.
     """
     result = None
     try:

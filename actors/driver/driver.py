@@ -126,11 +126,11 @@ class Driver:
         obeys_zero_retries: bool = True,
         providers: Collection[str] | None = None,
     ) -> None:
-        """Create a driver for this shape, with no nodes yet.  Raises ShapeError.
+        """Create a driver with no nodes, which works towards `shape`.  Raises ShapeError.
 
-        `providers` lists the allowed provider kinds; None allows any.  `check_plans` and
-        `check_invariants` both verify each plan against one made from scratch.  The other flags are
-        false only to replay a trace from an older release.
+        Later shapes may use only the named `providers` (None allows any).  `check_plans` compares
+        each plan with one made from scratch, and `check_invariants` also checks each state change.
+        Turn off the flags that default to True only to replay a trace from an older release.
         """
         self._providers = providers
         self.desired: ExpandedShape = expand_shape(shape)
@@ -213,10 +213,10 @@ class Driver:
         return self._outputs
 
     def offer(self, shape: ClusterShape, now: datetime) -> list[Output]:
-        """Set the cluster's desired shape without going through the mailbox, and return the
-        resulting instructions and events.
+        """Give the driver a new desired shape by a direct call, rather than by a message.
 
-        Raises ShapeRefused, in which case nothing has changed.
+        Return the instructions and events that result, for the caller to act on.  If the shape is
+        rejected, raise ShapeRefused and change nothing.
         """
         self._now, self._outputs = now, []
         self._offer(shape)
@@ -252,8 +252,8 @@ class Driver:
     def request_pass(self, *, by_tick: bool = False) -> None:
         """Queue a reconcile pass, unless one is already queued.
 
-        `by_tick` means that the periodic timer is calling.  If two such calls in a row find the
-        same pass still queued, it is assumed lost and is queued again.
+        The periodic timer passes `by_tick=True`, which guards against a lost message: if a queued
+        pass has still not run after two timer ticks, it is queued again.
         """
         if by_tick:
             self.planning.compare_next()
@@ -286,11 +286,15 @@ class Driver:
         self.request_pass()
 
     def drain(self, wait: timedelta | None = None, status: ClusterStatus | None = None) -> int:
-        """Begin to remove all nodes, by switching to an empty shape and refusing all later shapes.
+        """Start shutting the cluster down, by replacing its desired shape with one that has no
+        nodes.
 
-        Return the generation (version number) of the empty shape.  `wait` limits how long a node
-        waits for other nodes to stop first.  `status` is the cluster's current status, which is
-        saved in `before_drain` for the final report.
+        Any later change of shape is refused.  Return the generation (version number) of the empty
+        shape.
+
+        Some nodes must stop after others, and `wait` limits how long they wait for their turn.
+        `status` is the cluster's current status, which is saved in `before_drain` for the final
+        report.
         """
         if wait is not None:
             self.state = with_wait_limit(self.state, wait, self._now)
@@ -359,7 +363,11 @@ class Driver:
     # -- folding ----------------------------------------------------------------------------------
 
     def _receive(self, message: ExecutorResult | NodeObserved) -> None:
-        """Validate a result or observation, and apply it to the state unless it is malformed."""
+        """Update a node's state from `message`, which is the result of a provider call or a report
+        about the node.
+
+        A malformed message changes nothing, and is reported in an event.
+        """
         try:
             node_id, attempt, observation = news_of(message)
         except ValueError as error:
@@ -401,8 +409,10 @@ class Driver:
             self.request_pass()
 
     def _take_answer(self, answered: Answered) -> None:
-        """Update the state with the executors' immediate answer to an instruction, such as their
-        refusal of an operation or their confirmation that it was cancelled.
+        """Update a node's state with the feedback on an instruction that the driver has just
+        issued.
+
+        For example, a provider call that could not be submitted is recorded as failed.
         """
         output, warning, failure = answered.output, answered.warning, answered.failure
         if warning is not None:
@@ -485,10 +495,10 @@ class Driver:
             self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _keep_total(self) -> None:
-        """Enforce the run's spending limit, `budget.total`.
+        """Stop the run as its spending approaches the limit `budget.total`.
 
-        Shortly before the limit is reached, begin to stop all nodes.  Once it is reached, stop
-        waiting for output files from machines that still cost money.
+        The nodes are told to stop a little early, to leave time for fetching their outputs.  At the
+        limit itself, outputs that are still unfetched no longer keep a paid machine running.
         """
         shape, now = self.desired.shape, self._now
         if (account := with_unconfirmed_costs(self.state, shape, now)) is not self.state.account:
@@ -576,8 +586,10 @@ class Driver:
             self._note_turn(old, node)
 
     def _note_turn(self, old: ManagedNode, task: ManagedNode) -> None:
-        """Record that a task has started or stopped using a shared machine, and charge the task its
-        part of the machine's cost.
+        """Update the state of a shared machine after a task has started or stopped running on it.
+
+        `old` and `task` are the task's states before and after that change.  The task's share of
+        the machine's cost is added to the task's total.
         """
         if machine := machine_of(task if assignment_of(task) else old, self.state):
             machine, cost = after_task_change(machine, task, self._now)

@@ -43,10 +43,12 @@ class Gangs:
         self._due.clear()
 
     def advance(self, state: ClusterState, planning: Planning, now: datetime) -> list[News]:
-        """Update each gang's progress in getting its machines, and return the events to report.
+        """Update in `state` how far each gang has got in obtaining machines, and return the
+        resulting events.
 
-        Only gangs with a changed member or an expired deadline are examined.  Call this before
-        planning each reconcile pass.
+        A gang is a group whose nodes must all start together.  It is rechecked only when one of its
+        nodes changes or its deadline passes.  The driver must call this before it plans each
+        reconcile pass.
         """
         gatherings, desired = state.gatherings, self._desired
         if gatherings is None or not (self._gangs or gatherings):
@@ -81,7 +83,11 @@ class Gangs:
                 heapq.heappush(self._moments, (moment, name))
 
     def wake_at(self, other: datetime | None = None) -> datetime | None:
-        """Return the earliest deadline of any gang, or `other` if that is earlier."""
+        """Return the next time at which a gang (a group whose nodes start together) must be
+        checked.
+
+        If `other` is earlier, or no gang has a deadline, return `other`.
+        """
         while self._moments:
             moment, name = self._moments[0]
             if self._due.get(name) == moment:

@@ -54,8 +54,10 @@ class InvariantGuard:
         self._must_hold(check_plan, state, desired, now, plan)
 
     def differs(self, text: str) -> None:
-        """Raise InvariantBroken with `text`, which describes how a plan made from only the changed
-        nodes differs from a plan made from all nodes.
+        """Raise InvariantBroken because incremental planning disagrees with a full scan of all
+        nodes.
+
+        `text` describes the difference.
         """
         raise InvariantBroken(text)
 
@@ -70,8 +72,10 @@ class InvariantGuard:
         attempt: NodeAttemptId,
         observation: NodeObservation,
     ) -> None:
-        """Raise InvariantBroken if an observation that is about to be applied to the node does not
-        belong to the node's current attempt or operation.
+        """Check that `observation` is not stale, before the driver applies it to the node.
+
+        Raises InvariantBroken if it is about any attempt or provider operation other than the
+        node's current one.
         """
         self._must_hold(check_correlation, node_id, node, attempt, observation)
 

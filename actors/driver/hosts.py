@@ -32,10 +32,11 @@ class _Avoided(Struct, frozen=True):
 
 
 class Hosts:
-    """Tracks the hosts on which a group's jobs keep failing, so that later jobs avoid those hosts.
+    """Detects hosts on which a group's jobs keep failing, and steers the group's jobs to other
+    hosts.
 
-    To save time, a job is examined again only when its state changes, or when other jobs' results
-    change whether its host seems faulty.
+    It works incrementally.  It reconsiders whether to move a job only when the job changes, or when
+    the verdict on the job's host does.
     """
 
     def __init__(self, *, obeys_zero_retries: bool) -> None:
@@ -48,9 +49,9 @@ class Hosts:
         """
 
     def note(self, old: ManagedNode | None, new: ManagedNode, desired: ExpandedShape) -> None:
-        """Count a job's new success or failure for or against the host on which it ran.
+        """Update the per-host statistics if a job has just succeeded or failed.
 
-        Call this after every change of a node.
+        The driver must call this whenever a node changes, with the node's `old` and `new` states.
         """
         life, node_id, group = new.life, new.record.logical_node_id, new.record.group_id
         if life is None or not _counts(new, life, desired):
@@ -62,10 +63,10 @@ class Hosts:
         self._changed.add(group)
 
     def judge(self, state: ClusterState, desired: ExpandedShape) -> Iterator[tuple[EventKind, str]]:
-        """Decide which hosts each group avoids because its jobs fail there, and yield an event, as
-        (kind, text), for each change to report.
+        """Update each group's list of hosts to avoid, based on where its jobs have failed.
 
-        Before planning each reconcile pass, call this method and then `revisions`.
+        Yield (event kind, message) for each change that the user should hear about.  The driver
+        must call this, and then `revisions`, before it plans each reconcile pass.
         """
         if desired is not self._desired:
             self._begin_anew(state, desired)
@@ -87,9 +88,9 @@ class Hosts:
             self._avoided[group] = now
 
     def _begin_anew(self, state: ClusterState, desired: ExpandedShape) -> None:
-        """Recount the job successes and failures on each host from the current state.
+        """Rebuild from scratch the statistics of which jobs succeeded and failed on which hosts.
 
-        Results from before a job was reconfigured or restarted by the user are ignored.
+        If the user has changed or restarted a job, its earlier results are left out.
         """
         self._avoided = {group: hosts for group, hosts in self._avoided.items() if hosts}
         lives: dict[NodeGroupId, dict[LogicalNodeId, Life]] = {name: {} for name in self._avoided}
@@ -157,10 +158,11 @@ class Hosts:
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *suspected))
 
     def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
-        """Yield the hosts that the group's tasks avoid because of earlier failures.
+        """Yield the hosts that are a bad choice for the group's next tasks, because tasks have
+        failed there.
 
-        These are the hosts that the whole group avoids, and those avoided by individual tasks that
-        wait for a retry.
+        A host is included if the whole group avoids it, or if even one task is waiting to be
+        retried away from it.
         """
         yield from self._avoided.get(group, ())
         if (judge := self._judges.get(group)) is not None:
@@ -169,9 +171,10 @@ class Hosts:
                     yield from judge.suspect_hosts(life)
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
-        """Return the groups that avoid this host, or suspect it of causing their jobs to fail.
+        """Return the node groups that keep their jobs off this host, or that suspect the host of
+        making their jobs fail.
 
-        Any thread may call this.
+        This method is safe to call from any thread.
         """
         judges = self._judges.copy().items()
         return [
@@ -180,10 +183,11 @@ class Hosts:
 
 
 def _evidence(node: ManagedNode) -> Life:
-    """Return the state of the node's command, for counting successes and failures on its host.
+    """Return the node's record of successes and failures, as used to judge whether its host is
+    faulty.
 
-    A node that only provides a shared machine runs no job itself, so its setup command counts as
-    its job.
+    Some nodes only set up a machine for other tasks to share.  For those, the record is adjusted so
+    that the outcome of the setup counts like the outcome of a job.
     """
     life = node.life or Life()
     return replace(life, is_setup=False) if is_pool(node.record.desired) else life
@@ -192,11 +196,11 @@ def _evidence(node: ManagedNode) -> Life:
 def _leaving(
     pool: Collection[LogicalNodeId], avoided: dict[str, _Avoided], state: ClusterState
 ) -> Iterator[tuple[ManagedNode, str]]:
-    """Yield the shared machines in `pool` that must be released because jobs keep failing on their
-    host.
+    """Find the machines to give up because they are on an `avoided` host, where jobs keep failing.
 
-    Each item is (new node state, reason).  A task that is already running on such a machine is
-    allowed to finish.
+    `pool` holds the node ids of machines that several tasks share.  For each affected machine,
+    yield its node flagged as leaving, and a message that says why.  A task already running there
+    may still finish.
     """
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)

@@ -84,7 +84,11 @@ class InheritedNode(Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class Inherited(Struct, frozen=True, omit_defaults=True):
-    """The state that a driver takes over from an earlier process.  A trace's header stores it."""
+    """The state that a restarted reconciler carries over from the previous process, such as its
+    nodes and their restart counts.
+
+    It is also written at the start of a trace file, so that a replay begins from the same state.
+    """
 
     nodes: tuple[InheritedNode, ...] = ()
     restarts: dict[LogicalNodeId, int] = {}

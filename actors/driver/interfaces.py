@@ -38,16 +38,20 @@ class DriverHost(Executor, Protocol):
     """
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Cancel an operation of a deleted node.
+        """Try to cancel a provider operation, because its node has been deleted.
 
-        Return True if it had not begun and never will.
+        Return True if the operation was cancelled before it started.
         """
 
     def expire(self, operation: OperationId) -> bool:
         """Cancel an overdue operation.  Return True if it had not begun and never will."""
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Forget an attempt whose machine is destroyed, and refuse any later connection from it."""
+        """Discard what is kept about one attempt (a node's time on one machine), now that the
+        machine is destroyed.
+
+        If a process of that attempt connects later, it is refused.
+        """
 
     def tell_driver(self, message: object) -> None:
         """Put a message at the end of the driver's mailbox."""
@@ -79,10 +83,12 @@ class Asked(Struct, frozen=True):
     reply: "Future[object]"
 
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
-        """Call the handler `by` with the message, and return a reply with its result or exception.
+        """Handle the request by calling `by(message)`, and return a list with the one reply to
+        send.
 
-        If the sender has stopped waiting, return an empty list without calling the handler, so that
-        no change takes effect without the sender's knowledge.
+        The reply holds the result or the exception.  If the sender has already given up waiting,
+        `by` is not called and the list is empty, because the sender would never learn that its
+        request took effect.
         """
         if not self.reply.set_running_or_notify_cancel():
             return []

@@ -52,11 +52,11 @@ def ordered(
 def begun_anew(
     order: OrderNodes, state: ClusterState
 ) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """Return the state changes needed to rerun jobs, as (node id, new state) pairs.
+    """Return the node updates that prepare for the rerun of jobs which `order` requests.
 
-    Each live node in `order.stale` is marked as needing its `setup` command again.  If the request
-    is to rerun all jobs from scratch, each node whose machine is destroyed is paired with None,
-    which means "delete this node's record".
+    Each update is (node id, new state), where a state of None means to forget the node.  Live nodes
+    listed in `order.stale` are updated so that they repeat their `setup` command.  If all jobs are
+    to start from scratch, nodes whose machines are gone are forgotten.
     """
     changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():
@@ -70,10 +70,11 @@ def begun_anew(
 def _refuse_skipped(
     order: OrderNodes, groups: Groups, before: ExpandedShape, after: ExpandedShape
 ) -> None:
-    """Raise ShapeError if a node that the user asks to start or restart depends on a failed job.
+    """Reject a request to start or restart a node that cannot run because a job it depends on has
+    failed.  Raises ShapeError.
 
-    `before` and `after` are the shapes without and with the request.  The check uses `after`,
-    because the same request may also restart the failed job.
+    `before` is the current desired shape, and `after` is that shape with the request `order`
+    applied.  A request that restarts the failed job as well is allowed.
     """
     blamed = groups.skipped(after)
     for name in order.names if blamed else ():
@@ -89,8 +90,10 @@ def _refuse_skipped(
 
 
 def _ways_on(job: NodeGroupId, groups: Groups, desired: ExpandedShape) -> str:
-    """Return a message that names the job's failed tasks, and the commands with which the user can
-    unblock the groups that depend on the job.
+    """Return advice for a user whose later steps are blocked by failed tasks of the group `job`.
+
+    The text names the failed tasks.  It gives the command that reruns them and, where possible, the
+    command that continues without them.
     """
     members = groups.members[job]
     failed = sorted(node for node, conditions in members.items() if Condition.FAILED in conditions)
@@ -150,9 +153,10 @@ def _with_order(
 def _failed_machines(
     tasks: set[LogicalNodeId], state: ClusterState, desired: ExpandedShape
 ) -> set[LogicalNodeId]:
-    """Return the ids of the shared machines (pool nodes) for these tasks that could not be set up.
+    """Return the machines whose setup has failed for good, in the pools that `tasks` run on.
 
-    These are the nodes whose setup command has failed and has no retries left.
+    A pool is a set of machines that a group's tasks share.  Each machine is identified by its node
+    id.
     """
     pools = filter(None, map(desired.pools.get, {*map(group_of, tasks)}))
     nodes = (state.nodes.get(name) for pool in pools for name in desired.members[pool])
@@ -162,7 +166,9 @@ def _failed_machines(
 
 
 def moving(state: ClusterState, shape: ClusterShape) -> set[LogicalNodeId]:
-    """Return the nodes that are waiting for their turn to move to another machine."""
+    """Return the live nodes that have been asked to move to a new machine, but have not moved
+    yet.
+    """
     asked = (state.nodes.get(n) for n, life in shape.restart_lives.items() if life == ALL_LIVES)
     live = (node for node in asked if node and is_live(node) and is_asked_to_move(node, shape))
     return {node.record.logical_node_id for node in live}
@@ -194,11 +200,11 @@ def _with_moves(
 def _with_evictions(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape
 ) -> tuple[ExpandedShape, str]:
-    """Mark the nodes named in `order` to be taken off their machines at once.
+    """Record in the desired shape that the nodes named in `order` must leave their machines
+    immediately.
 
-    Return the updated shape and a message that describes the change.  Only the named nodes are
-    marked, even in a gang (a group whose nodes start and fail together).  A restart request would
-    mark the whole gang.
+    Return (updated shape, message for the user).  Unlike a restart request, this is not extended to
+    the other nodes of a group that runs together.
     """
     nodes = (state.nodes.get(LogicalNodeId(name)) for name in order.names)
     going = {node.record.logical_node_id: node.attempt for node in nodes if node}

@@ -114,10 +114,10 @@ publish and log.
 
 @final
 class Answered(Struct, frozen=True):
-    """Tells the driver how an instruction went, for example that a provider call was cancelled in
-    time or could not be submitted.
+    """Immediate feedback to the driver about one of its instructions.
 
-    The driver handles this answer before its next message.
+    It may say that a provider call could not be submitted, or was cancelled before it started.  It
+    is passed to the driver directly, ahead of any queued messages.
     """
 
     output: Submit | Withdraw | Expire | Retire
@@ -130,10 +130,11 @@ class Answered(Struct, frozen=True):
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """Return a warning, as (text, node, attempt), if the instruction raised an exception.
+        """Return a warning if carrying out the driver's instruction raised an exception, or else
+        None.
 
-        Return None if it succeeded.  Also return None for a `Submit` instruction, whose errors the
-        `failure` property reports.
+        The warning is (text, node id, attempt id).  A failed `Submit` instruction gives no warning,
+        because the `failure` property reports it.
         """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
@@ -147,10 +148,11 @@ class Answered(Struct, frozen=True):
 
     @property
     def failure(self) -> NodeObserved | None:
-        """Return a message that tells the driver that its provider call has failed.
+        """Return a failure message for the driver if the provider call was never made, or else
+        None.
 
-        That is the case if submitting the call raised an exception, or if a `Withdraw` cancelled
-        the call before it began.  Otherwise return None.
+        There are two such cases: submitting the call raised an exception, or a `Withdraw`
+        instruction cancelled it in time.
         """
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:
@@ -167,11 +169,11 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
-    """Return the cleanup instructions that follow from `action`.  `node` is the state after it.
+    """Return the cleanup instructions needed after `action` has been applied to `node`.
 
-    If the action begins to stop the node, a `Withdraw` cancels any pending provider call.  If it
-    marks the node as destroyed, a `Retire` discards the executors' data about the node's attempt.
-    Other actions need no cleanup.
+    When a node begins to stop, its pending provider call is cancelled (`Withdraw`).  When its
+    machine is gone, the executors are told to drop what they keep about it (`Retire`).  For other
+    actions, the list is empty.
     """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
         # It must not begin now: it could make a machine, or start a command, only to end it.

@@ -70,17 +70,19 @@ class Planning(IncrementalReconciler):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Return a status warning if the incremental and full plans have ever differed."""
+        """Return a warning for the status if the planner's self-check has ever failed.
+
+        That check compares a plan made from only the changed nodes with a plan made from all nodes.
+        """
         if not self.differences:
             return ()
         return (_WARNING,)
 
     def named(self) -> ReconcilePlan | None:
-        """Return the latest plan with its `held_back` field filled in, or None before the first
-        plan.
+        """Return the latest plan, including the names of the nodes that it had to postpone.
 
-        That field lists the nodes that are delayed by a limit, such as the maximum number of
-        concurrent provider calls.
+        The names are in the plan's `held_back` field.  A node is postponed by a limit such as the
+        maximum number of concurrent provider calls.  Return None if nothing has been planned yet.
         """
         return None if self.latest is None else self._with_names(self.latest)
 
@@ -110,10 +112,10 @@ class Planning(IncrementalReconciler):
         return plan
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """Return a summary of each group's nodes, such as which have a machine, have succeeded or
-        have failed.
+        """Return a per-group summary of how far the nodes have got: for example, which nodes have a
+        machine, and which have succeeded or failed.
 
-        Only jobs and other nodes with `Lifecycle` settings are included.
+        The summary covers only nodes that have `Lifecycle` settings, as all jobs do.
         """
         return (super().groups if self._trusted else Groups.of)(observed, desired, now)
 
@@ -147,7 +149,11 @@ class Planning(IncrementalReconciler):
     def _compare_with(
         self, full: ReconcilePlan, plan: ReconcilePlan, state: ClusterState, now: datetime
     ) -> None:
-        """Check the incremental plan, in-flight counts and overdue nodes against a full scan."""
+        """Check the incremental planner against a full scan of all nodes, and report any mismatch.
+
+        `plan` is the incremental result, and `full` is that of the scan.  The counts of operations
+        in progress and the nodes past their deadline must match too.
+        """
         self.compared += 1
         named = self._with_names(plan)
         counts = {gate: number for gate, number in self._in_flight.items() if number}

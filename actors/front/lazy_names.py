@@ -8,12 +8,14 @@ from importlib import import_module
 def lazy_names(
     package: str, homes: Mapping[str, Sequence[str]]
 ) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
-    """Return `__getattr__`, `__dir__` and `__all__` for a package that imports names lazily.
+    """Make `package` import its public names on first use.  Return the `__getattr__`, `__dir__` and
+    `__all__` that it must define for that.
 
-    `homes` maps each module to the names that it provides.
+    `homes` is {module: names to import from it}.
 
-    Call this in the `else` branch of `if TYPE_CHECKING`, because a type checker that sees a
-    `__getattr__` accepts any name.  In the `if` branch, export each name as `Name as Name`.
+    Hide this call from type checkers, which accept any name from a module with `__getattr__`.  Put
+    it in the `else` branch of `if TYPE_CHECKING`, and write `from module import Name as Name` in
+    the `if` branch.
     """
     where = {name: home for home, names in homes.items() for name in names}
 

@@ -49,9 +49,10 @@ class MetricsCollector:
     """
 
     def __init__(self, *clusters: "Cluster | AsyncCluster") -> None:
-        """Collect the metrics of these clusters.
+        """Create a collector for `clusters`, labelling each with its run id.
 
-        Raises ClusterError if the `metrics` extra is not installed, and the errors of `add`.
+        Raises ValueError if two of them have the same id, and ClusterError if prometheus-client
+        (the `metrics` extra) is not installed.
         """
         refuse_without_library()
         self._lock = threading.Lock()

@@ -97,7 +97,9 @@ class GroupCensus(Struct):
 
 
 class Census(Struct, frozen=True):
-    """The metric values that require a scan of all nodes."""
+    """A snapshot of the metrics that are costly to compute because every node must be examined,
+    such as the number of nodes in each state.
+    """
 
     groups: dict[NodeGroupId, GroupCensus]
     converged: bool
@@ -106,13 +108,16 @@ class Census(Struct, frozen=True):
 
 
 class CensusTaker:
-    """Computes and caches a cluster's node counts for scrapes.  It is thread-safe."""
+    """Counts a cluster's nodes by group and state, for the Prometheus metrics.
+
+    The counts are cached briefly, so that frequent requests stay cheap.  This class is thread-safe.
+    """
 
     def __init__(self, assembly: Assembly, why_stalled: WhyStalled | None = None) -> None:
-        """Start with an empty cache of node counts.
+        """Prepare to count the nodes of the cluster that `assembly` runs.
 
-        `why_stalled` is an extra check for the `stalled` metric: given the cluster's status, it
-        returns why the run is stuck, or None.
+        `why_stalled(status)` may return a reason why the run is stuck.  The `stalled` metric is
+        then set, even if the status itself shows no problem.
         """
         self._assembly, self._why_stalled = assembly, why_stalled
         self._lock = threading.Lock()

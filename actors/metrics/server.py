@@ -122,7 +122,11 @@ def _handler_for(collector: MetricsCollector) -> type[BaseRequestHandler]:
 
 
 class _Listener(ThreadingTCPServer):
-    """A TCP server that limits its clients.  Unlike `HTTPServer`, it makes no DNS lookup."""
+    """The TCP server for metrics requests.  It limits how many clients are connected, and for how
+    long.
+
+    `HTTPServer` is not used because it makes a DNS lookup when it starts.
+    """
 
     allow_reuse_address = daemon_threads = True
     request_queue_size = 128

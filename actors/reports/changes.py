@@ -100,10 +100,11 @@ def _stall(
 def _trouble(
     first: LogicalNodeId, state: ClusterState, desired: ExpandedShape
 ) -> tuple[LogicalNodeId, str] | None:
-    """Find out which node keeps the node `first` from running.
+    """Find the root cause of why the node `first` is not running.
 
-    Return (blocking node, cause), or None if nothing blocks it.  The blocking node is failing or
-    stopped, and is either `first` itself or a node whose address `first` is waiting for.
+    A node may be waiting for another node's address, so this follows such dependencies, starting at
+    `first`.  Return (node id, reason) for the first failing or stopped node on the way, or None if
+    there is none.
     """
     way = [first]
     for node_id in way:

@@ -35,12 +35,11 @@ would leave one more thread behind if the provider never answers."""
 def described(
     status: ClusterStatus, providers: Iterable[Provider], limit: timedelta = DETAILS_LIMIT
 ) -> tuple[NodeStatus, ...]:
-    """Return the status's nodes with their providers' details added.
+    """Return the nodes of `status`, after asking each node's provider to fill in its `details`.
 
-    This blocks for up to `limit`, so do not call it in the driver's thread.
-
-    Each provider is asked on a thread of its own.  If one takes too long, only the details of its
-    own remaining nodes are missing.
+    The providers are asked in parallel, so a slow provider affects only its own nodes.  A node with
+    no answer within `limit` gets a note that says so.  This function blocks, so do not call it on
+    the driver's thread.
     """
     able = by_kind(providers, lambda can: can.descriptions)
     details: dict[LogicalNodeId, dict[str, str]] = {}

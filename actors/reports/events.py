@@ -196,7 +196,10 @@ def _steps(new: ManagedNode, was: NodeRecord, at: datetime, restarts: int) -> li
 
 
 class NodeHistory:
-    """The restarts, cost, latest failure and latest exit code of each node, until it is removed."""
+    """Tracks each node's restart count, cost, latest failure and latest exit code.
+
+    A node's entries are dropped when the node is removed from the cluster.
+    """
 
     def __init__(self) -> None:
         self.failures: dict[LogicalNodeId, FailureNote] = {}
@@ -258,9 +261,9 @@ class NodeHistory:
         return events
 
     def _is_restart(self, old: ManagedNode, new: ManagedNode) -> bool:
-        """Return whether the node has a new attempt that counts as a restart.
+        """Return whether the node was restarted between its `old` and `new` states.
 
-        Replacing a node that was only queued and never ran does not count.
+        A new attempt id means a restart, unless the previous attempt only ever waited in a queue.
         """
         if old.attempt == new.attempt:
             return False
@@ -270,11 +273,12 @@ class NodeHistory:
 
 
 def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None) -> int | None:
-    """Return the command's exit code for a node that has just failed, or None if no exit caused the
-    failure.
+    """Return the exit code with which a node's command has just failed, or None if the node failed
+    in another way.
 
-    The code is normally in `cause`.  But if the command exited before its start was confirmed, the
-    report of that exit arrived earlier, and is read from `old.kept`.
+    `cause` is the report that changed the node from `old` to `new`, and normally holds the code.
+    However, an exit can be reported before the start is confirmed.  That early report is then found
+    in `old.kept`.
     """
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code
@@ -288,10 +292,11 @@ def _missing_machine_text(reason: str) -> str:
 
 
 def state_word(node: NodeStatus) -> str:
-    """Return the word that shows a node's state to the user.
+    """Summarize a node's state in one word for the user.
 
-    It is the node's `result` or `phase`, or one of starting, running, unreachable, restarting,
-    stopping, stopped and failed.
+    A job's `result`, such as "succeeded", takes priority, followed by the node's `phase`, such as
+    "queued".  Otherwise the word is "starting", "running", "unreachable", "restarting", "stopping",
+    "stopped" or "failed".
     """
     if word := node.result or (None if node.unreachable else node.phase):
         return word
@@ -306,7 +311,10 @@ def state_word(node: NodeStatus) -> str:
 
 
 def waits_for(node: NodeStatus) -> str:
-    """Describe what the node is waiting for, without operation ids, or return an empty string."""
+    """Return what the node is waiting for, worded for the user, or "" if it is not waiting.
+
+    Internal ids such as `op(3,1)` are removed from the text.
+    """
     return in_known_words(without_operation(node.waits_for or ""))
 
 
@@ -328,9 +336,10 @@ def _failure(old: ManagedNode, new: ManagedNode, at: datetime, restarts: int) ->
 
 
 def late_report(reason: str | None) -> str:
-    """Return the event text saying that a message about a node was ignored for this reason.
+    """Return the text of an event which says that a report about a node was ignored as outdated.
 
-    The `trace` subcommand relies on the wording: it shows the part after `refused, `.
+    A `reason` of None means that the node no longer exists.  Keep the words `refused, ` in the
+    text, because the `trace` subcommand splits it there.
     """
     return f"a late report was refused, {in_known_words(reason or 'there is no such node')}"
 
@@ -374,7 +383,11 @@ class ClusterChanges:
         desired: ExpandedShape,
         converged: bool,
     ) -> list[News]:
-        """Return the cluster-wide events that are new after this pass."""
+        """Return events for what has changed in the cluster as a whole since the previous call,
+        such as "all jobs have ended".
+
+        Call this after each planning pass, with the `plan` that the pass produced.
+        """
         exhausted, self._exhausted = self._exhausted, plan.allocator_exhausted
         before, self._converged = self._converged, converged
         shape, news = desired.shape, []

@@ -24,7 +24,12 @@ News = tuple[EventKind, str]
 def gang_news(
     old: Gathering, new: Gathering, group: RunNodeGroupSpec, groups: Groups, now: datetime
 ) -> Iterator[News]:
-    """Yield the events for a change in a gang's progress towards getting all its machines."""
+    """Yield events about a gang (a group whose nodes must start together) that is short of
+    machines.
+
+    For example, the gang may release the machines that it has, ask for them again, or give up.
+    `old` and `new` are its progress before and after the latest update.
+    """
     gang, name = f"the gang {group.group_id}", group.group_id
     if has_given_up(new):
         if not has_given_up(old):
@@ -63,8 +68,10 @@ def gang_news(
 
 
 def gang_warnings(state: ClusterState, desired: ExpandedShape) -> tuple[str, ...]:
-    """Return a warning for each gang that could not get machines for all its members, and has
-    therefore released the machines that it had.
+    """Return a warning for each gang that has given up its machines because it could not get enough
+    of them.
+
+    A gang is a group whose nodes must all start together.
     """
     failing = (
         (name, gathering)
@@ -94,10 +101,11 @@ def _way_out(group: RunNodeGroupSpec) -> str:
 
 
 def wait_of_released(gathering: Gathering, group: RunNodeGroupSpec, lacking: str) -> Wait:
-    """Describe, for the status, what a gang member is waiting for after giving up its machine.
+    """Return what a node is waiting for after its gang has made it give up its machine.
 
-    A gang's nodes must start together, so they release their machines if some members cannot get
-    one.  `lacking` names those members.
+    A gang is a group whose nodes must start together.  If some of them get no machine, the others
+    release theirs.  `lacking` has the names of those that got none, and `gathering` is the gang's
+    retry state.
     """
     if has_given_up(gathering):
         return Wait(f"`restart {group.group_id}`: its gang has rented machines in vain too often")

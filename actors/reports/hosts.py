@@ -12,10 +12,11 @@ from cluster_reconciler.decider.lives.hosts import Standing
 def why_avoided(
     host: str, group: str, standing: Standing, jobs: Collection[str]
 ) -> tuple[EventKind, str]:
-    """Return the kind and text of an event that says why a host gets no more of a group's jobs.
+    """Return (event kind, message) to announce that `group` stops using `host`, because `jobs`
+    failed there.
 
-    `jobs` names the jobs that failed on the host.  If they then succeeded on another host, the
-    event is a warning.  Otherwise the host is only suspected, and it is a progress event.
+    `standing` says how sure it is that the host is at fault.  If the same jobs succeeded elsewhere,
+    the event is a warning.  A mere suspicion gives an ordinary progress event.
     """
     names, way = _names(jobs), _way_back(host)
     if standing is Standing.BAD:
@@ -26,7 +27,9 @@ def why_avoided(
 
 
 def why_waiting(host: str, jobs: Collection[str]) -> str:
-    """Return the status warning for jobs that are waiting for a host other than this one."""
+    """Return a warning that `jobs` will not be retried on `host`, and are waiting for a different
+    host.
+    """
     return f"the next try of {_names(jobs)} waits for another host than {host}; {_way_back(host)}"
 
 
@@ -39,11 +42,11 @@ def _way_back(host: str) -> str:
 
 
 def why_leaving(was: Life, now: Life, host: str) -> str:
-    """Return a message that explains why a job moves from `host` to another host.
+    """Return a message that tells the user why a job is moved off `host`.
 
-    `was` and `now` are the job's state before and after that decision.  The message says either
-    that the job gets extra tries elsewhere after failing, or that it leaves `host` without having
-    run there.
+    Either the job failed there and gets extra tries on another host, or `host` was ruled out before
+    the job could start.  To tell which, this compares the job's state before (`was`) and after
+    (`now`) the decision to move it.
     """
     if not (more := now.returned - was.returned):
         return f"gives its machine back unused, because host {host} is avoided"

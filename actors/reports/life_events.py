@@ -43,9 +43,11 @@ def removal_text(node: ManagedNode) -> str:
 def life_events(
     node: ManagedNode, was: Life, now: Life, at: datetime, restarts: int
 ) -> Iterator[News]:
-    """Yield the events that describe a node's change of state from `was` to `now`.
+    """Yield events for the progress of a node's work, such as "running its setup", "succeeded", or
+    the fetching of its outputs.
 
-    They cover the node's setup, command, result and output files.
+    `was` and `now` are the node's progress before and after a change at the time `at`.  `restarts`
+    is its number of restarts so far.
     """
     if now.runs and not was.runs:
         if now.is_setup:
@@ -82,10 +84,11 @@ def _turn_news(slot: Place) -> News:
 
 
 def _is_reported(was: Ending | None, now: Ending) -> bool:
-    """Return whether a new report of a command's exit repeats what the user was already told.
+    """Return whether `now`, a report of why a command ended, is a duplicate that needs no new
+    event.
 
-    `was` is the earlier report, and `now` is the new one.  A repeat gives the same cause, and adds
-    only that the machine cannot be used again.
+    It is a duplicate if it gives the same cause as the previous report, `was`, and only adds that
+    the machine cannot be reused.
     """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 

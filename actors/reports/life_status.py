@@ -138,11 +138,12 @@ class Lives:
         return "setup" if life.is_setup and life.runs else None
 
     def wait(self, node_id: LogicalNodeId, group: NodeGroupId) -> Wait | None:
-        """Return what the node is waiting for, such as an earlier job, its setup or the fetch of
-        its outputs.
+        """Return the step of its lifecycle that the node is waiting for, such as an earlier job,
+        its setup, or the fetching of its outputs.
 
-        Only waits that result from `Lifecycle` settings are covered.  None means that there is no
-        such wait, and that the caller should show the node's general reason for waiting.
+        Return `NO_WAIT` if the node has nothing more to do.  Return None if its lifecycle explains
+        no wait.  The node may then still be waiting for something else, such as a provider call,
+        which the caller must work out.
         """
         node = self._state.nodes.get(node_id)
         conditions = self.groups.members[group].get(node_id, frozenset())

@@ -24,7 +24,11 @@ def address(record: NodeRecord) -> str | None:
 
 
 def ports(record: NodeRecord) -> tuple[str, ...]:
-    """Return the port of the node's ready check and its published ports, as text."""
+    """Return the node's ports, formatted for display.
+
+    The port that is probed to see whether the node is ready comes first, followed by any ports
+    published on its host.
+    """
     endpoint, ready = record.connection, record.desired.boot.ready
     if endpoint is None:
         return ()

@@ -14,20 +14,27 @@ failures and waits repeat.
 
 
 def cause_of(reason: str) -> str:
-    """Return the readable cause in a failure reason, without the command and its output."""
+    """Shorten the failure message `reason` to its cause, worded for the user.
+
+    A full message may also quote the command that failed and its output.  Those parts are dropped.
+    """
     return cause_and_details(reason)[0]
 
 
 def cause_and_details(reason: str) -> tuple[str, str]:
-    """Split a failure reason into its readable cause, and the command with its output."""
+    """Split the text of a failure into (cause, details).
+
+    The cause is worded for the user.  The details are the command that failed and what it printed.
+    """
     cause, details = split_reason(reason)
     return in_known_words(cause), details
 
 
 def failure_news(reason: str, restart_at: datetime | None, at: datetime, restarts: int) -> News:
-    """Return the event for a failed attempt or command.
+    """Return the event which reports that a node failed for `reason` at the time `at`.
 
-    `restart_at` is None after the last try.
+    `restarts` is the number of restarts so far.  `restart_at` is the time of the next restart, or
+    None if there will be none.
     """
     cause, details = cause_and_details(reason)
     if not is_end_of_command(cause):
@@ -38,7 +45,10 @@ def failure_news(reason: str, restart_at: datetime | None, at: datetime, restart
 
 
 def retry_news(reason: str, due: datetime | None, at: datetime) -> News:
-    """Return the event for a failed operation that is retried at `due`."""
+    """Return the event which reports that an operation failed for `reason` and will be retried.
+
+    `at` is the time of the event.  `due` is the time of the retry, if known.
+    """
     cause, details = cause_and_details(reason)
     after = "" if due is None else f", next try in {span(due, at)}"
     kind = EventKind.RETRY

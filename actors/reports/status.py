@@ -195,7 +195,11 @@ class NodeStatus(Struct, frozen=True, gc=False):
 
 
 class StatusCounts(Struct, frozen=True, gc=False):
-    """The number of nodes in each state.  `wanted` is the sum of all others except `leaving`."""
+    """The number of a cluster's nodes in each state.
+
+    `wanted` is the total that the desired shape asks for, and `leaving` counts surplus nodes that
+    still exist.  The remaining fields add up to `wanted`.
+    """
 
     wanted: int
     ready: int
@@ -279,10 +283,10 @@ def cluster_status(
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
 ) -> ClusterStatus:
-    """Build the cluster's status from its observed state and desired shape.
+    """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 
-    `plan` comes from the latest reconcile pass.  It says which nodes are delayed by a limit, and
-    whether the attempt ids are used up.  `requeue_at` is when the next pass is due.
+    `plan` is the result of the latest reconcile pass, and helps to explain why nodes are waiting.
+    `requeue_at` is the time of the next pass.  The four mappings give each node's history.
     """
     held_back = frozenset(plan.held_back if plan is not None else ())
     exhausted = plan is not None and plan.allocator_exhausted
@@ -338,10 +342,10 @@ def cluster_status(
 
 
 def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[LogicalNodeId]:
-    """Return the sorted ids of the nodes that the status lists.
+    """Return the ids of the nodes to show in the status, sorted.
 
-    Unused pool nodes are left out, as are tasks that were removed from a `matrix` and have no
-    machine.
+    Two kinds of node are hidden once they have no machine: those that only provide a machine for
+    tasks to share, and tasks whose row was deleted from the `matrix`.
     """
     gone = {
         n
@@ -358,10 +362,10 @@ def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[L
 
 
 def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
-    """Return whether the status can omit this pool node, because it has neither a machine nor a
-    failure to report.
+    """Return whether this node of a machine pool is unused, and can be hidden from the status.
 
-    A pool node stands for a machine on which several tasks run in turn.
+    Each node of a pool provides one machine for tasks to share.  It is unused if it has no machine
+    now, has not failed, and is not waiting for a retry.
     """
     if node is None or node.record.stage is not NodeStage.DESTROYED:
         return node is None
@@ -432,7 +436,11 @@ def _stopped(spec: LogicalNodeSpec, note: FailureNote | None, now: datetime) -> 
 def _missing(
     spec: LogicalNodeSpec, failure: FailureNote | None, now: datetime, exhausted: bool
 ) -> NodeStatus:
-    """Return the status of a wanted node whose first attempt has not begun."""
+    """Return the status of a node that is in the desired shape, but that the driver has not begun
+    to create.
+
+    `exhausted` means that the node can never start, because the run has used up its attempt ids.
+    """
     wait = _NO_ATTEMPT_ID if exhausted else Wait("the next pass", now, WaitKind.TURN)
     return NodeStatus(
         node=spec.logical_node_id,
@@ -555,9 +563,11 @@ def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
 
 
 def _is_leaving(node: NodeStatus) -> bool:
-    """Return whether a node that is no longer wanted still has to be removed.
+    """Return whether anything is left to remove of this node, which the caller knows is no longer
+    wanted.
 
-    A stopped job whose machine is gone does not count, since only its result remains.
+    A stopped job stays listed for its result after its machine is destroyed, but has nothing left
+    to remove.
     """
     return node.attempt is not None and not (node.is_job and node.stage is NodeStage.DESTROYED)
 

@@ -21,10 +21,12 @@ class Versions:
         """
 
     def fields(self, node: ManagedNode) -> dict[str, Any]:
-        """Return the `NodeStatus` fields that identify which code and command the node ran.
+        """Return the hashes of the code and command that the node ran, as keyword arguments for
+        `NodeStatus`.
 
-        `has_old_code` and `has_old_command` say whether the node's group has been updated since.
-        Those two fields are left out while the cluster shuts down.
+        The result also has `has_old_code` and `has_old_command`, which say whether newer versions
+        are configured now.  These two are omitted if the node's group is no longer in the desired
+        shape, as during shutdown.
         """
         if (life := node.life) is None or is_pool(node.record.desired):
             return {}
@@ -59,8 +61,9 @@ def command_digest(boot: BootSpec, image: str) -> str:
 
 
 def _fingerprint(snapshot: str) -> str:
-    """Return the content hash that is part of a code snapshot's file name.
+    """Extract the content hash from the path of a code snapshot: the file name up to its first dot.
 
-    This repeats `executors.code.fingerprint_in`, whose module is too slow for a client to import.
+    This duplicates `executors.code.fingerprint_in`, because importing that module would slow down
+    the command line.
     """
     return os.path.basename(snapshot).partition(".")[0]

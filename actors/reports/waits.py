@@ -27,8 +27,9 @@ _STOPS = frozenset(
 
 
 class Wait(NamedTuple):
-    """The status's description of what a node waits for and until when, such as "its restart after
-    a failure".
+    """What a node is waiting for, and until when, as shown in the status.
+
+    `what` completes the phrase "waits for", as in "its restart after a failure".
     """
 
     what: str | None
@@ -67,10 +68,11 @@ def wait_to_start(
 
 
 def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> datetime | None:
-    """Return the next deadline for a command that is being stopped.
+    """Return the next deadline in stopping the node's command.
 
-    That is first the time at which it will be killed, and then the time by which it should have
-    exited.  Return None if no command is being stopped, or if both times have passed.
+    There are two deadlines.  At the first, the grace period ends and the command is killed.  By the
+    second, the killed command should have exited.  Return None if both have passed, or if the
+    command is not being stopped.
     """
     boot, facts, pending = node.record.desired.boot, node.record.bootstrap, node.pending
     if pending is None or pending.kind not in _STOPS or not boot.start_swactor_command:
@@ -86,11 +88,10 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return when a node's wait of length `limit`, such as its `stop_time`, runs out.
+    """Return the time that is `limit` after the start of a node's current wait.
 
-    Only the overall `deadline` is stored.  It was set to the start of the wait plus `timeout` plus
-    the extra allowance `more`, so the start is computed from those.  Return None if the wait has
-    already run out, or would do so after `deadline`.
+    The start is not stored, so it is recovered from the wait's deadline, which was set as `deadline
+    = start + timeout + more`.  Return None unless the result lies between `now` and `deadline`.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

@@ -18,7 +18,10 @@ from cluster_reconciler.messages import BootSpec, ClusterShape, ShapeError
 
 
 class FileOptions(TypedDict, total=False):
-    """The arguments of `Cluster.start` that a shape file has no key for."""
+    """The keyword arguments that can be given when starting a cluster from a shape file.
+
+    They are those options of `Cluster.start` that cannot be set in the file itself.
+    """
 
     trace: Path | str | None
     drain_timeout: timedelta | float
@@ -38,10 +41,10 @@ class StartOptions(FileOptions, total=False):
 
 
 def checked_providers(providers: object) -> tuple[Provider, ...]:
-    """Validate the `providers` argument and return it as a tuple.
+    """Validate the user's `providers` argument, and return it as a tuple.
 
-    Raises ValueError if a provider lacks a method, has an invalid kind or settle time, or has the
-    same kind as another.
+    Raises ValueError unless each item implements the `Provider` protocol with valid attribute
+    values, and has a `kind` (name) that no other item has.
     """
     if not isinstance(providers, Iterable) or isinstance(providers, str | bytes):
         raise ValueError(

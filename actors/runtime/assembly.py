@@ -104,10 +104,10 @@ class Settings(Struct, frozen=True):
 
 
 def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
-    """Return the machines that an earlier reconciler left behind and that are no longer running.
+    """Return the dead machines of the previous reconciler process that can safely be cleaned up.
 
-    The machines of jobs, and of other nodes with `Lifecycle` settings, are excluded because they
-    may still hold output files and a result.
+    A dead machine is not included if it ran a job, or any other node with `Lifecycle` settings,
+    because its disk may still hold outputs and a result.
     """
     earlier = takeover.resumed.first.attempts if takeover.resumed else ()
     in_use = {attempt.identity for attempt in earlier if attempt.node.life is not None}
@@ -224,7 +224,11 @@ class Assembly:
             self._writer.flush()
 
     def begin(self) -> None:
-        """Start the driver, the swarm and the monitors, and queue the first reconcile pass."""
+        """Start the cluster's background components, and queue the first reconcile pass.
+
+        The components include the driver, the tracking of nodes that join or are lost, and the
+        monitors of spending, hosts and resource usage.
+        """
         fit_stops_to_calls(self._providers, self._settings.retry.operation_timeout)
         self._make_lease_checks()
         for provider in self._providers:
@@ -309,7 +313,9 @@ class Assembly:
         )
 
     def unknown_leases(self) -> list[ListedLease]:
-        """Return the leases of this run that a provider lists but that belong to no node."""
+        """Return the run's leaked machines: those that a provider lists for this run, but that no
+        node owns.
+        """
         return [lease for check in self._lease_checks.values() for lease in check.unknown]
 
     def unchecked(self) -> list[Unchecked]:
@@ -323,10 +329,11 @@ class Assembly:
         return [folder for check in self._lease_checks.values() for folder in check.kept]
 
     def list_once_more(self, seconds: float) -> None:
-        """Ask every provider to list its machines, to find any that the shutdown has missed.
+        """Make a final check for leaked machines at shutdown, by asking every provider to list its
+        machines.
 
-        Providers are also asked periodically, but a short run may end before that happens.  Wait up
-        to about `seconds` for the answers.  The machines found appear in `unknown_leases`.
+        A short run may have ended before the first periodic check.  This waits up to about
+        `seconds` for the lists.  Afterwards, `unknown_leases` reports any leaked machines.
         """
         for wait in [check.begin_last(seconds) for check in self._lease_checks.values()]:
             wait()
@@ -375,8 +382,11 @@ class Assembly:
         self.actor.tell(message)
 
     def _note_end(self, result: ExecutorResult) -> None:
-        """Record that a node's machine was destroyed, so that it is not mistaken for a leftover if
-        the provider still lists it for a while.
+        """Tell the check for leaked machines that the operation in `result` has destroyed a
+        machine.
+
+        A provider may keep listing a destroyed machine for a while, and the check would otherwise
+        treat it as leaked.
         """
         node = self.driver.state.nodes.get(result.node)
         if node is not None and node.attempt == result.operation.attempt and node.record.lease:
@@ -423,10 +433,10 @@ class Assembly:
         self._observed(identity, NodeMissing(reason))
 
     def _retire(self, attempts: list[AttemptIdentity]) -> None:
-        """Clean up after these ended attempts (an attempt is a node's time on one machine).
+        """Clean up after node attempts whose machines are gone.
 
-        Their "waiting for" notes are removed from the status, and later connections from them are
-        refused.
+        For each attempt, remove any provider message about what it was waiting for, and bar it from
+        joining the cluster later.
         """
         for identity in attempts:
             self.notices.waits(identity, None)
@@ -547,16 +557,21 @@ def _report_calls(running: Iterable[RunningOperation]) -> None:
 
 
 def _report_actors(names: Sequence[str]) -> None:
-    """Log the names of the actors that were still running when the cluster closed.
+    """Log which actors were still running when the cluster closed.
 
-    The debug level suffices, since a separate warning names their unfinished provider calls.
+    This is only a debug message, because the user gets a separate warning about unfinished provider
+    calls.
     """
     if names:
         logger.debug("closed before these actors had ended: {}", ", ".join(names))
 
 
 def _close_within(provider: Provider, timeout: timedelta) -> None:
-    """Close the provider in a thread of its own, since it may hang."""
+    """Call `provider.close()`, and wait at most `timeout` for it to return.
+
+    The call runs on a daemon thread, because it may hang.  A timeout or an exception is logged as a
+    warning.
+    """
 
     def run() -> None:
         try:

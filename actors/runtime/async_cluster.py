@@ -119,9 +119,10 @@ class AsyncCluster:
         return self.sync.drain_timeout()
 
     def events(self, *, past: bool = False) -> AsyncIterator[ClusterEvent]:
-        """Iterate over new events until the cluster is closed.  `past` includes earlier events.
+        """Return an async iterator over the cluster's events, which ends when the cluster closes.
 
-        A cancelled read loses no event.
+        It starts with the next event, or with earlier events if `past` is true.  Waiting for an
+        event can be cancelled without losing it.
         """
         return _Events(self.sync._assembly.subscriptions.reader(past=past))
 
@@ -249,7 +250,11 @@ class Starting(Coroutine[Any, Any, AsyncCluster]):
 
 
 class _Events(AsyncIterator[ClusterEvent]):
-    """Iterates over cluster events.  Unlike a generator, it survives a cancelled read."""
+    """An async iterator over a cluster's events.
+
+    It stays usable after a wait for the next event is cancelled, which would end an async
+    generator.
+    """
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader

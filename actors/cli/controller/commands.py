@@ -106,11 +106,11 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the run's current shape file from the local path that the controller host has reported.
+    """Load the local shape file `file`, which the controller host says the run now uses.
 
-    The user must have applied `file` from this machine before, so that a controller cannot obtain
-    arbitrary files.  For any other file, return None, or raise RequestRefused if the subcommand is
-    `apply`.
+    A controller must not be able to make this machine upload arbitrary files.  So `file` is loaded
+    only if the user has applied it from this machine before.  Otherwise the result is None, except
+    that the `apply` subcommand raises RequestRefused.
     """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
@@ -120,11 +120,11 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
 def _without_record(
     link: Link, run: Controlled, name: str | None, options: Options
 ) -> tuple[Controlled, str]:
-    """Rebuild this machine's missing record of a run, by reading the shape file and asking the
-    controller host.
+    """Work out the settings of a remote run of which this machine has no saved record.
 
-    Return (record, error).  The error says why the run's outputs cannot be downloaded, and is empty
-    if they can.
+    The settings come from the shape file and from the controller host, which is asked for the run
+    called `name`.  Return (settings, problem).  `problem` says why the run's outputs cannot be
+    fetched, and is "" if they can.
     """
     try:
         chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
@@ -149,10 +149,11 @@ def _without_record(
 
 
 def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the project's shape file for a subcommand that changes the run, such as `scale`.
+    """Load the local shape `file`, so that the project can be uploaded before a subcommand such as
+    `scale` changes the remote run.
 
-    If the file cannot be used, raise RequestRefused for `apply`.  For other subcommands return
-    None, so that they use the last applied version.
+    If the file is unusable, return None, and the subcommand goes ahead with the version last
+    applied.  `apply` cannot do that, so in its case raise RequestRefused.
     """
     try:
         return _project(file, run, starts=False)
@@ -187,7 +188,11 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
 def of_file(
     words: list[str], file: str, runs: list[Controlled], options: Options, output: Output
 ) -> int:
-    """Forward `up`, `doctor`, `offers` or `gc` to the controller that the shape file names."""
+    """Run a subcommand that takes a shape file (`up`, `doctor`, `offers` or `gc`) on the controller
+    host named in `file`.
+
+    `words` is the original command line.  Return the exit code.
+    """
     starts = options.verb == "up"
     verb = options.verb
     if starts:
@@ -232,10 +237,11 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _start(project: "Project", verb: requests.Verb, options: Options, output: Output) -> int:
-    """Upload the project to the controller host, run the subcommand there, and return its exit
-    code.
+    """Upload the project to the controller host, run the subcommand `verb` there, and return its
+    exit code.
 
-    If the subcommand started a run that has now finished, also download the outputs.
+    After `up` or `run`, also fetch the outputs, unless the subcommand was interrupted or the run
+    continues in the background.
     """
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
@@ -266,11 +272,10 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
 
 
 def _refuse_unless_own(run: Controlled) -> None:
-    """Raise RequestRefused unless the run that is active on the controller host was started from
-    this machine.
+    """Raise RequestRefused unless this machine has a record of starting the remote `run`.
 
-    The controller stores projects by path, so another machine's project at the same path would be
-    overwritten.
+    Two machines may have different projects at the same path.  The controller host stores uploads
+    by path, so without this check one project could overwrite the other while it runs.
     """
     if not any(
         record.is_open and run.file in {record.file, *record.applied}
@@ -284,10 +289,13 @@ def _refuse_unless_own(run: Controlled) -> None:
 
 
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
-    """Load the shape file, and work out which files and secrets the controller needs for it.
+    """Load a shape file, and work out which files and secrets to send to its controller host.
 
-    An invalid file is rejected before any upload.  Otherwise a typo in the `env_file` key could
-    cause the secrets file to be uploaded as ordinary code.
+    `earlier` is the run's existing record, if any.  `starts` means that the run is about to be
+    started, so it must not be active on this machine.
+
+    An invalid file raises RequestRefused here, before anything is uploaded.  A misspelled
+    `env_file` key, for example, would get the secrets file uploaded as ordinary code.
     """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
@@ -378,12 +386,14 @@ def _download_outputs(
     *,
     lacks: str = "",
 ) -> int:
-    """Download the runs' outputs from the controller host, and return the subcommand's exit code.
+    """Finish a remote subcommand by fetching the outputs of `runs` from the controller host.
+    Return the exit code.
 
-    `code` is the exit code so far; if nonzero, it takes precedence over a download failure.
-    `lacks` is an error message from an earlier step, to print along with any download errors.
+    A nonzero `code` from the subcommand is passed on.  Otherwise the exit code says whether the
+    fetch succeeded.  If the caller already knows why outputs cannot be fetched, it passes that
+    message as `lacks`, which is printed and counts as a failure.
 
-    Once all outputs of an ended run have arrived, its local record is marked as finished.
+    A run that has ended and is fully fetched is marked as finished in this machine's records.
     """
     from cluster_reconciler.actors.cli.controller.outputs import download_outputs, is_over
     from cluster_reconciler.actors.cli.log import logging_to

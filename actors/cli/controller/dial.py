@@ -72,10 +72,11 @@ def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def _release(run: Controlled) -> str:
-    """Return the name of the folder in which this program is installed on the controller host.
+    """Return the name of this program's installation folder on the controller host.
 
-    The name is a checksum that changes with the program's code, its libraries, and the run's
-    Python, extras and plug-ins.
+    The name is a checksum, so each variant gets its own folder.  It covers the program's files and
+    installed libraries, and the Python interpreter, optional dependencies and plug-ins that `run`
+    needs.
     """
     files = [full for _, full in own_files(run.plug_ins)]
     versions = [(stat.st_size, stat.st_mtime_ns) for stat in map(os.stat, sorted(files))]
@@ -85,11 +86,11 @@ def _release(run: Controlled) -> str:
 
 
 def _script(run: Controlled) -> bytes:
-    """Return a shell script that starts this program on the controller host, or starts the
-    installer if this version is not installed there.
+    """Return the shell script that starts this program on the controller host.
 
-    The installer prefers the same Python version as on this machine, so that libraries can be
-    copied instead of downloaded.
+    If the host lacks this version of the program, the script starts the installer instead.  Unless
+    `run.python` names an interpreter, it first looks for the Python version of this machine, so
+    that libraries can be copied from here instead of downloaded.
     """
     versions = dict.fromkeys([f"3.{sys.version_info[1]}", "3", *(f"3.{n}" for n in range(11, 20))])
     pythons = " ".join(
@@ -134,10 +135,11 @@ def connected(run: Controlled, inform: Callable[[str], None]) -> Iterator[Link]:
 
 
 def _refuse_other_host(host: str, host_id: str) -> None:
-    """Raise NoAnswer if `host_id` differs from the id recorded when a run was started on `host`.
+    """Raise NoAnswer if the name `host` now leads to a different controller than when an active run
+    was started there.
 
-    The host name then points to a different controller, which does not know the run.  There, `down`
-    would falsely succeed and `up` would start a duplicate run.
+    `host_id` is the id that the controller has just reported.  A different controller would not
+    know the run, so `down` would falsely succeed and `up` would start a duplicate.
     """
     for run in controlled_runs():
         if run.is_open and run.host == host and run.host_id not in {"", host_id}:
@@ -169,8 +171,10 @@ def _no_python(run: Controlled) -> str:
 def _log_in(
     run: Controlled, script: Callable[[], bytes], opened: ExitStack
 ) -> tuple[socket.socket, str]:
-    """Log in and send the start script.  Return the socket and the controller's greeting, or an
-    error message in place of the greeting.
+    """Log in to the controller host over SSH, and run `script()` there to start this program.
+
+    Return (socket, text).  The text is the line with which the remote side announces itself, or an
+    error message if no such line arrives.  The connection lasts until the caller closes `opened`.
     """
     with suppress(OSError, ValueError, NotImplementedError, Broken), ExitStack() as trial:
         peer = repeated(run.host, trial)
@@ -214,10 +218,11 @@ def _line_from(peer: socket.socket, deadline: float) -> str:
 
 
 def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
-    """Log in to the controller host with the regular SSH transport, and return a connected socket.
+    """Connect to the controller host using the providers' SSH code, and return a socket to the
+    remote command.
 
-    The transport is slow to import, so its `ssh` command line is saved for later logins to run
-    directly.
+    That code is slow to import.  So the `ssh` command line that it builds is saved, and later
+    connections just run that command.  The connection lasts until the caller closes `opened`.
     """
     import asyncio
     from concurrent.futures import Future

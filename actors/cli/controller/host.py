@@ -105,10 +105,11 @@ class _Host:
         return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
 
     def _hold(self, paths: list[str], stream: Stream) -> None:
-        """Lock these uploaded project paths exclusively, and their parent folders in shared mode.
+        """Lock the uploaded copies of `paths`, so that no other command can change them.
 
-        The parents are locked because projects may be nested.  All commands lock in sorted order,
-        so they cannot deadlock.
+        Each path that has to be waited for is reported on `stream`, and an empty reply marks the
+        end.  Parent folders get a shared lock, because one project may be inside another.  Locks
+        are always taken in sorted order, to avoid deadlock.
         """
         above = {str(parent) for path in paths for parent in Path(path).parents}
         for path in sorted({*above, *paths}):

@@ -51,8 +51,9 @@ class Mirror(Struct, frozen=True):
 
 
 class _Standard(io.TextIOBase):
-    """Replaces stdin, stdout or stderr on the controller host, and relays it to the
-    user's machine.
+    """A stand-in for stdin, stdout or stderr while a subcommand runs on the controller host.
+
+    Text written to it is sent to the same stream on the user's machine.
     """
 
     encoding = ""
@@ -89,9 +90,11 @@ class _Standard(io.TextIOBase):
 
 
 def run_verb(verb: requests.Verb, stream: Stream, mirror: Mirror) -> None:
-    """Run a forwarded subcommand, and send its output and exit code to the laptop.
+    """Run a subcommand on the controller host on behalf of the user's machine, and send the output
+    and exit code back over `stream`.
 
-    Call it on the main thread.  Raises Broken if the connection is lost.
+    `mirror` translates the user's paths to their copies on this host.  Call this on the main
+    thread.  Raises Broken if the connection is lost.
     """
     os.environ.update(verb.environment)
     time.tzset()

@@ -86,7 +86,11 @@ class Stream:
         return iter(self.read, b"")
 
     def take(self, kind: int, data: bytes = b"") -> None:
-        """Handle a frame that the link has received for this stream."""
+        """Deliver a frame from the underlying connection to this stream.
+
+        Depending on `kind`, the frame carries a message, permits this side to write more data, or
+        closes the stream.
+        """
         if kind != _READ:
             self._arrived.put(None if kind == _CLOSE else data)
         if kind in {_READ, _CLOSE}:
@@ -117,17 +121,21 @@ class Stream:
 
 
 class Link:
-    """A connection between laptop and controller that carries many streams.
+    """A single connection between the user's machine and a controller host, which multiplexes many
+    streams.
 
-    Only the laptop opens streams.  Both sides send heartbeats.
+    Only the user's machine opens streams.  Both sides send heartbeats, so that each can detect a
+    lost connection.
     """
 
     def __init__(
         self, source: int, sink: int, *, is_host: bool, broken: Callable[[], object]
     ) -> None:
-        """Start reading from the descriptor `source`, and sending heartbeats to `sink`.
+        """Start the connection's threads, which read from the file descriptor `source` and write
+        heartbeats to `sink`.
 
-        `broken` is called once when the connection is lost.  It must unblock any write to `sink`.
+        `is_host` is true on the controller's side.  If the connection is lost, `broken()` is called
+        once.  That callback must make any blocked write to `sink` fail.
         """
         self.streams: dict[int, Stream] = {}
         self.accepted = SimpleQueue[Stream]()

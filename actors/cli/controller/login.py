@@ -27,10 +27,11 @@ def login_file(host: str) -> Path:
 
 
 def begin_early() -> None:
-    """Start `ssh` in the background if the current project has a run on a controller host, so that
-    the login overlaps with this program's startup.
+    """Start connecting to the controller host ahead of time, if the current project has an active
+    run there.
 
-    If the connection is never used, `ssh` exits when its input closes.
+    `ssh` then logs in while this program is still starting up.  An unused connection needs no
+    cleanup, because `ssh` exits when this process does.
     """
     with suppress(Exception):  # The subcommand hits the same error, and reports it.
         for path in (default_state_dir() / "controllers").glob("*.json"):
@@ -40,10 +41,12 @@ def begin_early() -> None:
 
 
 def repeated(host: str, opened: ExitStack) -> socket.socket:
-    """Return a socket to the host, by running the `ssh` command that worked last time.
+    """Connect to `host` with the same `ssh` command that worked last time, and return a socket to
+    the `ssh` process.
 
-    If `begin_early` has already started that command, its process is reused.  Closing `opened`
-    kills the process.  Raises OSError, ValueError or NotImplementedError.
+    If `begin_early` has already started that process, no second one is started.  The socket is
+    closed and the process killed when the caller closes `opened`.  Raises OSError, ValueError or
+    NotImplementedError.
     """
     peer, pid = _BEGUN.pop(host) if host in _BEGUN else _spawned(host)
     opened.enter_context(peer)

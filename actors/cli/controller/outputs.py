@@ -51,9 +51,10 @@ _CHECKPOINT = re.compile(rf"/{CHECKPOINTS}/[^/]+-\d+/\d{{8}}[^/]*$")
 
 
 def folders_in(outputs: str, *, is_top: bool = True) -> Iterator[str]:
-    """Yield the nodes' folders under `outputs`, skipping all but each node's newest checkpoint.
+    """Yield the path of each folder of node outputs or checkpoints under the directory `outputs`.
 
-    Runs on the controller.  Raises OSError.
+    If a node has several checkpoints, only the newest is included.  `is_top` is false in recursive
+    calls.  This runs on the controller host, and may raise OSError.
     """
     for name in _names_in(outputs):
         path = f"{outputs}/{name}"
@@ -75,30 +76,33 @@ def _names_in(folder: str) -> list[str]:
 
 
 def _copies_in(folder: str) -> list[str]:
-    """Return the names of the checkpoint copies in the folder, oldest first.
+    """List the saved checkpoints in a node's checkpoint `folder` by name, oldest first.
 
-    Only subfolders that still have their generated name are listed.
+    Each checkpoint is a subfolder with a generated name.  Subfolders that the user has renamed are
+    ignored.
     """
     return [name for name in _names_in(folder) if re.fullmatch(COPY_NAME, name)]
 
 
 def _is_hidden(name: str) -> bool:
-    """Return whether this is the name of a hidden or temporary folder.
+    """Return whether a folder with this name is hidden or temporary, as a leading dot indicates.
 
-    A node's output folder, such as `.train-0`, does not count as hidden even if it starts with a
-    dot.
+    The exception is a name like `.train-0`, which holds the outputs of a node whose own name starts
+    with a dot.
     """
     return name.startswith(".fetching-") or (name[0] == "." and not re.search(r"-\d+$", name))
 
 
 def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
-    """Keep an upload from overwriting or deleting job results that are stored on the controller.
+    """Protect the job results on the controller host from being overwritten or deleted by an
+    upload.
 
-    `tree` lists the files to upload into the folder `work`.  Files that would land in a result
-    folder are removed from `tree`, because they may be outdated copies.
+    `tree` lists the files about to be uploaded into the folder `work`.  Those that would land in a
+    result folder may be outdated copies, so they are removed from `tree`.  Result files are also
+    removed from the list of earlier uploads, which is kept in the folder `records`.
 
-    If the upload is input data rather than code (`is_data`), such a file must match the
-    controller's copy.  Raises OSError if it differs, or on a disk error.
+    `is_data` means that the upload is input data rather than code.  In that case, raise OSError if
+    a skipped file differs from the controller's copy.  Disk errors raise OSError too.
     """
 
     @cache
@@ -121,9 +125,10 @@ def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None
 
 
 def send_folder(folder: str, stream: Stream) -> None:
-    """Send a folder from the controller to the user's machine, skipping files that it already has.
+    """Send `folder` from this controller host to the user's machine over `stream`.
 
-    Raises OSError, BadStream and Broken.
+    The file list goes first, so that the receiver can request only the files that it lacks.  Raises
+    OSError, BadStream for malformed data, or Broken if the connection is lost.
     """
     lister = Lister(checks_ctime=False)
     reader = Reader(stream.pieces())
@@ -147,10 +152,11 @@ def key_of(folder: str) -> str:
 
 
 def look(link: Link, run: Controlled) -> Found:
-    """Ask the controller host whether the run is active, and which output folders it has.
+    """Ask the controller host whether the run is active, and which output folders can be fetched.
 
-    Folders that this machine uploaded are left out, because no job produced them.  They are
-    recognized by existing locally and having no `origin` record.  Raises ControlError and Broken.
+    The controller's list may include folders that were uploaded from this machine.  So a folder is
+    dropped if it exists locally and has no record of a job that produced it.  Raises ControlError,
+    or Broken if the connection is lost.
     """
     remote = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
     results = [
@@ -166,13 +172,14 @@ def is_over(link: Link, run: Controlled) -> bool:
 
 
 def awaits_fetch(link: Link, run: Controlled) -> bool:
-    """Return whether the run has ended with successful jobs whose results are not downloaded yet.
+    """Return whether the last remote run has ended, and left successful results that this machine
+    has not fetched.
 
-    Check this before starting the run again, which would silently repeat those jobs.
+    Call this before starting the run again, so that finished jobs are not repeated unnoticed.
 
-    The controller host has to be asked, because locally such a run looks the same as an interrupted
-    start.  That host's output folders are checked too, since it deletes its record of a run after a
-    week.
+    The local record cannot tell a finished run from an interrupted start, so this asks the
+    controller host.  The controller forgets a run after a week, so its unfetched output folders
+    count as evidence too.
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):
@@ -188,11 +195,11 @@ def _is_success(result: Result) -> bool:
 
 
 def _download_marker(result: Result) -> Path:
-    """Return the path of the marker file which records that this output folder was downloaded.
+    """Return the path of a local file whose existence shows that the output folder `result` was
+    already fetched from the controller host.
 
-    The file name is a hash of `result.key` and the time at which the outputs were fetched from the
-    node.  The time is needed because the same outputs may be fetched twice under one key: first in
-    part, and again when they are recovered later.
+    The controller may itself fetch a node's outputs twice: partly at first, and completely later.
+    So the path depends on the time of that fetch, and the second version counts as new.
     """
     text = ascii((result.key, result.origin and result.origin["fetched_at"]))
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
@@ -201,10 +208,10 @@ def _download_marker(result: Result) -> Path:
 def download_outputs(
     link: Link, run: Controlled, inform: Callable[[str], None], *, again: bool
 ) -> dict[str, str]:
-    """Download the run's new output folders from the controller host.
+    """Fetch from the controller host those output folders of the run that were not fetched before.
 
-    Return a dict from each folder to its error message, which is empty on success.  With `again`,
-    also restore earlier downloads that were deleted locally.  Raises ControlError and Broken.
+    With `again`, also fetch folders whose local copy has since been deleted.  Return {folder: error
+    message}, with "" for each success.  Raises ControlError, or Broken if the connection is lost.
     """
     results = look(link, run).results
     wanted = [
@@ -235,11 +242,12 @@ def download_outputs(
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:
-    """Delete the local checkpoints of a job that the newly downloaded folder `result` supersedes.
+    """Delete a job's older checkpoints from this machine, after the folder `result` has been
+    fetched.
 
-    A checkpoint is superseded by a newer checkpoint, or by the outputs of the job's success.
-    `kept` has the keys of the folders that the controller host still stores; those are never
-    deleted.
+    This happens only if `result` is a newer checkpoint, or holds the outputs of the job after it
+    succeeded.  A checkpoint is spared if its id is in `kept`, which lists the folders that the
+    controller host still has.
     """
     above, name = os.path.split(result.folder)
     home = above if _CHECKPOINT.search(result.folder) else f"{above}/{CHECKPOINTS}/{name}"
@@ -262,8 +270,9 @@ def _is_gone(result: Result) -> bool:
 
 
 class _Sender(Struct):
-    """A local proxy for the controller host during a download.  The receiving code uses it to
-    request the checksums of remote files.
+    """Represents the controller host to the code that receives output files from it.
+
+    The receiver uses this object to ask for the checksums of the controller's files.
     """
 
     stream: Stream
@@ -274,11 +283,17 @@ class _Sender(Struct):
         return self.reader.section()
 
     def keep_waiting(self) -> None:
-        """Send no keep-alive message, because the controller never times out during a download."""
+        """Do nothing.  The controller host has no timeout while it sends outputs, so it needs no
+        keep-alive message.
+        """
 
 
 def _bring(link: Link, result: Result, transfers: list[Transfer]) -> str:
-    """Download one output folder.  Return the error message, or an empty string on success."""
+    """Fetch the output folder `result` from the controller host.  Return an error message, or "" on
+    success.
+
+    The transfer is appended to `transfers` when it starts, so that another thread can cancel it.
+    """
     stamp = None
     if result.origin:
         origin = msgspec.convert(result.origin, origins.Origin)

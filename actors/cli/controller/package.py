@@ -37,10 +37,11 @@ def release_tree(
     scratch: str,
     inform: Callable[[str], None],
 ) -> Tree:
-    """List the files to install on the controller: this package, plug-ins and dependencies.
+    """List the files needed to install this program on a controller host.
 
-    `plug_ins` names top-level modules.  Libraries that need another build are downloaded into
-    `scratch`.  Raises RequestRefused.
+    They are this package, the top-level modules `plug_ins`, and their dependencies, including those
+    of the optional `extras`.  Locally installed copies are used where they suit the platform that
+    `host` describes.  The rest are downloaded into the folder `scratch`.  Raises RequestRefused.
     """
     files = dict(own_files(plug_ins))
     lacking: list[str] = []
@@ -77,10 +78,11 @@ def _offering(modules: Sequence[str]) -> Iterator[str]:
 
 
 def _closure(roots: Sequence[str], host: Facts) -> dict[str, metadata.Distribution | None]:
-    """Map these requirements and all their dependencies to the installed distributions.
+    """Find the locally installed packages that the requirements `roots` need, directly or
+    indirectly.
 
-    The value is None for a package that is not installed here, but that the controller's older
-    Python needs.
+    Return {package name: distribution}.  The controller `host` may run an older Python, which needs
+    extra packages such as backports.  If one of those is not installed here, its value is None.
     """
     distributions: dict[str, metadata.Distribution | None] = {}
     waiting, seen = [*roots], {*roots}

@@ -31,8 +31,9 @@ class _Request(Struct, frozen=True, tag=True):
 
 
 class Begin(_Request, frozen=True):
-    """The first request to a controller, which gives the user's working directory and gets no
-    reply.
+    """The first message from the user's machine to a controller host.
+
+    It tells the controller which directory the user is working in.  No reply is sent.
     """
 
     host: str
@@ -57,11 +58,11 @@ class Secrets(_Request, frozen=True):
 
 
 class Hold(_Request, frozen=True):
-    """Asks the controller host to lock its copies of these project paths, so that two commands do
-    not change them at the same time.
+    """A request to lock the controller host's copies of `paths`, so that no other command changes
+    them meanwhile.
 
-    There may be several replies.  Each names a path whose lock another command still holds.  The
-    last reply is an empty string, which means that all locks are acquired.
+    While the controller waits for a lock, it replies with the path that is busy.  Once it holds all
+    the locks, it replies with an empty string.
     """
 
     paths: list[str]
@@ -107,11 +108,11 @@ class Runs(_Request, frozen=True):
 
 
 class Look(_Request, frozen=True):
-    """Asks the controller host whether a run is active, and which output folders exist.
+    """A request to the controller host to check whether a run is active, and which output folders
+    exist.  The reply is a `Found`.
 
-    The run is identified by its shape file, `file`, or by any of `names`.  A run whose record
-    cannot be read yet might have any name, so it matches whenever `names` is given.  The reply is a
-    `Found`.
+    A run matches if its shape file is `file`, or if its name is in `names`.  To be safe, a run
+    whose name cannot be read yet matches every name.
     """
 
     file: str
@@ -126,9 +127,10 @@ class Send(_Request, frozen=True):
 
 
 class Ask(_Request, frozen=True):
-    """Passes an encoded control-protocol request to a run's reconciler.
+    """A message that the controller host should relay to the reconciler of the run named `run`.
 
-    If `request` is empty, the reply is a `Chosen` that identifies the run.
+    `request` is the encoded message.  If it is empty, nothing is relayed, and the controller only
+    replies with the run's name and shape file, in a `Chosen`.
     """
 
     run: str | None
@@ -157,10 +159,9 @@ class Result(Struct, frozen=True):
 
 
 class Found(Struct, frozen=True):
-    """The controller's report of whether a run is up, and of its output folders.
+    """The controller host's reply that says whether a run is active, and lists its output folders.
 
-    The controller checks `is_up` before it lists the folders, so the list is complete for a run
-    that has ended.
+    If `is_up` is false, the list is final: it was made after the run was seen to have ended.
     """
 
     is_up: bool

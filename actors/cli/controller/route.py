@@ -96,10 +96,10 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Return whether these SSH hosts are free of abandoned nodes, according to this machine's
-    records.
+    """Return whether `hosts` is not empty, and this machine knows of no abandoned node on any of
+    these SSH hosts.
 
-    A node is abandoned when a run gave up trying to remove it.  Return False for an empty list.
+    An abandoned node is one that a run failed to remove and gave up on.
     """
     from cluster_reconciler.executors.providers.common.abandoned import given_up
 
@@ -140,11 +140,11 @@ def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
 
 
 def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
-    """Return the values of the shape file's keys `controller`, `controller_python` and `name`.
+    """Read the settings (`controller`, `controller_python`, `name`) from a shape file, without
+    validating the file.
 
-    A missing or invalid value is returned as "", since the file is validated later.  For speed, a
-    file that lacks the word "controller" gives three empty strings without being parsed.
-    `reads_all=True` turns that shortcut off.
+    Missing or invalid values are returned as "".  To save time, the file is parsed only if it
+    contains the word "controller".  Pass `reads_all=True` to get the name from other files too.
     """
     with suppress(OSError, ValueError):
         if os.path.isfile(file) and (reads_all or b"controller" in Path(file).read_bytes()):
@@ -165,10 +165,11 @@ def whereabouts() -> tuple[Path | None, Path | None]:
 
 
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
-    """Select the remote runs that the command line may refer to.
+    """Return the remote runs that the user's subcommand could be meant for, or an empty list if it
+    should run locally.
 
-    Return an empty list if the subcommand should run on this machine.  Otherwise all returned runs
-    are on one controller host, and that host makes the final choice among them.
+    `runs` holds this machine's records of remote runs.  If several match, they must be on the same
+    controller host, which then picks one.
     """
     words = options.names if options.verb not in {"cp", "dashboard"} else []
     name = options.run or next((w for w in words[:1] if any(r.is_called(w) for r in runs)), None)
@@ -194,9 +195,11 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
 
 
 def _is_of_local_group(word: str, options: Options) -> bool:
-    """Return whether an ambiguous command-line argument means a node or group, rather than a run.
+    """Return whether the argument `word` should be read as a node or group name, even though a
+    remote run has that name.
 
-    The caller has already found that `word` is the name of a run on a controller host.
+    It should if the subcommand would otherwise lack a node, as in `exec WORD`, or if the current
+    directory's local run has such a node or group.
     """
     if options.verb in {"exec", "port-forward"} and not options.names[1:]:
         return True
@@ -216,9 +219,10 @@ def _has_local(*kinds: str) -> bool:
 
 
 def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) -> list[Controlled]:
-    """Return those of `runs` that a command typed in the directory `here` refers to by default.
+    """Return the remote runs that a subcommand applies to when the user names no run.
 
-    Runs on a controller are matched by the same rules as local runs.
+    As for local runs, the choice depends on the current directory `here`, and on `project`, the
+    nearest project file such as `cluster.toml`.
     """
     folders = {here, project and project.parent}
     rules: list[Callable[[Controlled], bool]] = [
@@ -234,11 +238,14 @@ def _of_folder(runs: list[Controlled], here: Path | None, project: Path | None) 
 
 
 def _is_local(first: str, name: str | None, remote: list[Controlled], project: Path | None) -> bool:
-    """Return whether the subcommand should act on a run on this machine, although the runs in
-    `remote`, on a controller host, also match the command line.
+    """Decide whether the user means a local run, given that the `remote` runs match the command
+    line.
 
-    `name` is the run name that the user gave, if any.  `first` is that name, or else the first
-    positional argument.  Raises RequestRefused if the choice is ambiguous.
+    `name` is the run name that the user gave, if any.  `first` is that name or, failing that, the
+    first positional argument, which might name a local run.  `project` is the current project's
+    shape file.
+
+    Raises RequestRefused if a local and a remote run fit equally well.
     """
     run = remote[0]
     folders = run.directory, os.path.dirname(run.file)

@@ -41,11 +41,14 @@ def receive_tree(
     before: Callable[[Tree], object] = bool,
     after: Callable[[Tree], object] = bool,
 ) -> None:
-    """Receive a file tree, and make the folder `work` match it once all files have arrived.
+    """Receive uploaded files from `reader`, and then update the folder `work` to match them.
 
-    `records` is a folder for the transfer's cache and file lists; each tree needs its own.  The
-    callbacks `before` and `after` run just before and after `work` is changed.  An OSError from
-    either is reported to the sender.  Raises BadStream.
+    `records` is a folder in which files are staged and earlier uploads are listed.  Use a separate
+    one for each uploaded tree.
+
+    `before(tree)` and `after(tree)` are called around the update of `work`.  An OSError, including
+    one from these callbacks, is not raised but sent to the uploader through `write`.  Malformed
+    input raises BadStream.
     """
     entries = unpacked(reader.section())
     error = ""

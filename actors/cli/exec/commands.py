@@ -101,9 +101,11 @@ def _run_and_node(options: Options) -> tuple[str | None, str]:
 
 
 def _is_for_one(name: str, members: Members, options: Options) -> bool:
-    """Return whether to attach directly to a single node, without prefixing the output.
+    """Return whether `exec` should connect to one node directly, rather than label each output line
+    with a node's name.
 
-    A command for a group gets prefixes even if the group has only one node.
+    It should if `name` is a node rather than a group, or if the user wants a shell or terminal.
+    Raises RequestRefused if a shell or terminal is requested for several nodes.
     """
     first, *others = members.nodes
     needs_one = bool(options.tty) or not options.command

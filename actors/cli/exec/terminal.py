@@ -98,9 +98,10 @@ def with_escape(keys: Iterable[bytes]) -> Iterator[bytes]:
 
 
 class SharedInput:
-    """Buffers standard input so that several nodes can each read all of it.
+    """Lets several nodes each receive the whole of this process's standard input.
 
-    Input is read on demand, so no node has to wait for the end of a pipe that stays open.
+    Every iterator starts at the first byte, using a copy in a temporary file.  Data is passed on as
+    it arrives, without waiting for end-of-file.
     """
 
     def __init__(self) -> None:
@@ -116,8 +117,10 @@ class SharedInput:
             yield piece
 
     def _grow(self, at: int) -> bool:
-        """Read more of stdin if needed, and return whether there is input beyond the offset
-        `at`.
+        """Return whether stdin has more than `at` bytes in total.
+
+        If exactly `at` bytes have been read so far, first wait for the next chunk and save it in a
+        temporary file.
         """
         from tempfile import TemporaryFile  # noqa: PLC0415 - one node needs none
 

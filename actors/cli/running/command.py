@@ -319,9 +319,10 @@ def print_fetched(
 
 
 def _print_rate(run: Run, output: Output) -> None:
-    """Print the run's hourly rate and spend, and any warning that another run shares its name.
+    """Print what the run costs per hour and has cost so far, if it has paid machines.
 
-    Both are read from the run's files, so an unresponsive reconciler causes no delay.
+    If the run has warned that another run uses the same name, repeat that warning.  This reads only
+    the run's files, so it does not hang on an unresponsive reconciler.
     """
     spend = run._run.folder.stored_spend()
     if spend and spend.machines:
@@ -405,15 +406,16 @@ def _run_and_words(
     results: bool = False,
     kind: type[Run] = Run,
 ) -> tuple[Run, list[str]]:
-    """Return the run that the command line selects, and the remaining positional arguments.
+    """Split a subcommand's positional arguments into (the run, the other arguments).
 
-    For example, `restart demo worker-1` gives the run `demo` and `["worker-1"]`.  Raises
-    RequestRefused unless between `least` and `most` arguments remain.
+    For example, `restart demo worker-1` gives the run `demo` and `["worker-1"]`.  The subcommand
+    takes from `least` to `most` other arguments, and any other number raises RequestRefused.
 
-    Without `--run`, the first argument is read as the run's name in two cases: there are more than
-    `most` arguments, or it matches a run but no node or group of the current project.
+    The run's name is optional.  Unless `--run` is given, the first argument is taken as that name
+    if there would otherwise be too many, or if it names a run and not a node or group of the
+    current project.
 
-    `ended` and `results` are passed to `find_run`.
+    `ended` and `results` allow a run that has ended, as in `find_run`.
     """
     name = options.run
     words = list(options.names)

@@ -143,10 +143,10 @@ def _outcome(host: HostView, folder: RunFolder | None) -> str:
 
 
 def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[str]:
-    """Yield any warning to print after the `hosts` subcommand has changed a host's state.
+    """Yield a warning if the run cannot fully act on a change made with the `hosts` subcommand.
 
-    The warning says either that the run has no reconciler, or that no host has room for some
-    services.  The latter is skipped after `hosts resume`, because those services have not tried the
+    That happens if the run's reconciler is not running, or if some services now fit on no host.
+    Lack of room is not reported after `hosts resume`, because the services have not tried the
     resumed host yet.
     """
     run = Connection(folder, None)

@@ -100,9 +100,10 @@ def run_notes(runs: Sequence[RunInfo]) -> Iterator[str]:
 
 
 def behind_lines(run: RunInfo, subject: str) -> Iterator[str]:
-    """Yield a warning about outdated information if the run's jobs continue without a reconciler.
+    """Yield a warning that what the user sees may be out of date, if the run's jobs are continuing
+    while its reconciler is down.
 
-    `subject` names the information in the warning, such as "log" or "count of jobs".
+    `subject` is what may be out of date, such as "log" or "count of jobs".
     """
     if run.state == "unattended" and run.finishes_jobs and run.file:
         folder = RunFolder(Path(run.folder))
@@ -286,10 +287,11 @@ def node_lines(status: RunStatus, *, verbose: bool = False) -> Iterator[str]:
 
 
 def _output_lines(output: Sequence[LogLine], attempt: int | None) -> Iterator[str]:
-    """Yield a node's recent output, in one section for each time that its command was started.
+    """Format a node's recent output, with a heading for each start of its command.
 
-    Consecutive sections with identical lines are shown once.  `output` may begin in the middle of
-    the oldest section, so that section only has to match the end of the next.
+    If consecutive starts printed the same lines, as in a crash loop, the lines are shown once with
+    a count.  `attempt` is the node's current attempt id.  Output from other attempts is labelled as
+    earlier.
     """
     by_start = groupby(output, lambda line: (line.attempt, line.life))
     starts = [(start, [line.text for line in lines]) for start, lines in by_start]
@@ -378,7 +380,9 @@ def _usage_cells(node: NodeView) -> dict[str, str | None]:
 
 
 def _silence(usage: UsageView) -> str | None:
-    """Format how long the node has printed nothing, or return None below five minutes."""
+    """Return the time since the node last printed anything, such as "12m", or None if that is under
+    five minutes.
+    """
     minutes = (usage.silent_for or 0) // 60
     return format_duration(timedelta(minutes=minutes)) if minutes >= 5 else None
 

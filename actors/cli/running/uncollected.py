@@ -8,9 +8,11 @@ from cluster_reconciler.messages import WaitKind
 
 
 class RunWithEnds(Run):
-    """A `Run` whose status also shows the jobs that have ended while no reconciler ran.
+    """A `Run` that checks for finished jobs itself when asked for the status while the reconciler
+    is down.
 
-    The base class skips this check, because it may have to log in to remote hosts.
+    A plain `Run` only reports the last saved status, because checking may require logging in to
+    remote hosts.
     """
 
     def _status_alone(self) -> RunStatus:

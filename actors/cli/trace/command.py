@@ -75,10 +75,10 @@ def _show(item: Struct, options: Options, output: Output) -> None:
 
 
 def _trace(options: Options, output: Output, cleanup: ExitStack) -> int:
-    """Print the trace entries that match the command line's filters, or with `--summary` their
-    summary.
+    """Print the entries of a trace file that match the filter options, and return the exit code.
 
-    The summary's database is registered with `cleanup` for closing.
+    With `--summary`, print statistics about those entries instead.  They are collected in a
+    database that stays open until the caller closes `cleanup`.
     """
     wanted = {name: getattr(options, name) for name in ("node", "attempt", "operation")}
     log = options.log
@@ -149,10 +149,12 @@ def _start_replay(
 
 
 def _filter_entry(entry: Entry, wanted: Mapping[str, object]) -> Entry | None:
-    """Filter a trace entry by the field values in `wanted`.
+    """Return the part of a trace entry that matches a filter such as `{"node": "web-0"}`, or None
+    if no part does.
 
-    Return the whole entry if its own fields match, or else a copy with only its matching changes,
-    or None if nothing matches.
+    An entry is a message and the changes that it caused.  If the message matches, the whole entry
+    is returned.  Otherwise only the matching changes are kept.  A value of None in `wanted` matches
+    anything.
     """
 
     def matches(change: Change) -> bool:

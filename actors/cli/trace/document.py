@@ -31,9 +31,10 @@ Row = dict[str, object]
 
 
 class HeaderEntry(Struct, frozen=True, tag="header", tag_field="type"):
-    """The heading that `trace` prints first, which describes the recorded run.
+    """The first line that the `trace` subcommand prints, which gives the recorded run's id, size
+    and start time.
 
-    It is printed again when `--follow` finds a new run in the file.
+    With `--follow`, another such line is printed whenever a new run appears in the trace file.
     """
 
     run_id: int
@@ -89,8 +90,10 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
     changes: tuple[Change, ...] = ()
 
     def __str__(self) -> str:
-        """Format this trace entry: one line for the handled message and its effect on its own node,
-        then one line for each other node that it changed.
+        """Format this trace entry as one line for each node that its message affected.
+
+        The first line describes the message itself, followed by the changes to the node that the
+        message is about.
         """
         description = super().__str__() if self.message != "DeadlineDue" else ""
         if any(change.reason for change in self.changes):
@@ -160,10 +163,11 @@ def _changes(replayed: Replayed) -> Iterator[Change]:
 
 
 class TraceSummary(Struct, frozen=True, tag="summary", tag_field="type"):
-    """The statistics that `trace --summary` prints.
+    """The statistics about a trace file that `trace --summary` prints.
 
-    `trace --json` also uses this type to report an unreadable file.  The keys in each table's rows
-    come from the SQL queries in `summary.py`.
+    Each tuple of rows is a table, whose columns are defined by an SQL query in `summary.py`.  If
+    the file cannot be read, `trace --json` prints this object with `error` set, even without
+    `--summary`.
     """
 
     file: str
@@ -228,9 +232,10 @@ class ReplayReport(Struct, frozen=True, tag="replay", tag_field="type"):
     story: tuple[Entry, ...] = ()
 
     def __str__(self) -> str:
-        """Format the lines that say whether the replay matched the trace.
+        """Return a short summary of whether replaying the trace gave the recorded results.
 
-        The fields `state`, `before` and `story` are left for the caller to print.
+        It omits the detailed fields (`state`, `before` and `story`), which the caller prints
+        separately.
         """
         verdict = "EQUAL: every message led to the same"
         if self.difference is not None:

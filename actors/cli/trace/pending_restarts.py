@@ -19,10 +19,10 @@ _HINT = "name the file that the running `up --trace` writes, or leave --trace ou
 
 
 def with_waiting(report: PlanReport, log: Path) -> PlanReport:
-    """Return the plan with a list of the failed nodes that are still waiting to restart, according
-    to the trace file `log`.
+    """Add to the `plan` subcommand's `report` the failed nodes that are waiting to be restarted.
 
-    If the trace cannot be used, return a failed plan that says why.
+    They are found by replaying the trace file `log`.  If that fails, return an error report
+    instead.
     """
     try:
         replay = _replayed(log, report)
@@ -74,9 +74,11 @@ def _replayed(log: Path, report: PlanReport) -> Replay:
 
 
 def _refuse_other_nodes(replay: Replay, report: PlanReport) -> None:
-    """Raise TraceError unless the trace has the same node names as the plan's old shape.
+    """Check that the replayed trace was recorded with the shape that the plan in `report` starts
+    from.  Raises TraceError if not.
 
-    Specs are not compared, because a trace hides their secrets.
+    Only node names are compared.  Node settings might not match, because secrets are redacted in a
+    trace.
     """
     traced = {node.node for node in replay.status.nodes if node.desired}
     old = {node.node for node in report.nodes if node.change != "added"}

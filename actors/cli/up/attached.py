@@ -120,7 +120,12 @@ class AttachedSession:
                 self._stop_if_due(run)
 
     def _stop_if_due(self, run: Connection) -> None:
-        """End the run after a signal, a closed stdout or a timeout, as a foreground `up` would."""
+        """Ask the run to shut down if this process got a signal, lost the reader of its stdout, or
+        has exceeded `--timeout`.
+
+        If the run is set to finish its jobs regardless, only Ctrl-C and the timeout stop it.  The
+        other causes then raise ControlError.
+        """
         limit = self._options.timeout
         if self._signals:
             first = self._signals[0]

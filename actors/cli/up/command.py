@@ -62,11 +62,11 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
 
 
 def _with_idle_timeout(options: Options) -> Loading | None:
-    """Return the loaded shape file if a foreground `up` needs a background reconciler, or else
-    None.
+    """Load and return the shape file if it uses `idle_timeout` to keep machines after the jobs end.
 
-    It needs one when a group sets `idle_timeout`, because the idle machines outlive the `up`
-    command.
+    Such machines outlive a foreground `up`, so the caller must start a background reconciler for
+    them.  Return None for other files, and for options such as `--service` that make this process
+    the reconciler.
     """
     # `run` sets `once` only to get its style of output.
     is_once = options.once and options.verb == "up"
@@ -193,7 +193,9 @@ class UpSession:
             raise RequestRefused(DECLINED)
 
     def started(self, desired: DesiredShape) -> None:
-        """Report the successful start, and connect the metrics and the screen to the cluster."""
+        """Announce that the cluster has started, and begin to show its status on the terminal and
+        in the metrics.
+        """
         if self._metrics is not None:
             name = printable(desired.file.name) or None
             self._metrics._add(desired.cluster, name, desired.provisioning.why_stalled)

@@ -30,11 +30,13 @@ from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 
 @reporting.reported
 def up(options: Options, output: Output) -> int:
-    """Start the run in the background, and wait until its nodes run and its jobs have begun.
+    """Implement `up -d`: start a background reconciler, and wait until the nodes are running and
+    the jobs have begun.
 
-    Return exit code 0 on success, 4 on a timeout, and 2 if nothing was started.  If the previous
-    run has results that were never shown, print those instead of starting, and return the same code
-    as `wait`.
+    The exit code is 0 on success, 4 on a timeout, and 2 if nothing was started.
+
+    If the user has not yet seen the previous run's results, no new run starts.  This prints those
+    results instead, with the exit code that the `wait` subcommand would give.
     """
     if options.logs and options.verb == "up":
         raise RequestRefused("--logs with -d: expected one of the two; `logs -f` shows the output")
@@ -87,10 +89,14 @@ def launch(
     ask: Callable[[Quote], None],
     is_over: Callable[[], bool],
 ) -> Connection | RunStatus:
-    """Start the jobs under a background reconciler, and return a connection without waiting.
+    """Start a background reconciler for the `loaded` shape file, and return a connection to it
+    without waiting for the jobs.
 
-    If the previous run has results that were never shown, return those instead.  Raises
-    ControlError if the start fails or the run is already active.
+    If the user has never seen the results of the previous run, start nothing and return that run's
+    final status.
+
+    `ask` is called to confirm the price.  `is_over()` says whether the user has interrupted the
+    command.  Raises ControlError if the start fails or the run is already active.
     """
     caller = _Caller(loaded, options, output)
     if ended := caller.settle_last_run(ask):
@@ -109,11 +115,11 @@ def launch(
 
 
 def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
-    """Start a reconciler for a run that has none, so that the `wait` subcommand can get job
-    results.
+    """Restart the run's reconciler, which is down, so that the `wait` subcommand can collect the
+    jobs' results.
 
-    Nothing is started if the shape file was edited since the run began, because applying the edits
-    could restart the jobs.  Raises ControlError.
+    If the shape file has been edited since the run began, only print a note.  A new reconciler
+    would apply the edits, which could restart the jobs.  Raises ControlError.
     """
     record = folder.record()
     if record is None or not record.file:
@@ -176,12 +182,13 @@ class _Caller:
         """
 
     def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
-        """Reuse or shut down the shape file's previous run, before a new run starts.
+        """Deal with what is left of this shape file's previous run, before a new run starts.
 
-        If the previous run has idle machines that can be reused, rerun the jobs on them and set
-        `has_repeated`.  If its idle machines cannot be reused, shut it down.
+        That run may have kept idle machines.  If they are reusable, the jobs are started on them
+        and `self.has_repeated` is set, so the caller need not start a run.  Otherwise they are
+        removed.  `ask` is called to confirm a price.
 
-        Return the previous run's results if they still have to be shown to the user, or else None.
+        Return the previous run's final status if the user has yet to see it, or else None.
         """
         loaded, options, failed = self._loaded, self._options, self._options.failed
         if idle := idle_run.idle_run(loaded, options.run):

@@ -30,7 +30,10 @@ def metrics_address(options: Options) -> MetricsAddress | None:
 def print_address(
     address: MetricsAddress, inform: Callable[[str], None] | None, warn: Callable[[str], None]
 ) -> None:
-    """Print the metrics URL, unless `inform` is None, and any warning about the address."""
+    """Tell the user the URL of the metrics, by calling `inform` if it is given.
+
+    If other machines may be able to reach the address, also call `warn` with a warning.
+    """
     if inform is not None:
         inform(f"metrics are at {address.url}")
     if address.caution:

@@ -127,18 +127,20 @@ class UpScreen(RunListener):
         self._prose = self._new_prose()
 
     def flush(self) -> None:
-        """Wait until pending messages are printed, for example before asking the user a question.
+        """Wait up to a second for queued messages to be printed, so that they appear before a
+        prompt.
 
-        Do not call this after `follow` has been called.
+        This must not be called once `follow` has started the live table of nodes.
         """
         before, self._prose = self._prose, self._new_prose()
         before.end(1.0)
 
     def follow(self, status: Callable[..., ClusterStatus], hint: Callable[[str], str]) -> None:
-        """Start the live view if stdout is a terminal.
+        """Begin to show a continuously updated table of the nodes, if stdout is a terminal and the
+        options allow it.
 
-        Call it once, on the main thread, before any cluster event.  `hint` formats a subcommand for
-        this run.
+        `status()` supplies the table's data.  `hint(subcommand)` returns the command line to
+        suggest in messages.  Call this once, on the main thread, before the first cluster event.
         """
         self._status, self._hint = status, hint
         options, output = self._options, self._output
@@ -280,10 +282,10 @@ class UpScreen(RunListener):
         self._prose.write(fitted(text, sys.stderr))
 
     def end(self, report: UpReport, way_out: str | None = None) -> bool:
-        """Print the final report, close the output, and return whether all of stdout was written in
-        time.
+        """Print the final report of `up`, and stop the threads that write to the terminal.
 
-        `way_out` is advice on what to do about leftover machines.
+        If machines may be left behind, they are listed, followed by the advice `way_out`.  Return
+        False if some of stdout was lost, because a write failed or the reader was too slow.
         """
         if report.left:
             lines = (f"  {joined_lines(str(lease))}" for lease in report.left)
@@ -307,9 +309,11 @@ class UpScreen(RunListener):
         return is_read
 
     def _note_dropped_lines(self, count: int) -> str | None:
-        """Return a notice for stdout that `count` lines of output were dropped.
+        """Report that `count` lines of output were dropped.  Return the text to write to stdout, if
+        any.
 
-        For the `run` subcommand without `--json`, print the notice on stderr and return None.
+        Under the `run` subcommand without `--json`, stdout belongs to the user's command.  The
+        notice is then printed on stderr here, and the result is None.
         """
         if self._options.json:
             return _missing_event(count)
@@ -334,7 +338,11 @@ class UpScreen(RunListener):
 
 
 def print_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun: str) -> None:
-    """Print how the jobs ended and which outputs were lost, suggesting `rerun` after a failure."""
+    """Print the outcome of the jobs, and any outputs that could not be fetched.
+
+    If the run was unsuccessful, also print why, and suggest the command line `rerun` for trying
+    again.
+    """
     jobs = tuple(jobs_of(status))
     reporter.note(finished=status.finished, failure=status.failure, results=jobs)
     reporter.note(unfetched=status.unfetched, spend=status.run.spend)

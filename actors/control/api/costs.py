@@ -33,12 +33,12 @@ def view_of(spend: Spend | None) -> SpendView | None:
 
 
 def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | None:
-    """Estimate the spending of a run that has no reconciler, from its state file `store`.
+    """Estimate the total spending of a run whose reconciler is down, from the state file `store`.
 
-    `alone` is the number of seconds since a reconciler last managed the run.  `lasts` is how many
-    seconds the machines keep running without a reconciler, or None if there is no limit.
+    The reconciler has been down for `alone` seconds.  The machines stop after `lasts` seconds
+    without a reconciler, or never if `lasts` is None.
 
-    Return None if the file cannot be read or records no costs.
+    Return None if the file is unreadable or records no costs.
     """
     from cluster_reconciler.actors.store import file  # noqa: PLC0415  # slow
 
@@ -61,10 +61,11 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
 
 
 def unattended(spend: SpendView, left: float | None) -> SpendView:
-    """Return the cost estimate, adjusted for a run that has no reconciler.
+    """Return a copy of `spend` that says when the spending will end, given that the run's
+    reconciler is down.
 
-    `left` is the seconds until the machines shut themselves down.  It is stored in the `ends_in`
-    field, capped at the time until the budget runs out.
+    The machines shut themselves down in `left` seconds, or never if `left` is None.  The copy's
+    `ends_in` is `left`, shortened if the budget runs out sooner.
     """
     if left is not None and spend.budget_total is not None and spend.per_hour:
         left = min(left, (spend.budget_total - spend.total) / spend.per_hour * 3600)
@@ -90,7 +91,10 @@ def spent_text(spend: SpendView) -> str:
 
 
 def is_priced(spend: SpendView) -> bool:
-    """Return whether there is a cost or budget to show.  Some plug-ins report no prices."""
+    """Return whether the run has any cost or budget to display.
+
+    It may have neither, because not every provider reports prices.
+    """
     return bool(spend.total or spend.machines or spend.budget_per_hour or spend.budget_total)
 
 

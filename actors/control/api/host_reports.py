@@ -43,7 +43,7 @@ class HostList(Struct, frozen=True, tag_field="type", tag="hosts"):
     """The hosts that the request drained, resumed or declared gone."""
 
     def of_marked(self) -> list[HostView]:
-        """Return the hosts named in `marked`: those that the user has just drained, resumed or
-        declared gone.
+        """Return only the hosts whose state the user has just asked to change, as with `hosts
+        drain` or `hosts resume`.
         """
         return [host for host in self.hosts if host.name in self.marked]

@@ -37,10 +37,11 @@ def _is_spare(node: NodeView) -> bool:
 
 
 def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
-    """Return the shape with its `matrix` rows ordered as in the run that `status` describes.
+    """Reorder the `matrix` rows in `shape`, so that each task keeps the node name that it has in
+    `status`.
 
-    A row's position determines its node's name.  So if `train-2` has `lr=0.1` in the run, it has
-    that value in the returned shape too.
+    Nodes are numbered by row.  For example, if `train-2` ran with `lr=0.1`, that row gets index 2
+    in the returned shape.
     """
     known: dict[NodeGroupId, dict[int, Row]] = {}
     for task in (node for node in (*status.removed, *status.nodes) if node.values):
@@ -58,16 +59,21 @@ def stopped_jobs(status: RunStatus) -> list[str]:
 
 
 def ends_for_lack_of_jobs(status: RunStatus) -> bool:
-    """Return whether the run ends because it has job groups, but every group's count is 0."""
+    """Return whether the run ends because it has nothing to do.
+
+    That is a run of jobs which is set to end when they do, and whose groups all have a node count
+    of 0.
+    """
     is_empty = not any(group.count for group in status.groups)
     return status.ends_with_jobs and is_empty and any(group.is_job for group in status.groups)
 
 
 def is_of_jobs(results: RunStatus) -> bool:
-    """Return whether the `status` and `wait` subcommands have an outcome to report for this ended
-    run.
+    """Return whether an ended run, whose final status is `results`, has an outcome worth showing to
+    the user.
 
-    They do if the run had job groups, or was stopped for lack of money or machines.
+    It has one if it was configured with jobs, ran out of budget, or could not get machines.  A run
+    of services that was simply shut down has none.
     """
     return bool(results.run.jobs) or ends_for_lack_of_jobs(results) or is_cut_short(results)
 
@@ -83,7 +89,9 @@ def is_cut_short(status: RunStatus) -> bool:
 
 
 def with_counts(run: RunInfo, nodes: Sequence[NodeView]) -> RunInfo:
-    """Return `run` with its counts of jobs and idle pool machines filled in from `nodes`."""
+    """Return a copy of `run` with these totals computed from `nodes`: all jobs, succeeded jobs,
+    failed jobs, and idle machines kept for reuse.
+    """
     run = replace(run, spare=sum(map(_is_spare, nodes)))
     states = Counter(node.state for node in nodes if node.is_job)
     return replace(run, jobs=states.total(), succeeded=states["succeeded"], failed=states["failed"])
@@ -114,13 +122,13 @@ def why_unsuccessful(status: RunStatus) -> str | None:
 def awaited_at_start(
     nodes: Sequence[NodeView], unwanted: Container[str] = (), launched: Container[str] = ()
 ) -> list[NodeView]:
-    """Return the nodes that must still start before the run counts as started.
+    """Return the nodes that the run's startup is still waiting for.
 
-    Every service must be running.  In a group of jobs, one started job is enough, because the
-    others may be queued for hours.
+    Startup is complete when every service is running, and each group of jobs has begun at least one
+    job.  The other jobs may be queued for hours, so they do not count.
 
-    `unwanted` names the nodes that are being removed.  `launched` names the nodes whose command is
-    being started.  Only the reconciler knows these two sets, so clients omit them.
+    Only the reconciler can supply the two optional sets of node names.  Nodes in `unwanted` are
+    being removed.  Jobs in `launched` are just being started, and count as begun.
     """
     jobs = [node for node in nodes if node.is_job and node.node not in unwanted]
     is_crowded = any(job.machine and job.wait_kind != WaitKind.QUEUE for job in jobs)
@@ -147,8 +155,9 @@ def _has_begun(job: NodeView) -> bool:
 
 
 def is_under_way(status: RunStatus) -> bool:
-    """Return whether an unfinished job holds a machine, which it will later free for
-    another job.
+    """Return whether any unfinished job has a machine.
+
+    If so, the run is making progress, and jobs without a machine may get that one later.
     """
     return any(node.machine and not node.result for node in jobs_of(status))
 
@@ -178,10 +187,12 @@ class FetchProgress:
         self._last_shown: dict[str | None, datetime] = {}
 
     def is_too_soon(self, node: str | None, step: Step, at: datetime) -> bool:
-        """Return whether to hide this event because it reports a fetch's progress too soon.
+        """Return whether to suppress an event, so that progress messages about fetching outputs
+        stay infrequent.
 
-        A node's progress is shown at most once per `PROGRESS_EVERY`, and not during the first such
-        interval.  A quick fetch therefore shows only its result.
+        `step` is the event's type, and `at` is its time.  Each node gets at most one progress
+        message per `PROGRESS_EVERY`, and none until its fetch has taken that long.  Other events
+        are never suppressed.
         """
         if step is not Step.FETCHING:
             self._last_shown.pop(node, None)

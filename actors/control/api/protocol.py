@@ -98,8 +98,9 @@ class Rerun(_Message, frozen=True):
 
 
 class Again(_Message, frozen=True):
-    """Asks a finished run that still holds idle machines to run its jobs again, using the current
-    shape file and source code.
+    """A request to rerun the jobs of a finished run on the idle machines that it has kept.
+
+    The jobs use the shape file and the source code as they are now.
     """
 
     file: str
@@ -155,10 +156,10 @@ class Hosts(_Message, frozen=True):
 
 
 class MarkHosts(_Message, frozen=True):
-    """Asks to take these hosts out of use, or to put them back into use if `mark` is None.
+    """A request to take hosts out of use, or to put them back into use.
 
-    `mark` says whether they are drained (to be emptied) or gone (known to be off).  With `force`,
-    all nodes leave these hosts at once.
+    `mark` is their new state: drained (move the nodes elsewhere), gone (the host is known to be
+    off), or None (usable again).  With `force`, all nodes leave the hosts at once.
     """
 
     hosts: tuple[str, ...]
@@ -173,10 +174,10 @@ class HandOver(_Message, frozen=True):
 
 
 class Members(_Message, frozen=True):
-    """The answer that lists the nodes which a node or group name refers to.
+    """The reconciler's reply when asked which nodes a node name or group name stands for.
 
-    Nodes that are not meant to have a machine now, such as stopped ones, are listed in `idle`
-    instead, with their states.
+    `nodes` lists those that should have a machine now.  `idle` maps each of the others to its
+    state, such as "stopped".
     """
 
     nodes: tuple[str, ...]
@@ -204,7 +205,11 @@ Answer = RunStatus | RunPlan | Quote | Members | HostList | Done | Failed
 
 @contextmanager
 def socket_path(folder: Path) -> Iterator[str]:
-    """Yield a path to the folder's socket that fits in a socket address (104 bytes on macOS)."""
+    """Yield a path to the Unix socket in `folder` that is short enough to bind or connect to.
+
+    Socket paths are limited to about 100 bytes.  A longer path is replaced by an alias, which is
+    valid only inside the `with` block.
+    """
     with ExitStack() as cleanup:
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         cleanup.callback(os.close, descriptor)
@@ -219,10 +224,10 @@ def socket_path(folder: Path) -> Iterator[str]:
 
 
 def is_own(peer: socket.socket) -> bool:
-    """Return whether the peer process belongs to this user.
+    """Return whether the process at the other end of this Unix socket runs as the same user.
 
-    Only Linux can check this.  Elsewhere the result is True, and the folder's mode keeps others
-    out.
+    On systems other than Linux, this always returns True.  There, only the permissions of the
+    socket's directory keep other users out.
     """
     if not hasattr(socket, "SO_PEERCRED"):
         return True

@@ -168,8 +168,10 @@ class UsageView(Struct, frozen=True, gc=False):
 
 
 class NodeView(Struct, frozen=True, gc=False):
-    """The status of one node.  Without a reconciler, `state` is `unknown` and the other fields are
-    as last seen.
+    """The status of one node, as shown to the user.
+
+    While the run's reconciler is down, an active node has the `state` "unknown", and its other
+    fields keep their last known values.
     """
 
     node: str
@@ -498,7 +500,11 @@ class ExecResult(Struct, frozen=True):
 
 
 class ExecReport(Struct, frozen=True, tag_field="type", tag="exec"):
-    """The report of `exec --json`.  `skipped` has the state of each node without a machine."""
+    """The result that `exec --json` prints.
+
+    The command cannot run on nodes that have no machine.  `skipped` maps their names to their
+    states.
+    """
 
     results: tuple[ExecResult, ...]
     exit_code: int
@@ -506,8 +512,10 @@ class ExecReport(Struct, frozen=True, tag_field="type", tag="exec"):
 
 
 class CopyResult(Struct, frozen=True):
-    """The result of a copy to or from one node.  `size` is in bytes.  `unchanged` counts the
-    `files` that were already there and were not sent.
+    """The result of copying files to or from one node.
+
+    `files` is the number of files, and `size` is in bytes.  `unchanged` says how many of those
+    files were skipped because the destination already had them.
     """
 
     node: str
@@ -518,7 +526,11 @@ class CopyResult(Struct, frozen=True):
 
 
 class CopyReport(Struct, frozen=True, tag_field="type", tag="cp"):
-    """The report of `cp --json`.  `skipped` has the state of each node without a machine."""
+    """The result that `cp --json` prints.
+
+    Nodes that have no machine cannot take part in a copy.  `skipped` maps their names to their
+    states.
+    """
 
     results: tuple[CopyResult, ...]
     exit_code: int

@@ -56,10 +56,11 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         return replace(self, rows=tuple(self.rows[index] for index in order))
 
     def mean_over(self, *settings: str) -> "ResultTable":
-        """Merge the rows of a group that differ only in these settings, such as a seed.
+        """Return a table that averages the results over the named matrix variables.
 
-        A merged row has the means of the successful jobs.  Its `node` names the group, and its
-        `state` says how many jobs succeeded.
+        For example, `mean_over("seed")` merges a group's jobs that differ only in their seed into
+        one row.  Only successful jobs are averaged.  The row's `node` column has the group's name,
+        and its `state` column has text such as "3 of 4 succeeded".
         """
         others = tuple(name for name in self.settings if name not in settings)
         columns = tuple(name for name in self.columns if name not in settings)
@@ -82,13 +83,19 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
         return replace(self, columns=columns, settings=others, rows=rows)
 
     def matching(self, pattern: str) -> list[str]:
-        """Return the column with exactly this name, or else all columns that match it as a glob."""
+        """Return the column names that match the glob `pattern`.
+
+        If a column is literally named `pattern`, return only that name.
+        """
         if pattern in self.columns:
             return [pattern]
         return [name for name in self.columns if fnmatchcase(name, pattern)]
 
     def narrowed(self, *patterns: str) -> "ResultTable":
-        """Return a table with only the matching columns, plus node, settings, state and note."""
+        """Return a copy of the table with only the columns whose names match the glob `patterns`.
+
+        The columns `node`, `state` and `note`, and those of the matrix variables, are always kept.
+        """
         chosen = (name for pattern in patterns for name in self.matching(pattern) if name != "note")
         columns = (*dict.fromkeys(("node", *self.settings, "state", *chosen)), "note")
         numbers = tuple(name for name in columns if name in self.numbers)
@@ -102,7 +109,9 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
 
 
 def spelled(cell: Cell) -> Cell:
-    """Convert NaN or an infinity to the word that Python's `json` uses; keep any other cell."""
+    """Return a non-finite float as the string "NaN", "Infinity" or "-Infinity", and any other value
+    unchanged.
+    """
     return _WORDS[str(cell)] if type(cell) is float and not isfinite(cell) else cell
 
 
@@ -112,14 +121,17 @@ def is_number(text: str) -> bool:
 
 
 def is_same(setting: str, cell: Cell) -> bool:
-    """Return whether the cell has the same value as the matrix setting, like 0.001 and "1e-3"."""
+    """Return whether a cell of the results table equals `setting`, the value of a matrix variable.
+
+    A float cell is compared as a number, so 0.001 equals "1e-3".
+    """
     return setting == str(cell) or (type(cell) is float and _rank(setting) == (0, cell))
 
 
 def _mean(cells: list[Cell]) -> Cell:
-    """Return the mean of the non-empty cells.
+    """Combine several table cells into one by averaging them, ignoring empty cells.
 
-    If they are not all numbers, return their common value, or None if they differ.
+    Text cannot be averaged, so `["a", "a"]` gives "a", and `["a", "b"]` gives None.
     """
     given = [cell for cell in cells if cell is not None]
     if len({*given}) < 2:

@@ -46,13 +46,14 @@ class Connection:
     def __init__(
         self, folder: RunFolder, progress: Callable[[RunEvent], None] | None, *, polls: bool = False
     ) -> None:
-        """Prepare to send requests to the run's reconciler.
+        """Prepare to send requests to the reconciler of the run in `folder`.
 
-        This also lets the reconciler use this process's ssh-agent.  On a controller host, it sends
-        the reconciler the secrets received from the user's machine.
+        Creating a connection has two side effects.  The reconciler is given access to this
+        process's ssh-agent.  On a controller host, it is also sent the secrets that came from the
+        user's machine.
 
-        `polls=True` skips the ssh-agent.  Use it for a client that connects repeatedly, which would
-        otherwise keep replacing the agent from the user's shell.
+        A client that connects again and again should pass `polls=True`.  Its ssh-agent is then not
+        shared, so it does not displace the agent of the user's shell.
         """
         self.folder, self._polls = folder, polls
         self.name = self.readable().info().name
@@ -72,8 +73,9 @@ class Connection:
         return is_archived(self.folder) or not self.folder.path.exists()
 
     def readable(self) -> RunFolder:
-        """Return the folder with the run's output and events, which is archived when the
-        run ends.
+        """Return the folder from which the run's logs and events can be read now.
+
+        This is the run's usual folder until the run ends, and its folder in the archive afterwards.
         """
         if self.folder.path.exists():
             return self.folder
@@ -215,10 +217,11 @@ class Connection:
         return start_hint(self.folder) if self.folder.origin().file else "its program"
 
     def no_reconciler_message(self, ended: Container[str] | None = None) -> str:
-        """Return a message that explains that the run has no reconciler, and what to do about it.
+        """Return a message which says that the run's reconciler is not running, what follows from
+        that, and what the user can do.
 
-        `ended` has the jobs that have ended since the reconciler left, or is None if the caller has
-        not checked.
+        If the caller has checked which jobs finished in the meantime, it passes their names as
+        `ended`.  Those jobs are then not described as queued.
         """
         run = self.folder.info()
         queued = self._queued(ended or (), may_be_behind=ended is None and run.finishes_jobs)
@@ -226,11 +229,11 @@ class Connection:
         return "; ".join(filter(None, parts))
 
     def _queued(self, ended: Container[str], *, may_be_behind: bool) -> str:
-        """Return a message that says which queued nodes will start although the reconciler has
-        exited, and which will not.
+        """Return a message that explains what happens to nodes in a scheduler's queue while the
+        reconciler is down.
 
-        Nodes named in `ended` are left out.  With `may_be_behind`, add that queued jobs may have
-        ended already.
+        Some jobs start by themselves, and other nodes need the reconciler.  Nodes named in `ended`
+        are not mentioned.  `may_be_behind` adds a caveat that the jobs may already have finished.
         """
         stored = () if self.folder.is_ending() else self.folder.queued_nodes()
         nodes = [node for node in stored if node.node not in ended]
@@ -297,7 +300,11 @@ class Connection:
 
 
 def _receive_answer(peer: socket.socket) -> protocol.Answer | socket.socket:
-    """Read the answer, or the session socket sent with it.  Raises OSError or DecodeError."""
+    """Read the reconciler's reply to a request from `peer`.
+
+    If the reply passes a file descriptor, as for an `exec` session, return that as a socket.
+    Otherwise return the decoded message.  Raises OSError or DecodeError.
+    """
     peer.settimeout(ANSWER_S)
     first, descriptors, flags, _ = socket.recv_fds(peer, 1, 1)
     if descriptors:

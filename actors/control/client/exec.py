@@ -73,9 +73,11 @@ class ExecSessions:
     def open(
         self, node: str, request: inside.Request | inside.Sync, spent: float = 0.0
     ) -> Iterator[Visit]:
-        """Open a session on the node, which lasts until the block ends, the timeout, or `close`.
+        """Start `request`, such as a command or a file copy, on the node, and yield its session.
 
-        `spent` is the seconds of the timeout that earlier tries have used.
+        The session is closed when the `with` block ends.  A timeout or a call to `close` ends it
+        sooner.  On a retry, pass the seconds already used as `spent`, and they are deducted from
+        the timeout.
         """
         with self._opening:
             self._refuse_if_closed(node)
@@ -112,9 +114,11 @@ class ExecSessions:
             session.close()
 
     def each(self, nodes: Sequence[str], work: Callable[[str], T], parallel: int) -> list[T]:
-        """Call `work` for each node, `parallel` at a time, and return the results in node order.
+        """Call `work(node)` for each node on up to `parallel` threads, and return the results in
+        the order of `nodes`.
 
-        An exception closes all sessions and is raised again.
+        If any call raises an exception, all sessions are closed and the first exception is
+        re-raised.
         """
         waiting = iter(nodes)
         results = dict[str, T]()
@@ -265,7 +269,10 @@ def refuse_missing(source: str) -> None:
 
 
 def folder_for(node: str, target: str) -> str:
-    """Create and return the node's subfolder for a download from a group.  Raises NodeError."""
+    """Create the folder `<target>/<node>/` and return its path, or raise NodeError.
+
+    When files are copied from all nodes of a group, each node's files go into such a folder.
+    """
     folder = os.path.join(target, node.replace("/", "%2F"), "")
     try:
         os.makedirs(folder, exist_ok=True)
@@ -275,10 +282,11 @@ def folder_for(node: str, target: str) -> str:
 
 
 def feed(session: Visit, source: Iterable[bytes], faults: list[Exception]) -> None:
-    """Send everything from `source` as the session's input.
+    """Send the chunks of `source` to the standard input of a session on a node, followed by
+    end-of-file.
 
-    If reading fails, add the error to `faults` and close the session.  A normal end of input would
-    make partial data look complete.
+    If `source` raises an exception, append it to `faults` and close the session.  No end-of-file is
+    sent then, so the node cannot mistake the partial input for the whole.
     """
     try:
         if all(map(session.send, source)):

@@ -37,10 +37,11 @@ _START_S = waiting.WAIT.total_seconds()
 
 
 def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostList:
-    """Send a request about hosts to the reconciler, and return the list of hosts.
+    """Ask the run's reconciler to list its hosts or to change their state, and return the resulting
+    list.
 
-    If no reconciler is running, use the `hosts` subcommand in a subprocess, which loads the run's
-    providers and asks them directly.
+    If the reconciler is not running, this runs the `hosts` subcommand in a subprocess instead.
+    That subcommand talks to the providers directly.
     """
     if run.folder.pid() is not None:
         try:
@@ -58,7 +59,10 @@ def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostLi
 def set_cordon(
     run: Connection, request: protocol.MarkHosts, *, wait: bool, timeout: timedelta | float | None
 ) -> HostList:
-    """Mark hosts as drained or gone, and with `wait`, wait until their nodes have moved."""
+    """Take hosts out of use or put them back, as `request` says, and return the list of hosts.
+
+    When taking hosts out of use, `wait` makes this block until their nodes have moved elsewhere.
+    """
     limit = None if timeout is None else duration("timeout", timeout)
     before = status_of(run) if wait and request.mark == "drained" else None
     news = run.news()
@@ -76,7 +80,9 @@ def set_cordon(
 
 
 class _Moves:
-    """Waits for nodes to move off the hosts that were just drained or declared gone."""
+    """Lets a client wait while nodes move to other hosts, after the user has taken their hosts out
+    of use.
+    """
 
     def __init__(self, run: Connection, news: Cursor[RunEvent], answer: HostList) -> None:
         self._run, self._news, self._answer = run, news, answer
@@ -153,7 +159,12 @@ class _Moves:
         return events
 
     def await_running(self, limit: timedelta | None) -> HostList:
-        """Wait until all nodes run again, and return the updated list of hosts."""
+        """Wait until the nodes are running again after moving between hosts, and return the updated
+        list of hosts.
+
+        Raises NotReady after the timeout `limit`.  If `limit` is None, a default timeout applies,
+        and NotReady is also raised when the hosts lack room for the nodes.
+        """
         while (status := status_of(self._run)) and status.run.state == "running":
             try:
                 waiting.wait_after(self._run, self._news, timedelta(seconds=LOOK_S))

@@ -72,10 +72,13 @@ class Launch:
         threading.Thread(target=self._process.wait, name="reconciler", daemon=True).start()
 
     def error(self, seconds: float, agree: Callable[[Quote], None] = lambda _: None) -> str | None:
-        """Wait for the reconciler to start, and return its error message if it fails.
+        """Wait up to `seconds` for the background reconciler to start, and return its error message
+        if it fails.
 
-        Returns None on success and on a timeout.  Call it only once.  `agree` receives the price
-        quote; if it raises, the reconciler exits without renting anything.
+        Return None if it starts or the wait times out.  Call this only once.
+
+        If the reconciler asks to confirm a price, `agree(quote)` is called.  That callback declines
+        by raising an exception, and the reconciler then exits without renting anything.
         """
         with self._socket, self._socket.makefile("rb") as reports:
             while True:
@@ -104,7 +107,10 @@ class Launch:
 
 
 def take_secrets() -> None:
-    """Read the secrets from standard input, in a reconciler started with `--handed-over`."""
+    """Read the run's secrets as JSON from standard input, and keep them for this process.
+
+    The process that launches a reconciler with `--handed-over` passes it the secrets this way.
+    """
     handed_over.take(msgspec.convert(json.load(sys.stdin), handed_over.Secrets))
 
 
@@ -112,15 +118,21 @@ class StartReport:
     """Lets a new reconciler report its price quote and outcome to the process that launched it."""
 
     def __init__(self, pipe: int | None) -> None:
-        """Report on the descriptor `pipe`, or nowhere if it is None."""
+        """Remember `pipe`, the file descriptor on which the launching process waits to hear whether
+        this reconciler has started.
+
+        Pass None if no process is waiting.
+        """
         self._pipe = pipe
         if pipe is not None:
             os.set_inheritable(pipe, False)
 
     def is_agreed(self, quote: Quote, is_over: Callable[[], bool]) -> bool:
-        """Send the quote to the launching process, and return whether it accepts.
+        """Ask the process that launched this reconciler to confirm the price `quote`, and return
+        whether it does.
 
-        Returns False if that process exits or `is_over()` becomes true first.
+        Give up and return False if that process exits, or if the cancellation check `is_over()`
+        returns true.
         """
         assert self._pipe is not None, "somebody listens, and the start is not over"
         with suppress(OSError):
@@ -130,7 +142,10 @@ class StartReport:
         return False
 
     def send(self, text: str) -> None:
-        """Report `STARTED` or an error message.  Later calls do nothing."""
+        """Tell the process that launched this reconciler whether it started successfully.
+
+        `text` is `STARTED` or an error message.  Only the first call has an effect.
+        """
         pipe, self._pipe = self._pipe, None
         if pipe is not None:
             with suppress(OSError), open(pipe, "wb") as file:

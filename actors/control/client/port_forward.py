@@ -139,7 +139,11 @@ class Forward:
                 raise
 
     def _report(self, text: str) -> None:
-        """Report an error unless it repeats the last one, since a browser retries every second."""
+        """Pass the error message to the error callback, unless it is the same as the previous
+        message.
+
+        A browser may retry a forwarded port every second, which would flood the user with copies.
+        """
         with self._error_lock:
             is_news, self.last_error = text != self.last_error, text
         if is_news and not self._closed.is_set():

@@ -26,7 +26,11 @@ class Failures:
         """
 
     def why_give_up(self, event: ClusterEvent | RunEvent) -> str | None:
-        """Count the event.  Return a message if its node has now failed too often, or else None."""
+        """Count `event` if it is a failure, and decide whether to stop waiting for its node.
+
+        Return an explanation for the user when the node has failed `TRIES_MAX` times in the same
+        way.  Otherwise return None.
+        """
         node = str(event.node)
         if event.step in _HAS_MACHINE:
             if node not in self._machines:

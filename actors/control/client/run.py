@@ -115,10 +115,14 @@ class Run:
     # -- reading ----------------------------------------------------------------------------------
 
     def status(self, node: str | None = None, *, details: bool = True) -> RunStatus:
-        """Return the status of all nodes, of a group, or of one node with its last output.
+        """Return the run's status.
 
-        Without a reconciler, return the stored status with a warning that says what to do.  With
-        `details`, the providers are queried too, which may take three seconds.
+        Pass a node or group name as `node` to list only those nodes.  For a single node, the status
+        also has its latest lines of output.  `details` adds information from the providers, which
+        may take three seconds.
+
+        If the reconciler is not running, return the last saved status, with a warning that says
+        what to do.
         """
         try:
             status = self._run.status(details=details)
@@ -257,7 +261,10 @@ class Run:
         return [*self.node_values(*names)]
 
     def node_values(self, *names: str) -> dict[str, dict[str, str]]:
-        """Map each node in these groups, or every node, to its row of the group's `matrix`."""
+        """Return each node's `matrix` variables, such as `{"train-0": {"lr": "0.1"}}`.
+
+        `names` selects the groups to include.  By default, all nodes are included.
+        """
         return {n.node: n.values for n in _named(self._run.readable().last_status(), names)}
 
     def events(
@@ -268,10 +275,11 @@ class Run:
         follow: bool = False,
         idle: Callable[[], None] = lambda: None,
     ) -> Iterator[RunEvent]:
-        """Iterate over the run's events, including those from before a restart of the reconciler.
+        """Iterate over the events of the run, or only of the nodes and groups in `names`.
 
-        `steps` adds each step of starting or stopping a node.  The other arguments work as in
-        `logs`.
+        Events from before a restart of the reconciler are included.  `tail` limits how many past
+        events are shown.  `steps` adds the minor events of starting and stopping each node.
+        `follow` keeps waiting for new events until the run ends, and calls `idle()` between polls.
         """
         folder = self._run.readable()
         reader = EventReader(folder.path)
@@ -329,10 +337,11 @@ class Run:
         timeout: Span | None = None,
         keep: bool = False,
     ) -> RunStatus:
-        """Make the run match a shape file, or carry out a plan from `plan`.
+        """Change the run to match a shape file.
 
-        A plan is refused if the file or the run has changed since.  With `keep`, the run stays up
-        after its jobs have ended.
+        `file` is either the file's path or a plan returned by `Run.plan`.  A plan is refused if the
+        file or the run has changed since it was made.  With `keep`, the run stays up after its jobs
+        have ended.
         """
         if isinstance(file, RunPlan):
             return self._change(protocol.Apply(file.file, file.token, keep), wait, timeout)
@@ -396,8 +405,9 @@ class Run:
         return hosts.set_cordon(self._run, request, wait=wait, timeout=timeout)
 
     def declare_gone(self, *names: str, wait: bool = True, timeout: Span | None = None) -> HostList:
-        """Declare these unreachable hosts to be off, so that their nodes start elsewhere at
-        once.
+        """Tell the run that the named hosts are switched off, and not merely unreachable.
+
+        The run stops waiting for these hosts, and restarts their nodes elsewhere at once.
         """
         return hosts.set_cordon(
             self._run, protocol.MarkHosts(names, "gone"), wait=wait, timeout=timeout
@@ -524,23 +534,23 @@ class Run:
     # -- waiting ----------------------------------------------------------------------------------
 
     def wait(self, timeout: Span | None = None) -> RunStatus:
-        """Wait until all jobs have ended or, in a run without jobs, until all nodes are running.
+        """Wait for the run's jobs to finish, and return the run's status.
 
-        For a run with jobs, there is no default timeout.  If the run shuts down after its last job,
-        this waits for the shutdown too.  Raises RunFailed unless all jobs succeeded, and
-        OutOfBudget if the budget stops the run.
+        There is no default timeout.  If the run shuts down after its last job, this waits for the
+        shutdown too.  Raises RunFailed unless all jobs succeeded, and OutOfBudget if the budget
+        stops the run.
 
-        For a run without jobs, raises NotReady after `timeout`.  If `timeout` is None, that happens
-        after ten minutes, or as soon as a rolling update is stuck or a node fails five times in the
-        same way.
+        If the run has no jobs, wait until all its nodes are running instead, and raise NotReady
+        after `timeout`.  Without a `timeout`, this wait gives up after ten minutes.  It then also
+        gives up early if a rolling update is stuck, or if a node fails five times in the same way.
         """
         return waiting.wait(self._run, timeout)
 
     def complete_ending(self) -> RunStatus:
-        """Finish an interrupted shutdown of the run, and return its final status.
+        """Finish shutting down a run whose shutdown was interrupted, and return its final status.
 
-        The results are flagged as not yet shown to the user, until `wait` or `up` has reported
-        them.
+        This does not count as showing the results to the user, so a later `wait` or `up` still
+        reports them.
         """
         return teardown.complete_teardown(self._run)
 
@@ -551,21 +561,24 @@ class Run:
     def wait_after(
         self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = waiting.WAIT
     ) -> RunStatus:
-        """Wait until all services are running and the jobs have begun, and return the status.
+        """Wait for a change to the run to take effect, and return the run's status.
 
-        Meanwhile, events read from `news` go to the progress callback.  `default` is the time limit
-        if `timeout` is None.
+        The wait ends when all services are running and the jobs have begun.  It is limited by
+        `timeout`, or by `default` if `timeout` is None.  `news` is a cursor into the run's event
+        log, and each event read from it is passed to the progress callback.
         """
         MIRROR_LOCKS.close()
         return waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
-        """End all nodes and the run, and wait until that is done.
+        """Stop all nodes and end the run, and wait for that to finish.
 
-        If no reconciler runs, one is started for the shutdown.  `timeout` limits only the wait, not
-        the shutdown.  By default the wait outlasts the run's shutdown timeout, and is extended
-        while outputs are downloading.  With `abandon_outputs`, machines are removed even if their
-        outputs were not fetched.
+        If the run's reconciler is down, a new one is started to do the work.  With
+        `abandon_outputs`, machines are removed even if their outputs have not been fetched.
+
+        After `timeout` this call stops waiting, but the shutdown continues.  The default is a
+        little longer than the time that the run allows for shutting down, and grows while outputs
+        are being fetched.
         """
         self._run.folder.mark_reported()
         return teardown.down(self._run, timeout, abandon_outputs=abandon_outputs)
@@ -582,9 +595,10 @@ def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:
 
 
 def is_step(event: RunEvent) -> bool:
-    """Return whether the event is a detail that only `events -v` shows.
+    """Return whether the event is too minor to be shown by `events` without `-v`.
 
-    In a run with jobs, the "converged" event counts as a detail, because it recurs after every job.
+    That includes "converged" (all nodes are as desired) in a run with jobs, where it would appear
+    after every job.
     """
     return event.kind in _STEPS or event.step == Step.CONVERGED_WITH_JOBS
 

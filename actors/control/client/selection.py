@@ -58,14 +58,18 @@ def is_called(folder: RunFolder, name: str) -> bool:
 
 
 def is_exactly(folder: RunFolder, name: str | None) -> bool:
-    """Return whether the run has ended and `name` is its unique id from `ps --all`."""
+    """Return whether `name` is the unique id of the ended run in `folder`.
+
+    Such an id contains an `@`, and is listed by `ps --all`.
+    """
     return "@" in (name or "") and is_archived(folder) and name == ended_id(folder)
 
 
 def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Return the runs that belong to the current directory, or else to its project.
+    """Return the runs in `folders` that belong to the current directory.
 
-    The run of a `cluster.toml` takes precedence over the runs of other files beside it.
+    If there are none, return those of the enclosing project.  If several shape files in one
+    directory have runs, the run of `cluster.toml` is preferred.
     """
     origins = [(folder, run) for folder in folders if not (run := folder.origin()).is_command]
     here = current_directory()
@@ -98,7 +102,12 @@ def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _was_started_elsewhere(run: Origin, project: Path) -> bool:
-    """Return whether the run was started outside the project, and not from the project file."""
+    """Return whether the run was started from outside the project whose root directory is
+    `project`.
+
+    A run of the project's main shape file, such as `cluster.toml`, gives False wherever it was
+    started.
+    """
     is_own = any(project / name in run.files for name in PROJECT_FILES)
     return not is_own and bool(run.directory) and project_of(Path(run.directory)) != project
 
@@ -132,8 +141,8 @@ def _own_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
-    """Return the runs that were started in the current directory or project, but whose shape file
-    belongs to a different directory or project.
+    """Return the runs that were started from the current directory or project with a shape file
+    from somewhere else, as in `up ../other/shape.yaml`.
     """
     guests = []
     for folder in folders:
@@ -160,9 +169,11 @@ def _began_after(folder: RunFolder, ended: Sequence[RunFolder]) -> bool:
 
 
 def still_up_here(besides: RunFolder | None = None) -> list[str]:
-    """Return a reminder for each active run that may have been started in the current directory.
+    """Return a "still up" message for each active run that was, or may have been, started in the
+    current directory.
 
-    `down` prints these, in case the user expected it to end those runs too.
+    The run `besides` is skipped.  `down` prints these messages, in case the user expected it to end
+    the other runs too.
     """
     lines = []
     for folder in run_folders():
@@ -186,11 +197,11 @@ def may_have_started_here() -> bool:
 
 
 def _has_unknown_directory(run: Origin) -> bool:
-    """Return whether the run's record is too old (release 0.2.0) to say in which directory the run
-    was started.
+    """Return whether the run was started by release 0.2.0, which did not record the working
+    directory.
 
-    The directory is also empty after a run was switched to another shape file, but that is
-    deliberate and gives False.
+    An empty `directory` field is not proof of that.  Newer releases clear the field on purpose when
+    the run passes to another shape file.
     """
     return not run.directory and run.own_file == run.first_file
 
@@ -203,11 +214,14 @@ def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 
 def find_run(name: str | None, *, ended: bool = False, results: bool = False) -> RunFolder:
-    """Return the folder of the named run, or of the current directory's run.
+    """Return the folder of the run called `name`, or of the current directory's run if `name` is
+    None.
 
-    By default, only active runs match.  If there is none, two flags allow the latest ended run
-    instead.  `ended=True` always allows it.  `results=True` allows it if it had jobs, or if `name`
-    is its unique id.
+    If no active run matches, either flag lets this fall back to the latest matching run that has
+    ended:
+
+    - `ended` accepts that run in any case.
+    - `results` accepts it only if it had jobs, or if `name` is its unique id.
 
     Raises RequestRefused if no run matches, or if several active runs do.
     """
@@ -271,10 +285,11 @@ def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
 
 
 def _way_up(project: Path, folders: Sequence[RunFolder]) -> str:
-    """Return advice on how to start a run from the shape file `project`.
+    """Return a hint that tells the user how to start the shape file at the path `project`.
 
-    Normally the advice is `up -d`.  If a run in `folders` already has the same name, as after the
-    project was moved or copied, explain that conflict instead.
+    The hint normally suggests `up -d`.  But one of the runs in `folders` may already use the file's
+    run name, for example because the project was moved or copied.  The hint then explains that
+    conflict.
     """
     file = project.name if project.parent == current_directory() else str(project)
     name = declared_name(project)
@@ -306,7 +321,11 @@ def belongs_elsewhere(folder: RunFolder, file: str) -> str:
 
 
 def id_taken(folder: RunFolder, remedy: str) -> str:
-    """Return the error message for a new run that has the same id as this existing run."""
+    """Return the error message for a run that cannot start because the run in `folder` already uses
+    its id.
+
+    The message offers two ways out: the advice in `remedy`, or ending the existing run.
+    """
     run = folder.info()
     origin = folder.origin()
     owner = origin.own_file or f"a Python program in {origin.directory or 'another directory'}"
@@ -319,10 +338,11 @@ def id_taken(folder: RunFolder, remedy: str) -> str:
 
 
 def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
-    """Return the commands that remove the run's machines, for use in a message.
+    """Return the `down` command that removes the run's machines, formatted for a message.
 
-    If a Python program managed the run and has exited, `gc` is suggested too, because `down` cannot
-    reach that program's providers.
+    If the run belonged to a Python program that has exited, `down` cannot reach its providers, so
+    the text adds `gc --yes`.  With `anywhere`, the command names the run, so that it works from any
+    directory.
     """
     needs_gc = folder.pid() is None and not folder.origin().own_file
     down = hint(folder, "down", anywhere=anywhere)

@@ -37,16 +37,18 @@ Open = Callable[[Sync], AbstractContextManager[Visit]]
 
 
 class _Large(Exception):
-    """Raised when a file copy proves too large for the node's shared connection, so that it
-    restarts on a dedicated one.
+    """Signals that a file copy should start over on a connection of its own, because it has too
+    much data for the connection shared with other traffic to the node.
     """
 
 
 @contextmanager
 def _beating(session: Visit) -> Iterator[None]:
-    """Send heartbeats on the session during the block.
+    """Keep the session alive during the `with` block, by sending heartbeats from a background
+    thread.
 
-    The node treats silence as a lost connection, but listing or reading local files may take long.
+    Without them, the node would assume a lost connection while this side is busy listing or reading
+    files.
     """
     done = threading.Event()
 
@@ -62,11 +64,11 @@ def _beating(session: Visit) -> Iterator[None]:
 
 
 class NodeCopy:
-    """Copies files to or from one node, sending only what the target lacks.
+    """Copies files to or from one node incrementally, like rsync.
 
-    The transfer restarts if the connection breaks, if a source file changes, or if the data proves
-    large enough to need a dedicated connection.  A restart is cheap, since files that have arrived
-    are skipped.
+    The copy starts over if the connection breaks or a source file changes.  It also starts over, on
+    a connection of its own, if there turns out to be a lot of data.  Files that have already
+    arrived are not sent again.
     """
 
     def __init__(
@@ -79,10 +81,13 @@ class NodeCopy:
         self._bytes, self._has_begun = 0, False
 
     def run(self, opened: Open, may_retry: Callable[[], bool]) -> CopyResult | None:
-        """Carry out the copy, with retries, and return its result.  Raises ControlError.
+        """Copy the files and return the result, or raise ControlError.
 
-        Return None if incremental copying is not supported, as with Docker, plug-ins and older
-        reconcilers.  The caller must then send a tar stream instead.
+        `opened(request)` opens a session on the node.  After a lost connection, the copy is retried
+        only if `may_retry()` is true.
+
+        Docker, plug-in providers and older reconcilers cannot copy incrementally.  The result is
+        then None, and the caller must fall back to a tar stream.
         """
         copy, changes, most, until = self._copy, 0, -1, 0.0
         while True:

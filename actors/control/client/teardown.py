@@ -36,10 +36,10 @@ def down(
     abandon_outputs: bool,
     replaces: bool = True,
 ) -> DownReport:
-    """End the run and wait for the teardown, as `Run.down` describes.
+    """Shut the run down, and wait until its machines are removed.  This implements `Run.down`.
 
-    If the reconciler keeps failing to remove machines, it may lack credentials.  It is therefore
-    restarted with this process's environment variables, unless `replaces` is false.
+    A reconciler that keeps failing to remove machines may lack credentials that this process has.
+    If `replaces` is true, such a reconciler is restarted with this process's environment variables.
     """
     folder = run.folder
     record = run.folder.record()
@@ -73,12 +73,15 @@ def _await_end(
     grows: bool,
     is_next: bool,
 ) -> DownReport:
-    """Wait until the run has ended.  If no reconciler is running, start one to remove the machines.
+    """Send the shutdown `request` to the run's reconciler, and wait up to `limit` for the run to
+    end.
 
-    If `grows` is true, `limit` is extended as long as outputs arrive or machines are removed.
+    With `grows`, the deadline is pushed back whenever the events in `news` show progress in
+    fetching outputs or removing machines.
 
-    Several `down` commands may wait at once.  `is_next` is true for the command that asked the old
-    reconciler to exit: that command starts the new reconciler, and the others only wait.
+    If no reconciler is running, this starts one.  However, if a `down` command has just told the
+    old reconciler to exit, only that command may start the replacement.  It identifies itself with
+    `is_next=True`.
     """
     folder = run.folder
     record = run.folder.record()
@@ -140,7 +143,10 @@ def _incomplete(run: Connection, error: str) -> DownReport:
 
 
 def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
-    """Report the last events from the run's archived folder, and build the final report."""
+    """Build the result of `down` for a run that has just ended and been archived.
+
+    First pass any events that the cursor `news` has not yet read to the progress callback.
+    """
     ended = next((f for f in ended_runs() if id_of(f) == id_of(run.folder)), None)
     if ended is None:
         return DownReport(run.name, True, unchecked=(_NO_RECORD,))
@@ -165,10 +171,10 @@ def _report_of_end(run: Connection, ended: RunFolder) -> DownReport:
 
 
 def _refuse_to_forget_outputs(run: Connection) -> None:
-    """Raise RequestRefused if the run's nodes may hold outputs that were never fetched.
+    """Raise RequestRefused if ending the run could lose outputs that are still on its machines.
 
-    This protects a run whose managing Python program has exited.  After `down`, `gc` would remove
-    its machines without fetching anything.
+    This check is for a run that was started by a Python program which has since exited.  Once such
+    a run has ended, `gc` removes its machines without fetching anything.
     """
     status = run.folder.last_status()
     groups = {group.group for group in status.groups if group.outputs_to}
@@ -181,9 +187,10 @@ def _refuse_to_forget_outputs(run: Connection) -> None:
 
 
 def _forget(run: Connection) -> DownReport:
-    """Archive a run whose managing Python program has exited, and report its remaining machines.
+    """End a run that was started through the Python API by a program that has since exited.
 
-    The machines are not removed, because only that program knows how to reach their providers.
+    Only that program knew how to reach the providers, so no machine can be removed.  This just
+    archives the run's folder, and lists the remaining machines in the report.
     """
     folder = run.folder
     nodes = (node for node in folder.last_status().nodes if node.state != "stopped")
@@ -220,9 +227,10 @@ def _ask_to_end(run: Connection, request: protocol.Down) -> bool:
 
 
 def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunStatus:
-    """Finish an interrupted shutdown of the run, and return its final status.
+    """Finish shutting down a run whose shutdown was interrupted, and return its final status.
 
-    The results are flagged as not yet shown to the user.  Call `mark_reported` after showing them.
+    The run's folder records that the user has not seen these results.  A caller that prints them
+    should then call `RunFolder.mark_reported`.
     """
     run.folder.mark_unreported()
     report = down(run, timeout, abandon_outputs=False)

@@ -104,10 +104,12 @@ def kept_lines(folders: Sequence[str]) -> list[str]:
 def _wait_for_jobs(
     run: Connection, news: Cursor[RunEvent], limit: timedelta | None
 ) -> RunStatus | None:
-    """Wait until the jobs have finished or the run has ended, and return the status.
+    """Wait up to `limit` for the run's jobs to finish or the run to end, and return its status.
 
-    A run with only services never finishes, so return None for it without waiting.  The exception
-    is a run that is shutting down for lack of money or machines: that shutdown is awaited.
+    If the run has no jobs, return None without waiting.  However, if such a run is shutting down
+    because it ran out of budget or could not get machines, wait for it to end.
+
+    Each event read from the cursor `news` is passed to the progress callback.
     """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
     last_warning = ""
@@ -142,7 +144,10 @@ def _wait_for_jobs(
 
 
 def _why_held(run: Connection, status: RunStatus) -> str:
-    """Return a message if stopped jobs keep the run from finishing, or else ""."""
+    """Return a warning if the run cannot finish because the user has stopped some of its jobs.
+
+    Return "" otherwise.
+    """
     if not (stopped := stopped_jobs(status)):
         return ""
     names = stopped
@@ -163,13 +168,14 @@ def wait_after(
     *,
     leaves_queues: bool = False,
 ) -> RunStatus:
-    """Wait until all services are running and the jobs have begun, and return the status.
+    """Poll the run after a change until its services are running and its jobs have begun.  Return
+    its status.
 
-    Meanwhile, events read from `news` go to the progress callback.  `default` is the time limit if
-    `timeout` is None.
+    The wait is limited by `timeout`, or by `default` if `timeout` is None.  `news` is a cursor into
+    the run's event log, and each event read from it is passed to the progress callback.
 
-    If `leaves_queues` is true and `timeout` is None, do not wait for nodes that are queued at a
-    scheduler such as Slurm.
+    Nodes may spend a long time in the queue of a scheduler such as Slurm.  With `leaves_queues` and
+    no `timeout`, this returns without waiting for them.
     """
     from cluster_reconciler.actors.control.client.repeated_failures import Failures  # noqa: PLC0415 - slow
 

@@ -92,10 +92,10 @@ class Controlled(Struct, frozen=True):
         return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
 
     def is_of(self, file: str) -> bool:
-        """Return whether `file` is this run's shape file.
+        """Return whether this run was started from the shape file `file`.
 
-        If the original file no longer exists, as after a move, any file that was applied to the run
-        counts too.
+        If the original shape file has been moved or deleted, also accept any file that the user has
+        since passed to `apply`.
         """
         return file == self.file or (file in self.applied and not os.path.exists(self.file))
 
@@ -112,10 +112,12 @@ class Controlled(Struct, frozen=True):
 
     @contextmanager
     def starting(self, host_id: str) -> Iterator[None]:
-        """Record the run as active, and keep other commands from marking it finished during the
-        block.
+        """Save the record of this run as active, and hold a lock while the `with` block starts the
+        run.
 
-        Raises OSError, and RequestRefused if the run was started on another controller first.
+        The lock stops other commands from marking the run as finished meanwhile.  Raises
+        RequestRefused if the run is already active on another controller host, and OSError on a
+        disk error.
         """
         with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
             with locked(self.path.with_name("lock"), fcntl.LOCK_EX):
@@ -126,10 +128,11 @@ class Controlled(Struct, frozen=True):
             yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
-        """Mark this run as finished if `is_over(record)` is true for its current record on disk.
+        """Reload this remote run's record from disk, and save it as finished if `is_over(record)`
+        returns true.
 
-        A lock keeps other commands from starting the run during the check.  If another command
-        already holds that lock, do nothing.
+        This holds a lock, so the run cannot be started again between the check and the save.  If
+        another command has that lock, nothing is done.
         """
         lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
@@ -162,10 +165,10 @@ def controlled_runs() -> list[Controlled]:
 
 
 def is_kept_elsewhere(run_id: int) -> bool:
-    """Return whether another machine may be managing a run with this id.
+    """Return whether a run with this id may be active under a reconciler on another machine.
 
-    On the user's machine, this looks among the runs that were started on controller hosts.  On a
-    controller host, it looks among the run ids that the user's machine has sent.
+    The user's machine knows about the runs that it started on controller hosts.  A controller host
+    knows about the local runs that the user's machine has told it of.
     """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open
@@ -173,10 +176,11 @@ def is_kept_elsewhere(run_id: int) -> bool:
 
 
 def why_not_at(host: str, file: str, name: str) -> str | None:
-    """Check whether the run with this shape file or name may be started on `host`.
+    """Return an error message if a run cannot start on `host` because it is still active on another
+    controller host.  Otherwise return None.
 
-    Return an error message if the run is active on a different controller host, or else None.  An
-    empty `host` means this machine.  `file` must be a path returned by `full_name`.
+    The run is looked up by its `name` or by its shape `file`, which must be a path returned by
+    `full_name`.  An empty `host` means this machine.
     """
     from shlex import quote  # noqa: PLC0415
 

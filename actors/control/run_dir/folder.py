@@ -160,13 +160,14 @@ class RunRecord(Struct, frozen=True):
 
 
 def _with_placeholder(record: RunRecord) -> dict[str, object]:
-    """Wrap the run's record in a dummy record that protects the run from release 0.2.0.
+    """Return the JSON object to store for `record`, disguised so that release 0.2.0 of this program
+    leaves the run alone.
 
-    That release reads only format version 1.  Given a newer record, it would overwrite the record,
-    discard the run's state, and destroy machines with unfetched outputs.
+    That release understands only format version 1.  If it met a newer record, it would overwrite
+    it, discard the run's state, and destroy machines with unfetched outputs.
 
-    The dummy has version 1, and describes a background run with another name and no shape file.
-    The old `up`, `down` and `gc` subcommands ignore such a run.
+    So the outer object is a version 1 record of a dummy run, which the old `up`, `down` and `gc`
+    ignore.  The real record is nested under the key "record".
     """
     cover = RunRecord(
         1,
@@ -201,22 +202,29 @@ class Origin(Struct, frozen=True):
 
     @property
     def own_file(self) -> str:
-        """Return the shape file that owns the run, or "" if a Python program made the shape."""
+        """Return the path of the shape file that determines which project the run belongs to.
+
+        Return "" for a run that a Python program defined without a file.
+        """
         return self.owner or self.first_file or self.file
 
     @property
     def is_displaced(self) -> bool:
-        """Return whether the run's project directory has been replaced by a different project."""
+        """Return whether an unrelated project now occupies the path that this run was started from.
+
+        That is assumed if the directory has a new inode, and its shape file declares a different
+        run name.
+        """
         file = Path(self.own_file)
         is_new = bool(self.inode) and inode_of(file.parent) not in {0, self.inode}
         return is_new and declared_name(file) != self.name
 
     @property
     def files(self) -> set[Path]:
-        """Return the paths of the shape files that identify this run.
+        """Return the shape file paths by which this run can be looked up.
 
-        The set is empty if a Python program built the shape, or if another project has replaced the
-        run's directory.
+        There may be several, for example after `apply` with a different file.  There are none if
+        the run was defined in Python, or if an unrelated project now occupies its directory.
         """
         if self.is_displaced:
             return set()
@@ -225,9 +233,11 @@ class Origin(Struct, frozen=True):
 
     @property
     def directories(self) -> set[Path]:
-        """Return the directories of the run's shape files and of their projects.
+        """Return the directories that the run is associated with.
 
-        If the run is part of no project, the directory in which it was started is included.
+        These are the directory of each of its shape files, and the root of any project that
+        contains such a file.  If there is no such project, the directory that the run was started
+        from is added.
         """
         parents = {file.parent for file in self.files}
         projects = {*filter(None, map(project_of, parents))}
@@ -244,7 +254,10 @@ class _Versioned(Struct):
 
 
 class _Holder(Struct, frozen=True):
-    """The process that the lock file names as its holder.  Earlier releases store only the pid."""
+    """The contents of a run's lock file, which identify the process that took the lock.
+
+    `host` and `boot` (the kernel's boot id) are empty if an older release wrote the file.
+    """
 
     pid: int
     host: str = ""
@@ -264,10 +277,11 @@ class _Holder(Struct, frozen=True):
         return f"{first}{self.pid}\n{self.host}\n{self.boot}\n".encode(errors="replace")
 
     def may_be_unseen(self, descriptor: int) -> bool:
-        """Return whether the process named in the lock file may be alive on another host, although
-        the lock looks free.
+        """Return whether the process named in the lock file may still hold the lock from another
+        host, even though it appears free here.
 
-        On some shared file systems, a lock is visible only on the host that took it.
+        Some shared file systems do not show locks across hosts.  So a holder on another host is
+        presumed alive if the lock file, open as `descriptor`, was touched recently.
         """
         # The same boot id means this host, even in a container or under a new name.
         if self.host in {"", socket.gethostname()} or self.boot == boot_id():
@@ -294,9 +308,10 @@ class RunFolder:
         return record if record and record.version <= VERSION else None
 
     def origin(self) -> Origin:
-        """Return which project owns the run, using the last status if `run.json` is damaged.
+        """Read which shape file and directory the run was started from.
 
-        All fields are empty if neither can be read.
+        The source is `run.json`, or `status.json` if that is damaged.  If neither can be read, all
+        fields of the result are empty.
         """
         origin = self._read("run.json", Origin)
         if origin and (origin.own_file or origin.directory):
@@ -305,8 +320,10 @@ class RunFolder:
         return status.run if status else Origin()
 
     def why_too_new(self) -> str | None:
-        """Return an error message if a newer release stored this run, which must then stay
-        as is.
+        """Return an error message if the run's files are in a newer format than this release
+        understands, or else None.
+
+        The caller must not modify such a run.
         """
         from cluster_reconciler.actors.store import file as store  # noqa: PLC0415  # slow
 
@@ -339,9 +356,10 @@ class RunFolder:
             (self.path / name).unlink()
 
     def pid(self) -> int | None:
-        """Return the reconciler's pid, None if none runs, or 0 if it has not written its pid.
+        """Return the process id of the run's reconciler, or None if no reconciler is running.
 
-        Check `other_host` before sending a signal to the pid.
+        The result is 0 if the reconciler has locked the run but not written its id.  The process
+        may be on another machine, so check `other_host` before sending it a signal.
         """
         holder = self._holder()
         return holder.pid if holder else None
@@ -352,9 +370,11 @@ class RunFolder:
         return (holder.host or None) if holder else None
 
     def other_host(self) -> str | None:
-        """Return the reconciler's host name if that is not this host, or else None.
+        """Return the name of the host that the run's reconciler is on, or None if that is this
+        host.
 
-        This happens on login nodes, which share their home folders.
+        The hosts can differ when several share one home directory, as the login nodes of a Slurm
+        cluster do.
         """
         host = self.host()
         return host if host != socket.gethostname() else None
@@ -381,16 +401,19 @@ class RunFolder:
         self._touch("down")
 
     def is_hurried(self) -> bool:
-        """Return whether an `up` command is waiting for this run to shut down.  If so, the shutdown
-        does not wait for unreachable hosts.
+        """Return whether this run's shutdown should skip unreachable hosts instead of waiting for
+        them.
+
+        An `up` command requests this when it cannot start until the shutdown is over.
         """
         return os.path.exists(self.path / "hurry")
 
     @contextmanager
     def hurried(self) -> Iterator[None]:
-        """Ask this run's shutdown not to wait for unreachable hosts, for the duration of the block.
+        """Create a marker file that tells the run's shutdown to skip unreachable hosts, and remove
+        the file when the `with` block ends.
 
-        An `up` command uses this while it waits to start the next run.
+        `up` uses this while it waits for the old run to end so that it can start a new one.
         """
         self._touch("hurry")
         try:
@@ -399,8 +422,9 @@ class RunFolder:
             self._unlink("hurry")
 
     def mark_handed_over(self) -> None:
-        """Write a marker file which says that the reconciler is exiting on request, and that a
-        `down` command is about to start a new reconciler.
+        """Create a marker file which says that this reconciler is exiting in order to be replaced.
+
+        A `down` command has asked it to exit, and will start its successor.
         """
         self._touch("handed-over")
 
@@ -431,7 +455,10 @@ class RunFolder:
         return os.path.exists(self.path / "continuation")
 
     def mark_continuation(self) -> None:
-        """Record that this run continues an earlier one.  The marker is archived with the run."""
+        """Create a marker file which says that this run continues an earlier run.
+
+        The file is kept when the run ends and its folder is archived.
+        """
         self._touch("continuation")
 
     def info(self) -> RunInfo:
@@ -499,10 +526,11 @@ class RunFolder:
         return self.info().spend or stored_spend(self.store, None, 0.0)
 
     def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
-        """Return the run's stored final status, or None if there is none.
+        """Read the final status that the run saved when it began to shut down, or return None if it
+        saved none.
 
-        A run with jobs or outputs stores it when it begins to shut down.  With `finds_outputs`,
-        update the paths of outputs that a later run has moved, which is slow.
+        Only runs with jobs or outputs save one.  A later run may have moved the output folders, so
+        their current paths are looked up.  Pass `finds_outputs=False` to skip that slow step.
         """
         if (status := self._status_in("results.json")) is None:
             return None
@@ -521,9 +549,10 @@ class RunFolder:
         return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
 
     def last_status(self) -> RunStatus:
-        """Return the last stored status.
+        """Return the run's status as it was last saved to disk.
 
-        No node is shown as running, since that may be outdated.
+        Nodes that were active then may be gone by now.  They are shown as "unknown", or as
+        "stopped" if the run has ended.
         """
         if results := self.results():
             return results
@@ -559,7 +588,11 @@ class RunFolder:
     # -- for the reconciler -----------------------------------------------------------------------
 
     def acquire(self, *, create: bool = True) -> bool:
-        """Take the run's lock.  Return False if another process holds it.  Raises OSError."""
+        """Try to take the run's lock, and return whether that succeeded.
+
+        It fails if another process holds the lock.  With `create`, the run's folder is created
+        first if it is missing.  Raises OSError.
+        """
         for _ in range(25):  # `pid` holds it for a moment.
             for folder in (self.path.parent.parent, self.path.parent, self.path) if create else ():
                 folder.mkdir(0o700, parents=True, exist_ok=True)
@@ -589,7 +622,9 @@ class RunFolder:
         return self._held is not None
 
     def beat(self) -> None:
-        """Touch the lock file, to record that a reconciler is managing the nodes now."""
+        """Record a heartbeat of the run's reconciler, by updating the lock file's modification
+        time.
+        """
         with suppress(OSError):
             os.utime(self.lock)
 

@@ -91,10 +91,11 @@ class _OutputRecord(Struct, frozen=True, array_like=True):
 
 
 class _Limit(Struct, frozen=True):
-    """The log rotation settings for one node's output.
+    """Limits on how much of a node's output is kept on disk.
 
-    Logs are kept for the node's latest `attempts` attempts.  Of each attempt's log files, the first
-    `first_parts` and the last two are kept.
+    Each attempt (a node's time on one machine) has its own log, and `attempts` is how many logs to
+    keep.  A log is split into files of `part_size` bytes.  The first `first_parts` files and the
+    last two are kept, and those in between are deleted.
     """
 
     part_size: int
@@ -156,7 +157,10 @@ class _Block(Struct):
 
 
 class _Unwritten:
-    """Buffers one attempt's new output.  If the disk is too slow, the oldest lines are dropped."""
+    """The lines that a node has printed in one attempt and that are not yet written to disk.
+
+    The buffer is bounded, so the oldest lines are dropped if the disk cannot keep up.
+    """
 
     def __init__(self) -> None:
         self.blocks: deque[_Block] = deque()
@@ -201,9 +205,10 @@ class _Position(Struct):
     """The offsets to add to the provider's line numbers after its numbering has restarted."""
 
     def records(self, attempt: int, unwritten: _Unwritten) -> Iterator[_OutputRecord]:
-        """Yield log records for a node's buffered output, skipping lines that are already on disk.
+        """Convert the buffered lines in `unwritten` to records for the node's log file.
 
-        This object's line counts are advanced past the yielded lines.
+        This object tracks how many lines of stdout and stderr the log already has.  Those lines are
+        skipped if they arrive again, and the counts are updated as records are yielded.
         """
         if unwritten.is_renumbered:
             self.added = self.numbers
@@ -234,10 +239,10 @@ class Journal:
         catch_up: Callable[[], None] = lambda: None,
         is_job: Callable[[str], bool] = lambda _node: False,
     ) -> None:
-        """Create a journal that writes events and node output to the run's `folder`.
+        """Create a journal that writes a run's events and its nodes' output to files in `folder`.
 
-        `catch_up` is called on each flush, so that the caller can pass any pending events to `add`.
-        `is_job` says whether the named node is a job.
+        The journal calls `catch_up()` before each flush, which gives its owner a chance to `add`
+        pending events.  It calls `is_job(node_name)` to tell jobs from other nodes.
         """
         self._is_job = is_job
         self.fault: str | None = None
@@ -280,10 +285,10 @@ class Journal:
             )
 
     def flush(self) -> None:
-        """Write the buffered events and output to disk.
+        """Write the buffered events to disk, and then the nodes' buffered output.
 
-        Restart events are written first, so that a concurrent reader does not attribute new output
-        to the time before the restart.
+        The order matters when a node's command has restarted.  A reader that saw the new output
+        before the restart event would attribute it to the old process.
         """
         with self._flushing:
             with self._lock:
@@ -390,8 +395,10 @@ class Journal:
         return positions
 
     def prune(self, nodes: Collection[str]) -> None:
-        """Delete stored output, except that of these nodes and of the most recently removed
-        ones.
+        """Delete the logs of nodes that are no longer part of the run.
+
+        `nodes` lists the nodes that still are.  Of the other logs, the newest `REMOVED_MAX` are
+        kept.
         """
         with self._writing, suppress(OSError):
             self._positions = {n: known for n, known in self._positions.items() if n in nodes}
@@ -424,8 +431,10 @@ class OutputReader:
         return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
 
     def starts(self, node: str) -> list[tuple[int, int]]:
-        """Return an (attempt, restart number) pair for each start of the node's command, oldest
-        first.
+        """List every start of the node's command, oldest first, as (attempt id, restart number).
+
+        The attempt id changes when the node gets a new machine.  The restart number is 0 for the
+        first start in each attempt.
         """
         restarts = self._restarts_of(node)
         return [
@@ -497,9 +506,11 @@ class OutputReader:
 
 
 def _as_drawn_last(lines: Iterable[LogLine]) -> Iterator[LogLine]:
-    """Yield the lines, keeping only the latest state of each progress bar.
+    """Yield the log `lines`, but drop those that a terminal would have overwritten, such as old
+    states of a progress bar.
 
-    A bar that is still being redrawn is held back until the lines end or the command restarts.
+    If a bar was never finished, its last state is yielded after the other output from that start of
+    the command.
     """
     bars: dict[str, LogLine] = {}
     start = None

@@ -11,8 +11,10 @@ from cluster_reconciler.messages.lifecycle import folder_name
 
 
 def original_outputs_folder(view: NodeView) -> str:
-    """Return the folder that the node's outputs were originally fetched to, or "" if it has
-    none.
+    """Return the path that the node's output folder had when it was fetched, even if the folder has
+    since been moved aside.
+
+    Return "" if the node has no fetched outputs.
     """
     above, name = os.path.split(view.outputs or "")
     if view.origin and name and name != folder_name(view.node):

@@ -10,16 +10,21 @@ PROJECT_FILES = (PROJECT_FILE, "cluster.yaml", "cluster.yml", "cluster.json")
 
 
 def full_name(file: str) -> str:
-    """Return the file's absolute path, with the links in its folder resolved.
+    """Return the absolute path of `file`, resolving symbolic links in all but the last component.
 
-    The file itself is not resolved, because it may be a link whose target changes.
+    The file itself may be a link, and its path should stay the same when that link is pointed
+    elsewhere.
     """
     folder, name = os.path.split(os.path.abspath(file))
     return os.path.join(os.path.realpath(folder), name)
 
 
 def typed_name(file: str) -> str:
-    """Return the file's absolute path without resolving links, not even those in `$PWD`."""
+    """Return the absolute path of `file` as the user sees it in the shell, with symbolic links left
+    in place.
+
+    A relative path is joined to `$PWD`, because `os.getcwd()` would resolve the links.
+    """
     with suppress(OSError):
         typed = os.path.abspath(os.path.join(os.environ.get("PWD", ""), file))
         if full_name(typed) == full_name(file):
@@ -41,10 +46,11 @@ def project_of(directory: Path | None) -> Path | None:
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Return whether applying a new shape file transfers the run to another project.
+    """Return whether a run would belong to another project if its shape file changed from `owner`
+    to `file`.
 
-    `owner` is the run's current shape file, and `file` is the new one.  If `owner` is in a project
-    and `file` is outside any project, the run stays in its project.
+    A run in a project stays there if `file` is in no project.  If neither file is in a project, the
+    directory of `owner` counts as the run's project.
     """
     old = project_of(owner.parent)
     new = project_of(file.parent)

@@ -43,11 +43,11 @@ def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Ver
 
 
 def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
-    """Update the nodes' statuses with the job results in the run's state file, `store`.
+    """Return the node statuses `views`, updated with the job results in the state file `store`.
 
-    This is for a run without a reconciler, whose last saved status may be older than that file.  A
-    new result is shown only once the job's machine is gone, because until then its outputs may be
-    unfetched.
+    After a reconciler has exited, the last status that it saved may be older than its state file.
+    A newer result is included only if the job's machine has been released, because before that the
+    outputs may not have been fetched.
     """
     stored = None
     with suppress(StoreRefused):

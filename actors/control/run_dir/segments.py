@@ -34,8 +34,10 @@ def parts(folder: Path) -> list[tuple[int, int]]:
 
 
 def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
-    """Append lines to the rotated log with the number `series`, starting a new file whenever one
-    reaches `size` bytes.  Raises OSError.
+    """Append `lines` to a log that is split into the files `<series>.0`, `<series>.1`, and so on.
+
+    A new file is started in `folder` whenever the latest file reaches `size` bytes.  Raises
+    OSError.
     """
     part = max((part for file_series, part in parts(folder) if file_series == series), default=0)
     free, left = size, lines[::-1]
@@ -58,13 +60,13 @@ def append_to_part(
     series_max: int = 1,
     first_parts: int = 0,
 ) -> None:
-    """Append lines to a rotated log, and delete its old files.  Raises OSError.
+    """Append `lines` to the log file `<series>.<part>` in `folder`, and delete old log files.
 
-    The file is named `SERIES.PART`: in a node's log, `3.0` is the first file of attempt 3.  It is
-    created even if there are no lines.
+    A series is one log, split into numbered parts.  For a node's output, `3.0` is the first part of
+    the log of attempt 3.  The file is created even if `lines` is empty.
 
-    Only the latest `series_max` series are kept.  The current series keeps its first `first_parts`
-    files and its last two files.
+    All but the latest `series_max` series are deleted.  So is the middle of this series: only its
+    first `first_parts` parts and its last two parts remain.  Raises OSError.
     """
     try:
         os.mkdir(folder, 0o700)
@@ -109,12 +111,14 @@ class Cursor(Generic[T]):
         return [line for _, _, lines in self.pieces() for line in lines]
 
     def pieces(self, find: Callable[[], Path] | None = None) -> Iterator[tuple[int, int, list[T]]]:
-        """Yield the unread log lines in batches, as (file number, offset reached, lines).
+        """Yield the log's unread lines in batches, as (file number, byte offset after the batch,
+        lines).
 
-        No file stays open between batches.  `find` locates the folder if it was renamed.
+        No file is held open between batches.  If the log's folder is renamed meanwhile, `find()` is
+        called for its new path.
 
-        Reading stops after the file that was newest when the call began, so that a fast writer
-        cannot prolong the call forever.  If that file is deleted, reading stops after the next one.
+        So that a fast writer cannot keep this going forever, it stops at the end of the file that
+        was newest at the start.  If rotation has deleted that file, the next file takes its place.
         """
         remaining = self._parts(find)
         self._read = {key: self._read.get(key, 0) for key in remaining or self._read}
@@ -147,8 +151,11 @@ class Cursor(Generic[T]):
         return [key for key in files if key[0] >= self._first_series]
 
     def _piece(self, key: tuple[int, int]) -> tuple[list[T], bool]:
-        """Return the next lines of the log file identified by `key`, and whether more may
-        follow.
+        """Read and decode the next chunk of one log file.  Return (lines, whether to call again for
+        more).
+
+        `key` holds the two numbers in the file's name, such as (3, 0) for `3.0`.  Lines that cannot
+        be decoded are skipped.
         """
         with open(self.folder / f"{key[0]}.{key[1]}", "rb") as file:
             file.seek(self._read.get(key, 0))

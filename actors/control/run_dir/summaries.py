@@ -48,7 +48,10 @@ _NONE = _Summary()
 
 
 class _Unusable(Exception):
-    """A summary file cannot be used.  The message is shown after the file's name."""
+    """Raised when the summary file in a job's outputs is unreadable or invalid.
+
+    The message is displayed after the file's name, so it should not repeat that name.
+    """
 
 
 class Summaries:
@@ -112,9 +115,10 @@ class Summaries:
         )
 
     def _of(self, jobs: Iterable[NodeView], groups: dict[str, GroupView]) -> dict[str, _Summary]:
-        """Return the summary of each ended job, by node name.
+        """Read the summary file in each finished job's outputs, and return {node name: summary}.
 
-        A job that is running again is skipped, because its outputs are from its previous try.
+        Unchanged files come from a cache.  A job that is being rerun is left out, because its
+        outputs are out of date.
         """
         before = self._known
         known = {}
@@ -132,7 +136,10 @@ class Summaries:
 
 
 def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[str, str]:
-    """Map each name to a column name, prefixing it with `source` if it is already taken."""
+    """Choose a table column name for each of `names`, and return {name: column name}.
+
+    A name is used as it is, unless it is in `taken`.  It then becomes `<source>.<name>`.
+    """
     columns = {name: name for name in names}
     for name in [name for name in columns if name in taken]:
         while columns[name] in taken or columns[name] in columns:
