@@ -46,11 +46,11 @@ def test_a_long_branching_chain_of_address_references_is_not_a_cycle():
 
 
 @pytest.mark.parametrize("text", [" 1 Main St", "Main St 1-3", "", "home", "//x-1", "s-0:http"])
-def test_an_env_value_with_the_address_prefix_but_no_valid_node_name_creates_no_dependency(text):
+def test_a_malformed_node_address_placeholder_in_an_env_variable_creates_no_dependency(text):
     assert d.expand_shape(shape(group("s"), group("w", S=text))).references == {}
 
 
-def test_an_address_reference_is_allowed_when_both_groups_have_count_zero():
+def test_a_group_with_no_nodes_may_refer_to_a_node_address_in_another_empty_group():
     assert shape(group("s", 0), group("w", 0, S="s-0")).expand() == {}
 
 
@@ -74,7 +74,7 @@ def test_a_node_that_needs_a_servers_address_waits_until_the_server_is_ready_and
     assert action(READY, node) is not None
 
 
-def test_a_nodes_existing_machine_is_looked_up_even_while_the_node_waits_for_another_nodes_address():
+def test_waiting_for_a_dependencys_address_does_not_delay_asking_the_provider_about_a_nodes_machine():
     retry = d.RetryState(ambiguous_operation=words.op(2, 1), ambiguous_since=T0)
     found = replace(NEW, retry=retry, next_operation_sequence=2)
     assert isinstance(action(DOWN, found).effect.command, m.CreateLease)
@@ -91,7 +91,7 @@ def test_a_cluster_is_not_converged_while_a_node_still_uses_the_old_address_of_a
     d.check_converged(observed, DESIRED)
 
 
-def test_a_lost_worker_bypasses_the_limit_on_concurrent_repairs_while_its_server_is_down():
+def test_the_concurrent_repair_limit_does_not_apply_to_a_lost_node_whose_dependency_is_also_down():
     lost = d.observe(RUNNING, m.NodeLost("gone"), T0, words.NO_JITTER)
     assert gate_of(action(READY, lost), lost, lost.record.desired) == ("w", None)
     assert gate_of(action(DOWN, lost), lost, lost.record.desired) is None
@@ -105,7 +105,7 @@ def test_invariant_checks_report_plans_that_mishandle_a_node_needing_another_nod
         check()
 
 
-def test_a_changed_node_is_replaced_at_once_even_while_waiting_for_an_address():
+def test_a_node_waiting_for_another_nodes_address_is_replaced_at_once_when_its_own_settings_change():
     old = changed(LEASED, desired=replace(NEW.record.desired, boot=group("w", S="gone-0").boot))
     assert action(DOWN, old) == d.BeginDelete("w-0", 2)
 
@@ -116,7 +116,7 @@ def test_moving_a_node_does_not_restart_a_dependent_node_that_was_never_given_it
     assert action(MOVED, node) is None
 
 
-def test_reconnecting_to_a_node_that_is_due_for_restart_passes_it_its_dependencies_addresses():
+def test_the_request_to_reconnect_to_a_node_includes_the_addresses_it_needs_even_if_a_restart_is_due():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

@@ -40,7 +40,7 @@ def wait_of(cluster):
         (VERIFY | READY, words.JOINED, 0),
     ],
 )
-def test_a_nodes_startup_deadline_includes_time_for_the_checks_that_it_has_yet_to_pass(
+def test_a_nodes_startup_deadline_allows_extra_time_for_its_remaining_startup_checks(
     boot, report, hours
 ):
     cluster = cluster_of(**boot)
@@ -50,7 +50,7 @@ def test_a_nodes_startup_deadline_includes_time_for_the_checks_that_it_has_yet_t
     assert node(cluster).progress.deadline == at(600) + hours * HOUR
 
 
-def test_a_silent_starting_node_fails_only_after_its_ready_check_timeout_plus_the_join_timeout():
+def test_a_node_that_never_becomes_ready_fails_after_the_sum_of_its_ready_check_and_join_timeouts():
     cluster = cluster_of(**READY)
 
     assert cluster.advance(4199) == []
@@ -89,7 +89,7 @@ def test_the_startup_deadline_does_not_overflow_with_the_largest_possible_join_t
 
 @pytest.mark.parametrize("step", [words.bootstrapping, words.ready], ids=["cancel", "destroy"])
 @pytest.mark.parametrize(("stop_s", "more"), [(10, 0), (20, 24), (3600, 3604)])
-def test_a_long_grace_period_for_stopping_a_command_extends_cleanup_deadlines_and_shows_in_the_status(
+def test_shutdown_deadlines_and_the_wait_shown_in_status_allow_for_a_commands_long_stop_timeout(
     step, stop_s, more
 ):
     cluster = cluster_of(step, stop_time=timedelta(seconds=stop_s))
@@ -105,7 +105,7 @@ def test_a_long_grace_period_for_stopping_a_command_extends_cleanup_deadlines_an
     assert wait_of(cluster)[1] == node(cluster).pending.deadline == at(120 + more)
 
 
-def test_the_deadline_for_destroying_a_machine_adds_no_grace_period_for_an_already_cancelled_command():
+def test_the_timeout_for_destroying_a_machine_omits_the_grace_period_if_its_command_has_already_stopped():
     cluster = cluster_of()
     cluster.tell(Drain())
     [cancel] = cluster.drive()

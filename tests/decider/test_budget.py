@@ -77,7 +77,9 @@ def test_a_possibly_created_machine_counts_against_the_budget_until_it_is_confir
         ({PRICE: "free", RENTED_AT: T0.isoformat()}, None),
     ],
 )
-def test_an_adopted_machine_is_billed_from_its_rental_time(metadata, since):
+def test_a_machines_cost_is_counted_from_the_rental_start_that_its_provider_reports(
+    metadata, since
+):
     node = new_node()
     lease = msg.LeaseFacts("memory", "m", provider_metadata=metadata)
 
@@ -89,7 +91,7 @@ def test_an_adopted_machine_is_billed_from_its_rental_time(metadata, since):
 @pytest.mark.parametrize(
     ("lasts", "cost"), [(None, 1 + 2 * 10), (HOUR, 1 + 2 * 1), (HOUR * 20, 1 + 2 * 10)]
 )
-def test_an_unattended_machine_is_counted_at_full_price_until_its_shutdown_timer_expires(
+def test_the_cost_estimate_assumes_full_price_during_a_reconciler_outage_until_the_machine_shuts_down(
     lasts, cost
 ):
     assert Bill(2.0, 0.1, T0, 1.0).after_absence(T0 + 10 * HOUR, lasts).before == cost
@@ -98,7 +100,7 @@ def test_an_unattended_machine_is_counted_at_full_price_until_its_shutdown_timer
 # -- per_hour -------------------------------------------------------------------------------------
 
 
-def test_a_node_over_the_hourly_budget_waits_with_a_reason_until_a_job_ends():
+def test_a_job_that_would_exceed_the_hourly_budget_says_so_and_starts_once_another_job_ends():
     world = Rented(job(count=3), budget=Budget(per_hour=2.5))
     assert sorted(world.running) == ["g-0", "g-1"]
     assert world.status("g-2").waits_for == (
@@ -179,7 +181,7 @@ def test_waiting_for_the_providers_rate_limit_to_create_a_machine_does_not_count
     assert (len(world.provider.ledger), world.live) == (4, frozenset())
 
 
-def test_a_throttled_create_is_retried_without_counting_as_a_failure():
+def test_a_rate_limited_machine_request_is_retried_without_counting_as_a_failure():
     error = Throttled("too many requests", retry_after=12)
     world = Rented(group("g", 1), given=lambda script: script.create().fail(error, times=1))
 
@@ -199,7 +201,7 @@ def test_a_drain_removes_a_node_at_once_when_the_provider_postpones_creating_its
     assert not cluster.state.nodes
 
 
-def test_endpoint_timeout_pauses_while_the_machine_is_queued():
+def test_the_timeout_for_getting_a_machines_address_pauses_while_the_provider_queues_the_machine():
     def given(script):
         script.lookup().play(lambda *_: msg.EndpointLookup(is_queued=True), 400)
 
@@ -250,7 +252,7 @@ def test_a_fetch_that_would_exceed_the_total_budget_is_abandoned(is_down):
     assert world.status().spend.is_spent != is_down
 
 
-def test_a_machine_whose_disk_can_keep_its_unfetched_outputs_is_not_destroyed_when_the_budget_is_spent():
+def test_running_out_of_budget_does_not_destroy_a_machine_with_unfetched_outputs_on_a_persistent_disk():
     budget = Budget(total=1, margin=MINUTE)
     world = Rented(job(outputs=("model.pt",)), budget=budget, given=never_fetches)
     world.node("g-0").record.lease.provider_metadata[KEEPS_DISK] = "0.01"
@@ -301,7 +303,7 @@ def test_a_reconciler_waking_from_sleep_waits_for_actual_costs_before_declaring_
     assert (world.status().spend.is_spent, "g-1" in world.running) == (is_spent, not is_spent)
 
 
-def test_the_budget_is_enforced_for_other_machines_while_one_machines_cost_is_uncertain():
+def test_known_machine_costs_can_exhaust_the_budget_even_while_another_machines_cost_is_unknown():
     assert after_a_weekend("frozen", group("other", 1)).status().spend.is_spent
 
 
@@ -331,7 +333,7 @@ def test_a_cost_reported_by_the_machine_corrects_the_spend_estimate():
     assert world.status().spend.total == pytest.approx(8.5, abs=0.001)
 
 
-def test_after_its_shutdown_timer_an_unattended_machine_costs_only_its_disk():
+def test_the_cost_estimate_counts_only_disk_charges_after_a_machine_has_powered_itself_off():
     bill = Bill(2.0, 2.0, T0).after_absence(T0 + 10 * HOUR, 3 * HOUR, 0.1)
 
     assert bill.before == pytest.approx(6.7)
@@ -368,7 +370,7 @@ def test_a_run_stops_at_once_if_its_budget_cannot_pay_for_the_time_reserved_for_
 
 
 @pytest.mark.parametrize(("per_hour", "hours"), [(None, 2), (2, 4)])
-def test_a_machines_shutdown_timer_is_shortened_to_leave_budget_for_machines_not_yet_rented(
+def test_a_machines_allowed_run_time_leaves_budget_for_the_machines_that_are_still_to_be_rented(
     per_hour, hours
 ):
     world = Rented(group("g", 4), budget=Budget(per_hour, total=8), pace=HOUR)
@@ -394,7 +396,7 @@ def refuses_logins(script, node=None, times=None):
     script.lookup(node).fail(error, times=times)
 
 
-def test_a_service_pauses_after_three_unusable_machines_until_it_is_restarted():
+def test_renting_for_a_service_pauses_after_three_unusable_machines_and_resumes_on_a_manual_restart():
     world = Rented(service(), endpoint_delay=timedelta(seconds=1), given=refuses_logins)
 
     world.run(50 * MINUTE)
@@ -492,7 +494,7 @@ def test_invariant_checks_report_each_budget_violation(said, check):
 
 
 @pytest.mark.parametrize(("hours", "is_kept"), [(23, True), (25, False)])
-def test_a_paid_machine_with_unfetched_outputs_is_kept_through_a_provider_outage_of_at_most_a_day(
+def test_fetching_outputs_waits_up_to_a_day_for_a_provider_outage_before_the_machine_is_destroyed(
     hours, is_kept
 ):
     world = Rented(job(outputs=("a",), fetch_timeout=10))
@@ -527,7 +529,7 @@ def test_the_price_limit_for_a_machine_is_its_share_of_the_remaining_budget(budg
     assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
 
 
-def test_a_machine_with_no_shutdown_timer_has_no_price_cap_derived_from_the_total_budget():
+def test_the_total_budget_does_not_cap_the_hourly_price_of_a_machine_without_a_shutdown_timer():
     rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
     run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
 

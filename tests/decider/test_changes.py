@@ -100,7 +100,9 @@ def test_a_rolling_update_first_replaces_the_node_that_the_rest_of_its_group_dep
 
 
 @pytest.mark.parametrize(("most", "fewest"), [(None, 2), (2, 1)])
-def test_a_group_restart_is_rolling_and_records_no_failure(most, fewest):
+def test_manually_restarting_a_group_respects_max_unavailable_and_does_not_count_as_a_failure(
+    most, fewest
+):
     world = running(group(most=most))
 
     world.order("restart", "w")
@@ -212,7 +214,7 @@ def test_max_unavailable_below_one_is_refused():
     ("was_ready", "may_exist", "step"),
     [(True, True, d.Dispatch), (False, True, d.BeginDelete), (True, False, d.BeginDelete)],
 )
-def test_an_outdated_running_node_is_reattached_before_a_rolling_update_replaces_it(
+def test_a_restarted_reconciler_reconnects_to_a_running_node_before_replacing_it_in_a_rolling_update(
     was_ready, may_exist, step
 ):
     world = running(group())
@@ -227,7 +229,7 @@ def test_an_outdated_running_node_is_reattached_before_a_rolling_update_replaces
     assert [(action.node, type(action)) for action in plan.actions] == [("w-1", step)]
 
 
-def test_a_pending_rolling_update_does_not_delay_looking_up_a_possibly_missing_machine():
+def test_a_machine_reported_missing_is_checked_at_once_even_during_a_rolling_update():
     world = running(group())
     world.change(group(2))
 

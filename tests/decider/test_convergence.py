@@ -39,6 +39,6 @@ def test_a_cluster_with_a_missing_or_surplus_node_is_not_converged():
     assert is_converged(replace(state_of(), observed_generation=1), shape(group())) is False
 
 
-def test_is_converged_refuses_an_invalid_shape():
+def test_the_convergence_check_raises_an_error_for_a_cluster_definition_with_duplicate_groups():
     with pytest.raises(ShapeError):
         is_converged(state_of(), shape(group(), group()))

@@ -35,7 +35,7 @@ FIRST_ATTEMPTS = st.sampled_from((1, 1, ATTEMPT_ID_MAX - 1, ATTEMPT_ID_MAX - 4))
 
 @settings(max_examples=120)
 @given(st.lists(STEPS, min_size=15, max_size=120), ASKED, FIRST_ATTEMPTS, CLEARED_OUT)
-def test_incremental_and_full_plans_match_on_random_histories(
+def test_incremental_planning_matches_planning_from_scratch_for_random_sequences_of_events(
     trace, asked, first_attempt, stale_min
 ):
     with pytest.MonkeyPatch.context() as patch:

@@ -35,7 +35,7 @@ from tests.kits.driver.stale_faults import STALE_FAULTS
 # -- moments --------------------------------------------------------------------------------------
 
 
-def test_the_planner_keeps_an_expired_deadline_as_its_wake_up_time_until_the_timeout_is_handled():
+def test_the_planner_keeps_asking_to_be_woken_for_an_expired_deadline_until_the_timeout_is_handled():
     life = Life(*many(creating(), 2), next_attempt=3)
     second = life.nodes["g-1"]
     life.put(but(second, pending=replace(second.pending, deadline=at(500))))
@@ -106,7 +106,7 @@ def test_the_incremental_planner_repeats_its_plan_if_the_plan_was_not_carried_ou
     assert life.plan(1) == first
 
 
-def test_the_incremental_planner_does_not_reuse_attempt_ids_from_its_cached_plan():
+def test_the_incremental_planner_renumbers_cached_actions_when_the_attempt_counter_has_advanced():
     life = Life(named(destroyed(), 1), count=2, next_attempt=5)
     insert, restart = life.plan().actions
     assert (insert.attempt, restart.new_attempt) == (5, 6)
@@ -144,7 +144,7 @@ def test_the_incremental_planner_deletes_nodes_that_a_new_configuration_changes_
     assert life.plan().actions == (BeginDelete("g-1", 2),)
 
 
-def test_the_incremental_planner_discards_its_cache_when_given_a_different_dict_of_nodes():
+def test_the_incremental_planner_plans_from_scratch_when_the_whole_node_dictionary_is_replaced():
     # given two pending creates, which take both places and have a deadline
     life = Life(*many(creating(), 2), in_flight=2, next_attempt=3)
     life.plan()
@@ -209,7 +209,9 @@ def test_the_planners_list_of_timed_out_nodes_is_sorted_and_omits_removed_nodes(
 
 
 @pytest.mark.parametrize(("changed", "converged"), [(0, False), (1, True)])
-def test_the_convergence_check_sees_changes_made_since_the_last_plan(changed, converged):
+def test_the_incremental_planner_uses_current_node_states_to_decide_whether_the_cluster_has_converged(
+    changed, converged
+):
     life = Life(
         named(w.ready(), 0), named(w.creating(), 1), named(w.ready(), 2), count=2, next_attempt=4
     )
@@ -255,7 +257,7 @@ def test_a_node_lost_while_blocked_by_the_concurrency_limit_stops_waiting_and_is
     assert (told(plan), plan.held_back) == ([("BeginDelete", "g-1")], ("g-2",))
 
 
-def test_a_changed_in_flight_limit_applies_to_the_next_plan():
+def test_changing_the_limit_on_concurrent_provider_calls_takes_effect_in_the_next_plan():
     life = held_back()
     plans = []
     for generation, limit in enumerate((3, 2, 1), start=2):
@@ -266,7 +268,7 @@ def test_a_changed_in_flight_limit_applies_to_the_next_plan():
     assert plans == [["g-1", "g-2"], ["g-1"], []]
 
 
-def test_cleanup_skips_to_destroying_the_machine_if_a_queued_cancel_call_misses_its_deadline():
+def test_a_machine_is_destroyed_without_stopping_its_node_if_the_stop_request_was_queued_for_too_long():
     first = but(deleting(bootstrapping()), cancel_deadline=at(900))
     second = but(first, cancel_deadline=at(60), cancel_failures=1, next_operation_sequence=9)
     life = Life(named(first, 0), named(second, 1), count=0, in_flight=1, next_attempt=3)
@@ -281,7 +283,7 @@ def test_cleanup_skips_to_destroying_the_machine_if_a_queued_cancel_call_misses_
     assert told(life.plan(60)) == [("DestroyLease", "g-1")]
 
 
-def test_cleanup_operations_have_a_separate_in_flight_limit():
+def test_provider_calls_that_remove_nodes_do_not_count_against_the_concurrency_limit_for_starting_nodes():
     nodes = named(new(), 0), named(deleting(bootstrapping()), 1)
     life = Life(*nodes, count=1, in_flight=1, next_attempt=3)
 
@@ -359,7 +361,9 @@ def run_the_tests_above():
 
 # Only the driver can fail to report a join.
 @pytest.mark.parametrize("fault", sorted(STALE_FAULTS.keys() - {"untold join"}))
-def test_the_decision_cache_tests_catch_each_injected_stale_cache_bug(fault, monkeypatch):
+def test_each_caching_bug_planted_in_the_incremental_planner_makes_one_of_its_tests_fail(
+    fault, monkeypatch
+):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
 
     with pytest.raises(Exception) as caught:

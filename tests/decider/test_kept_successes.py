@@ -48,7 +48,9 @@ def test_a_succeeded_job_uses_changed_resources_when_it_next_runs(by):
 
 
 @pytest.mark.parametrize(("done", "starts"), [(["g-0"], 2), (["g-0", "g-1"], 1)])
-def test_a_resource_change_reruns_a_gang_unless_all_members_have_succeeded(done, starts):
+def test_changing_the_resources_of_a_gang_scheduled_job_reruns_all_its_nodes_unless_all_had_succeeded(
+    done, starts
+):
     world = World(gang(count=2))
     world.exit(*done)
 

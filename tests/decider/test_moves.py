@@ -30,7 +30,7 @@ def test_moving_a_node_gives_it_a_new_machine_even_if_it_normally_restarts_on_th
     assert world.running["g-0"].life.resumes.startswith("/results")
 
 
-def test_a_service_can_be_moved_during_its_restart_backoff():
+def test_a_crashed_service_can_be_moved_to_another_machine_while_it_waits_to_restart():
     world = World(service(restart_on="same-machine"))
     world.exit("g-0", code=1)
 
@@ -66,7 +66,7 @@ def test_evicting_a_gang_member_replaces_only_its_machine_and_uses_no_retry(rest
     assert world.running["g-1"].life.resumes.startswith("/results")
 
 
-def test_an_evicted_job_reruns_the_same_source_code_with_the_same_number_of_retries_left():
+def test_a_job_evicted_from_its_machine_restarts_with_its_original_code_and_its_remaining_retries():
     world = World(job(retries=1), code={"g": "/old"})
     world.exit("g-0", code=1)
     world.run(60)
@@ -114,7 +114,7 @@ def test_a_machine_too_faulty_to_start_a_command_is_replaced_without_using_a_ret
     assert not world.running["g-0"].life.resumes
 
 
-def test_a_failed_machine_destroy_is_retried_without_backoff_once_its_cause_is_reported_as_resolved():
+def test_destroying_a_machine_is_retried_at_once_when_the_cause_of_the_failure_is_reported_fixed():
     world = World(group("g", 1))
     unblocked = NodeObserved("g-0", 1, CleanupUnblocked())
     world.cluster.tell(unblocked)

@@ -57,7 +57,7 @@ def expected_row(case):
     return "destroy"
 
 
-def test_each_node_state_combination_matches_the_expected_decision_table_row():
+def test_the_decision_table_selects_the_expected_rule_for_every_state_of_a_node():
     found = {case: row_of(node, DESIRED[case[4]], NOW).name for case, node in cases().items()}
 
     assert len(found) > 600
@@ -65,7 +65,7 @@ def test_each_node_state_combination_matches_the_expected_decision_table_row():
 
 
 @pytest.mark.parametrize("restart", [None, 99, 100, 101])
-def test_a_destroyed_node_restarts_after_its_backoff_unless_it_is_no_longer_configured(
+def test_a_node_whose_machine_was_destroyed_restarts_after_a_delay_unless_it_is_no_longer_wanted(
     restart,
 ):
     node = but(w.destroyed(), consecutive_failures=1, restart_at=restart and at(restart))
@@ -84,7 +84,9 @@ def test_the_quick_check_that_a_node_needs_no_action_agrees_with_the_full_decisi
 
 
 @pytest.mark.parametrize("missing", [None, Missing("not listed", T0)])
-def test_reconcile_node_agrees_with_the_decision_table_for_every_state(missing):
+def test_the_reconcile_node_function_decides_the_same_as_the_rule_table_in_every_node_state(
+    missing,
+):
     for case, plain in cases().items():
         node = replace(plain, missing=missing)
         for desired in (DESIRED[case[4]], node.record.desired):
@@ -93,7 +95,7 @@ def test_reconcile_node_agrees_with_the_decision_table_for_every_state(missing):
 
 
 @pytest.mark.parametrize("wanted", DESIRED)
-def test_invariants_hold_for_every_node_state_and_its_successors(wanted):
+def test_invariants_hold_in_every_node_state_and_after_every_possible_next_step(wanted):
     groups = {"same": [group()], "other": [group(command="another command")], "absent": []}
     desired = expand_shape(shape(*groups[wanted]))
     own, index = {"same": (0, 0), "other": (1, 0), "absent": (0, 2)}[wanted]  # in `SHAPES`

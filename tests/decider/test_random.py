@@ -18,7 +18,9 @@ from tests.kits.decider.random_steps import STEPS
 
 @settings(max_examples=120)
 @given(st.lists(STEPS, min_size=15, max_size=120), st.integers(0, 3))
-def test_the_cluster_converges_without_leaked_machines_after_any_random_history(trace, count):
+def test_the_cluster_converges_and_leaks_no_machine_after_any_random_sequence_of_events(
+    trace, count
+):
     world = World()
     world.run(trace)
     before, known = world.creates, len(world.state.nodes)
@@ -85,7 +87,7 @@ def test_decisions_do_not_depend_on_the_python_hash_seed(repository):
     ],
     ids=["unknown outcomes", "what a cleanup still has to do", "that a node is deleted"],
 )
-def test_random_histories_catch_bugs_injected_into_the_decider(monkeypatch, name, instead):
+def test_randomized_simulations_find_bugs_planted_in_the_decision_logic(monkeypatch, name, instead):
     monkeypatch.setattr(f"cluster_reconciler.decider.{name}", instead)
 
     with pytest.raises(AssertionError):

@@ -84,7 +84,7 @@ def test_all_public_decider_structs_are_frozen():
     assert [struct for struct in structs if not struct.__struct_config__.frozen] == []
 
 
-def test_planning_assigns_new_attempt_ids_to_added_and_restarted_nodes_but_not_to_removed_nodes():
+def test_the_planner_gives_consecutive_attempt_numbers_to_the_nodes_that_it_adds_or_restarts():
     # given b-0 destroyed and desired, c-0 destroyed and not desired, a-0 and d-0 missing
     desired = shape(group("a"), group("b"), group("d"))
     specs = desired.expand()
@@ -101,7 +101,7 @@ def test_planning_assigns_new_attempt_ids_to_added_and_restarted_nodes_but_not_t
     )
 
 
-def test_exhausted_attempt_ids_block_new_attempts_but_not_deletions():
+def test_the_planner_stops_adding_nodes_but_still_deletes_them_when_it_runs_out_of_ids():
     # given one id left, two nodes to insert and one to delete
     desired = shape(group("a", 2))
     other = named(ready(), replace(w.SPEC, logical_node_id="x-0"), 1)
@@ -182,7 +182,9 @@ LOOKING = w.dispatched(UNSURE, at(1), None)
         ),
     ],
 )
-def test_the_provider_limit_bounds_concurrent_operations(limit, nodes, act, wait):
+def test_nodes_wait_their_turn_when_the_limit_on_concurrent_provider_calls_is_reached(
+    limit, nodes, act, wait
+):
     plan = plan_for(*nodes, now=1, limit=limit)
 
     assert acting(plan) == ([f"g-{n}" for n in act], [f"g-{n}" for n in wait])
@@ -194,7 +196,7 @@ def test_at_most_64_calls_to_a_provider_run_at_once_by_default():
     assert (len(plan.actions), len(plan.held_back)) == (64, 6)
 
 
-def test_calls_for_a_node_that_is_switching_providers_count_against_the_old_providers_call_limit():
+def test_destroying_a_machine_after_a_provider_change_counts_against_the_old_providers_call_limit():
     # given two attempts at provider `old`, whose nodes are to move to `new`
     was = shape(group(count=2, provider="old")).expand()
     wanted = shape(group(count=3, provider="new"), limits={"old": 1, "new": 1}, generation=2)
@@ -216,7 +218,7 @@ def test_under_a_concurrency_limit_nodes_with_the_fewest_failures_and_provider_c
 
 
 @pytest.mark.parametrize("hung", [64, 128])
-def test_nodes_whose_creates_keep_timing_out_do_not_starve_another_node_under_the_concurrency_limit(
+def test_a_node_gets_its_turn_to_request_a_machine_even_if_all_other_requests_keep_timing_out(
     hung,
 ):
     # given creates that hang and expire for every node but the last one in order of ids

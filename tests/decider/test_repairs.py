@@ -96,7 +96,7 @@ def test_a_failed_repair_of_one_lost_node_does_not_block_the_repair_of_the_next(
     assert "g-1" in begun(life.plan(seconds))
 
 
-def test_the_next_repair_keeps_waiting_during_the_first_minute_of_destroying_a_lost_machine():
+def test_lost_nodes_keep_waiting_for_repair_while_another_has_been_in_cleanup_for_under_a_minute():
     still_there = answered(dispatched(REPAIRED), m.LeaseDestroyed(confirmed=False), at(59))
 
     assert begun(of_three(still_there).plan(59)) == []
@@ -116,7 +116,7 @@ def test_the_limit_on_replacing_lost_nodes_does_not_apply_to_updates_removals_or
     assert len(begun(life.plan())) == 6
 
 
-def test_raising_the_limit_on_concurrent_repairs_immediately_replaces_only_the_lost_nodes():
+def test_lost_nodes_waiting_for_repair_are_replaced_as_soon_as_the_concurrent_repair_limit_is_raised():
     life = Life(*many(LOST, 3), named(w.ready(), 3), next_attempt=5)
     life.dispatch(life.plan())
     assert begun(life.plan()) == []
@@ -126,7 +126,7 @@ def test_raising_the_limit_on_concurrent_repairs_immediately_replaces_only_the_l
     assert begun(life.plan()) == ["g-1", "g-2"]
 
 
-def test_a_pending_provider_call_still_times_out_while_its_lost_node_waits_to_be_replaced():
+def test_the_planner_keeps_the_timeout_of_a_provider_call_whose_node_is_lost_and_awaits_repair():
     overtaken = w.fold(w.handing_over(), w.CLOSED)  # ready, but its hand-over is pending
     life = Life(named(REPAIRED, 0), named(lost(overtaken), 1), next_attempt=3)
     life.dispatch(life.plan())
@@ -138,7 +138,9 @@ def test_a_pending_provider_call_still_times_out_while_its_lost_node_waits_to_be
 
 
 @pytest.mark.parametrize(("ids_left", "cleaned"), [(1, []), (0, ["g-1", "g-2"])])
-def test_lost_nodes_are_cleaned_up_without_waiting_when_attempt_ids_run_out(ids_left, cleaned):
+def test_lost_nodes_are_cleaned_up_at_once_when_no_ids_are_left_for_their_replacements(
+    ids_left, cleaned
+):
     nodes = named(GONE, 0), named(LOST, 1), named(LOST, 2)
 
     life = Life(*nodes, next_attempt=ATTEMPT_ID_MAX - ids_left)
@@ -175,7 +177,7 @@ def test_a_new_node_delayed_by_the_provider_call_limit_is_not_reported_as_awaiti
     assert life.incremental.groups_that_wait() == set()
 
 
-def test_a_group_stops_waiting_for_repair_once_the_limit_on_concurrent_repairs_is_lifted():
+def test_no_group_waits_to_replace_lost_nodes_once_the_limit_on_concurrent_repairs_is_removed():
     life = of_three(REPAIRED)
     life.plan()
 

@@ -64,7 +64,7 @@ def test_jitter_shortens_a_delay_by_at_most_the_jitter_fraction(jitter, failures
     assert max(shortest, timedelta(milliseconds=10)) <= found <= whole
 
 
-def test_jitter_is_deterministic_and_varies_by_node_run_attempt_count_and_seed():
+def test_retry_jitter_is_repeatable_for_the_same_inputs_and_changes_when_any_input_changes():
     others = [
         wait(FULL, 7, node="g-1"),
         wait(FULL, 7, node="\ud800"),  # no encoding takes this name

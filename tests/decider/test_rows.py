@@ -140,13 +140,15 @@ def test_a_machine_whose_creation_finishes_during_its_nodes_deletion_is_destroye
 
 
 @pytest.mark.parametrize("answer", [failed("no answer"), m.BootstrapAbsent(conclusive=False)])
-def test_cleanup_abandons_a_failing_session_lookup_after_a_minute(answer):
+def test_deleting_a_node_destroys_its_machine_after_a_minute_of_failing_to_learn_whether_it_started(
+    answer,
+):
     node = answered(w.dispatched(UNKNOWN_START, at(1), None), answer, at(4))
 
     assert [row_of(node, None, at(t)).name for t in (59.999, 60)] == ["adopt start", "destroy"]
 
 
-def test_cleanup_never_abandons_the_lookup_of_a_possibly_created_machine():
+def test_deleting_a_node_keeps_asking_an_unresponsive_provider_whether_its_machine_was_created():
     node = answered(w.dispatched(UNKNOWN_CREATE, at(1), None), failed("no answer"), at(2))
 
     assert row_of(node, None, at(10_000)).name == "adopt create"

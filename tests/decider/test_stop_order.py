@@ -112,7 +112,7 @@ def test_a_node_stops_last_in_its_group_if_the_other_members_use_its_address():
     assert stops(world) == {"head-1": 0, "head-0": 3}
 
 
-def test_a_whole_gang_waits_to_stop_until_a_worker_that_depends_on_any_member_has_stopped():
+def test_nodes_that_run_together_stop_only_after_a_worker_that_depends_on_one_of_them_has_stopped():
     world = World(service("head", 2, together=True), plain("w", env=HEAD))
     takes(world, 3, "w-0", "head-1")
 
@@ -121,7 +121,7 @@ def test_a_whole_gang_waits_to_stop_until_a_worker_that_depends_on_any_member_ha
     assert stops(world) == {"w-0": 0, "head-0": 3, "head-1": 3}
 
 
-def test_all_members_of_a_gang_stop_at_once_before_the_head_node_that_they_depend_on():
+def test_shutdown_stops_all_nodes_of_a_gang_scheduled_job_together_and_then_the_node_that_they_depend_on():
     world = World(plain("head"), gang("w", 2, env=HEAD))
     takes(world, 3, "w-1")
 
@@ -163,7 +163,7 @@ def test_a_failure_to_stop_a_worker_does_not_delay_stopping_the_head_node():
     assert stops(world) == {"w-0": 0, "head-0": 0}
 
 
-def test_the_head_node_waits_no_longer_than_the_stop_timeout_for_a_worker_whose_start_call_hangs():
+def test_shutdown_stops_the_head_node_after_a_timeout_if_a_worker_is_stuck_starting():
     world = World(plain("head"))
     world.slow(world.provider.script.start("w-0"), 100)
     world.change(plain("head"), plain("w", env=HEAD))
@@ -183,7 +183,7 @@ def test_the_head_node_stops_without_waiting_for_a_workers_output_fetch():
     assert stops(world) == {"w-0": 0, "head-0": 2}
 
 
-def test_a_second_drain_with_a_time_limit_shortens_how_long_the_head_node_waits_for_workers_to_stop():
+def test_repeating_a_shutdown_request_with_a_timeout_stops_the_head_node_by_then_despite_slow_workers():
     world = World(plain("head"), plain("w", env=HEAD, stop_time=600))
     takes(world, 100, "w-0")
     world.cluster.tell(Drain())
@@ -194,7 +194,7 @@ def test_a_second_drain_with_a_time_limit_shortens_how_long_the_head_node_waits_
     assert stops(world) == {"head-0": 20}
 
 
-def test_a_spent_budget_stops_workers_first_and_the_head_node_within_the_time_reserved_for_shutdown():
+def test_running_out_of_budget_stops_the_head_node_in_time_even_if_its_workers_are_slow_to_stop():
     budget = Budget(total=2.0, margin=timedelta(seconds=60))
     world = Rented(plain("head"), plain("w", env=HEAD, stop_time=600), budget=budget)
     takes(world, 100, "w-0")

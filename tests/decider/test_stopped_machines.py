@@ -70,7 +70,7 @@ def test_a_job_fails_if_its_powered_off_machine_shows_no_successful_exit_after_b
     assert world.states == {"g-0": "failed"}
 
 
-def test_a_gang_waits_for_the_result_of_a_member_on_a_powered_off_machine():
+def test_a_gang_scheduled_job_succeeds_without_a_rerun_once_a_powered_off_machine_boots_to_report_success():
     world = World(gang(count=2))
     machine = Machine(world)
     world.exit("g-1")
@@ -82,7 +82,7 @@ def test_a_gang_waits_for_the_result_of_a_member_on_a_powered_off_machine():
     assert world.commands("g-1") == [(2, "run")]
 
 
-def test_failed_calls_to_an_unreachable_machine_do_not_lose_the_result_of_a_job_that_succeeded_on_it():
+def test_a_job_that_succeeded_on_a_temporarily_unreachable_machine_is_not_run_again():
     world = World(job(outputs=MODEL))
     machine = Machine(world)
     machine.fault = ProviderError("it does not answer")
@@ -110,7 +110,7 @@ def test_a_job_fails_and_its_powered_off_machine_is_destroyed_if_the_machine_nev
 
 
 @pytest.mark.parametrize(("keeps_disk", "outputs"), [(False, MODEL), (True, MODEL), (True, ())])
-def test_shutdown_stops_waiting_for_a_powered_off_machine_once_the_user_gives_up_its_outputs(
+def test_shutdown_destroys_a_powered_off_machine_once_the_user_chooses_not_to_fetch_its_outputs(
     keeps_disk, outputs
 ):
     world = (keeping if keeps_disk else World)(job(outputs=outputs))
@@ -137,7 +137,7 @@ def test_a_drain_does_not_wait_for_a_powered_off_machine_whose_result_is_not_nee
     assert (machine.stops, bool(world.live)) == (1, False)
 
 
-def test_a_job_whose_exit_code_is_known_finishes_without_waiting_for_its_machine_to_boot_again():
+def test_a_powered_off_machine_does_not_delay_finishing_a_job_whose_exit_code_is_already_known():
     world = World(job())
     machine = Machine(world)
 
@@ -205,7 +205,7 @@ def test_a_job_on_a_powered_off_machine_is_not_reported_as_failed_until_the_mach
 
 
 @pytest.mark.parametrize(("code", "starts"), [(3, 1), (None, 2)])
-def test_a_checkpointed_job_gets_an_extra_retry_only_if_its_machines_power_off_interrupted_it(
+def test_a_job_with_a_checkpoint_gets_an_extra_retry_after_a_power_off_only_if_it_was_still_running(
     code, starts
 ):
     world = keeping(job(retries=0, outputs=MODEL, checkpoints=MODEL))
@@ -219,7 +219,9 @@ def test_a_checkpointed_job_gets_an_extra_retry_only_if_its_machines_power_off_i
 
 
 @pytest.mark.parametrize(("code", "starts"), [(0, 1), (3, 2)])
-def test_a_gang_keeps_running_until_the_result_of_a_powered_off_member_is_read(code, starts):
+def test_when_one_machine_of_a_gang_scheduled_job_powers_off_the_rest_run_on_until_its_exit_code_is_known(
+    code, starts
+):
     world = keeping(gang(count=2, outputs=MODEL))
     machine = Machine(world, code)
 

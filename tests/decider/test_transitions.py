@@ -135,7 +135,7 @@ def test_dispatching_a_provider_call_records_the_call_as_pending_on_its_node():
 
 
 @pytest.mark.parametrize("node", [w.unsure_create(), w.unsure_start()], ids=["create", "start"])
-def test_a_node_being_deleted_looks_up_the_unknown_outcome_of_a_provider_call_instead_of_retrying(
+def test_a_provider_call_with_an_unknown_outcome_is_checked_but_not_repeated_while_deleting_its_node(
     node,
 ):
     looking = w.dispatched(deleting(node), at(1), None)
@@ -149,7 +149,7 @@ def test_a_node_being_deleted_looks_up_the_unknown_outcome_of_a_provider_call_in
     [w.starting(), ready(), w.unsure_create(), w.answered(w.creating(), w.failed())],
     ids=["start pending", "ready", "unknown outcome", "backing off"],
 )
-def test_deleting_a_node_keeps_its_backoff_only_if_a_provider_calls_outcome_is_unknown(
+def test_deleting_a_node_clears_its_retry_delay_unless_a_provider_call_has_an_unknown_outcome(
     before,
 ):
     unsure = before.retry.ambiguous_operation is not None

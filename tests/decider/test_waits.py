@@ -118,7 +118,7 @@ def test_a_late_provider_result_is_accepted_if_it_arrives_before_the_timeout_is_
     assert expire(node, at(121), POLICY) is node
 
 
-def test_a_start_call_that_times_out_while_still_queued_counts_as_not_run_and_does_not_fail_the_node():
+def test_a_node_does_not_fail_when_the_request_to_start_it_times_out_before_reaching_the_provider():
     node = expire(w.starting(), at(120), POLICY, not_run=True)
 
     assert (node.retry.ambiguous_operation, node.record.failed_at) == (None, None)
@@ -139,7 +139,7 @@ def test_a_timed_out_machine_destroy_counts_as_a_definite_failure_and_is_retried
     [EndpointLookup(), LeaseAbsent(conclusive=False), w.failed("busy"), w.AMBIGUOUS],
     ids=lambda answer: type(answer).__name__,
 )
-def test_a_node_fails_when_an_address_lookup_is_still_unsuccessful_after_the_endpoint_timeout(
+def test_a_node_fails_when_its_provider_does_not_report_an_address_for_it_in_time(
     answer,
 ):
     node = dispatched(w.leased(), at(590))
@@ -152,7 +152,7 @@ def test_a_node_fails_when_an_address_lookup_is_still_unsuccessful_after_the_end
     assert over.retry.consecutive_failures == 1
 
 
-def test_an_address_lookup_that_ends_after_the_endpoint_timeout_fails_the_node_only_if_unsuccessful():
+def test_a_node_past_its_deadline_for_getting_an_address_fails_unless_the_pending_lookup_finds_one():
     node = dispatched(w.leased(), at(590))
 
     assert expire(node, at(710), POLICY).record.stage is NodeStage.FAILED
@@ -163,7 +163,7 @@ def test_an_address_lookup_that_ends_after_the_endpoint_timeout_fails_the_node_o
 # -- the deadline for the join --------------------------------------------------------------------
 
 
-def test_the_join_timeout_is_reset_by_a_successful_start_call_but_not_by_merely_retrying_the_call():
+def test_a_nodes_deadline_to_join_is_extended_when_starting_it_succeeds_but_not_on_each_retry():
     node = dispatched(w.reachable(), at(10))
     assert node.progress == join_wait(610)
 
@@ -176,7 +176,9 @@ def test_the_join_timeout_is_reset_by_a_successful_start_call_but_not_by_merely_
 @pytest.mark.parametrize(
     "answer", [w.AMBIGUOUS, BootstrapAbsent(), BootstrapAbsent(conclusive=False)], ids=str
 )
-def test_an_unsuccessful_start_after_the_join_timeout_fails_the_attempt(answer):
+def test_an_inconclusive_start_request_fails_the_node_only_once_its_deadline_to_join_has_passed(
+    answer,
+):
     node = dispatched(answered(w.starting(), w.AMBIGUOUS, at(1)), at(599))
 
     assert answered(node, answer, at(599.999)).record.failed_at is None
@@ -206,7 +208,7 @@ def test_a_node_that_does_not_join_in_time_fails():
     assert (over.record.failed_reason, over.retry.restart_at) == (JOIN_OVER, at(601))
 
 
-def test_a_join_timeout_reason_omits_errors_of_earlier_attempts():
+def test_the_error_for_a_node_that_does_not_join_in_time_omits_errors_from_its_earlier_machines():
     # else each reason would contain the one before
     node = w.but(bootstrapping(), last_error="boot check failed", last_error_attempt=7)
 
@@ -235,7 +237,7 @@ def test_a_node_counts_one_failure_when_its_provider_call_and_its_startup_time_o
         assert over.record.failed_reason.startswith(JOIN_OVER)
 
 
-def test_the_last_provider_call_of_a_nodes_startup_is_retried_until_the_startup_deadline():
+def test_telling_the_provider_that_a_node_has_joined_is_retried_only_until_the_startup_deadline():
     node = answered(w.handing_over(), w.failed("busy"), at(5))
     assert reconcile_node(node, SPEC, at(5.5)).requeue_at == at(6)
 
@@ -249,7 +251,7 @@ def test_the_last_provider_call_of_a_nodes_startup_is_retried_until_the_startup_
 
 
 @pytest.mark.parametrize(("begun", "wakes"), [(100, 220), (479, 599), (480, 600), (500, 600)])
-def test_a_joined_node_is_replanned_at_the_earlier_of_its_call_deadline_and_startup_deadline(
+def test_a_starting_node_is_checked_again_when_its_provider_call_or_its_startup_would_first_time_out(
     begun, wakes
 ):
     assert reconcile_node(w.joined(), SPEC, at(begun)).requeue_at == at(600)
@@ -264,7 +266,7 @@ def test_a_joined_node_is_replanned_at_the_earlier_of_its_call_deadline_and_star
     [(w.looking_up, ENDPOINT_OVER), (w.starting, NO_JOIN)],
     ids=["look-up", "start"],
 )
-def test_a_provider_call_gets_a_last_retry_if_the_startup_deadline_passes_during_its_backoff(
+def test_a_node_whose_startup_deadline_passes_while_it_waits_to_retry_gets_one_more_try(
     make, reason
 ):
     node = answered(make(), replace(BUSY, disposition=Disposition.AMBIGUOUS), at(5))
@@ -282,7 +284,7 @@ def test_a_provider_call_gets_a_last_retry_if_the_startup_deadline_passes_during
     [w.cancelling(), dispatched(w.deleting(w.unsure_start()), at(1))],
     ids=["cancel", "search"],
 )
-def test_a_machine_is_destroyed_anyway_after_cancelling_its_nodes_startup_has_failed_for_a_minute(
+def test_a_machine_is_destroyed_after_a_minute_even_if_its_node_could_not_be_stopped(
     node,
 ):
     node = answered(node, BUSY, at(5))
@@ -300,7 +302,7 @@ def test_a_machine_is_destroyed_anyway_after_cancelling_its_nodes_startup_has_fa
 
 
 @pytest.mark.parametrize("seconds", [60, 61])
-def test_a_cancel_call_that_fails_after_its_deadline_is_followed_by_the_normal_backoff(
+def test_a_failed_request_to_stop_a_node_gets_the_normal_retry_delay_even_past_the_stop_deadline(
     seconds,
 ):
     node = w.cancelling()

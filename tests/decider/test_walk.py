@@ -39,7 +39,7 @@ def test_computing_a_nodes_next_states_does_not_mutate_its_current_state():
 
 
 @pytest.mark.parametrize("wanted", range(len(SHAPES)), ids=["as it is", "another spec", "none"])
-def test_a_cluster_converges_from_a_sample_of_its_possible_states_once_all_provider_calls_succeed(
+def test_a_cluster_converges_from_each_sampled_starting_state_if_no_further_provider_call_fails(
     wanted,
 ):
     for found in list(walk().places.values())[wanted::12]:
@@ -95,7 +95,7 @@ def _good(pending):
 @pytest.mark.parametrize(
     "judgement", ["folding.results.is_live", "folding.failures.is_live", "steps.holds_nothing"]
 )
-def test_exploring_reachable_node_states_catches_bugs_injected_into_the_decider(
+def test_the_exhaustive_search_of_node_states_finds_bugs_planted_in_the_decision_logic(
     monkeypatch, judgement
 ):
     monkeypatch.setattr(f"cluster_reconciler.decider.{judgement}", lambda _node: True)

@@ -93,7 +93,7 @@ def test_a_checkpoint_truncated_by_a_full_disk_is_not_copied(new):
     assert "may be incomplete" in job.run("down")[1] + job.said()
 
 
-def test_a_slow_checkpoint_download_does_not_hold_the_disk_space_of_a_checkpoint_that_the_job_deleted(
+def test_deleting_a_checkpoint_frees_the_nodes_disk_space_even_while_it_is_being_downloaded(
     new,
 ):
     host = (job := new()).lab.small_host(100)

@@ -155,7 +155,7 @@ def test_rerunning_a_job_that_was_stopped_during_a_save_resumes_from_its_last_co
 
 
 @pytest.mark.process
-def test_every_rank_of_a_retried_gang_gets_the_checkpoint_files_of_all_ranks(user):
+def test_a_retried_gang_scheduled_job_gives_each_node_the_checkpoint_files_of_all_its_nodes(user):
     (user.folder / "code").mkdir()
     (user.folder / "code/rank.sh").write_text(RANK)
     given = f"--copy code --checkpoints out --outputs result --env SAVED={user.folder}/saved"

@@ -145,7 +145,7 @@ def test_a_dask_job_gives_the_right_result_when_a_worker_on_an_ssh_host_is_kille
         pytest.param("not", marks=pytest.mark.proof),
     ],
 )
-def test_scaling_down_dask_workers_recomputes_no_task_if_a_before_stop_hook_retires_them(
+def test_removing_dask_workers_loses_no_results_if_a_before_stop_hook_shuts_them_down_gracefully(
     example, port, tmp_path, up, retire
 ):
     # Given three busy workers

@@ -40,7 +40,7 @@ sys.exit(run())
 """The command line, in which the timeout of `up` passes when the file `expired` appears."""
 
 
-def test_literal_secrets_are_found_in_the_command_its_arguments_and_its_checks():
+def test_plain_text_secrets_are_detected_in_a_nodes_command_arguments_and_verify_commands():
     boot = BootSpec(
         verify_commands=("test -w .", "curl -H 'Authorization: Bearer bbbb12345' localhost"),
         start_swactor_command="serve --password hunter2secret --port 8080",

@@ -238,7 +238,9 @@ def test_a_job_switched_to_unattended_mode_while_running_survives_the_reconciler
 
 
 @pytest.mark.parametrize("kind", ["process"])
-def test_a_job_switched_out_of_unattended_mode_stops_when_its_reconciler_is_killed(night):
+def test_after_the_unattended_setting_is_removed_killing_the_reconciler_stops_the_running_job(
+    night,
+):
     night.write()
     up = night.up()
 

@@ -218,7 +218,9 @@ def freeze_keeper(box):
 
 
 @ON_VAST
-def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
+def test_a_rented_machine_does_not_power_off_under_a_running_job_whose_supervising_keeper_is_suspended(
+    cloud,
+):
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}")
     leave(cloud, "killed")
 
@@ -234,7 +236,9 @@ def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
 
 
 @ON_EC2
-def test_a_machine_with_a_frozen_keeper_stops_at_the_jobs_time_limit(cloud):
+def test_a_rented_machine_powers_off_at_the_jobs_time_limit_even_if_the_jobs_supervising_keeper_hangs(
+    cloud,
+):
     began_at = time.time()
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}time_limit = '{NEVER_S:g}s'")
     leave(cloud, "killed")
@@ -272,7 +276,7 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
 @pytest.mark.parametrize(
     ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
 )
-def test_time_that_a_machine_spends_powered_off_does_not_use_up_the_budget_of_a_queued_job(
+def test_a_machine_that_sat_powered_off_for_a_long_time_leaves_enough_budget_for_the_next_job(
     cloud, clock, how
 ):
     top = f"budget = {{ total = 0.80, margin = {5 * CENT_S} }}"
@@ -485,7 +489,9 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 
 @ON_VAST
-def test_down_command_completes_a_fetch_that_was_interrupted_when_the_budget_ran_out(cloud, clock):
+def test_down_command_fetches_the_remaining_outputs_from_a_machine_that_the_budget_stopped_mid_fetch(
+    cloud, clock
+):
     clock.stay_awake()
     top = f"budget = {{ total = 0.30, margin = {10 * CENT_S} }}\n{PATIENT}"
     box, project = start(cloud, PATIENT_FETCH, top, LARGE_JOB), cloud.project
@@ -566,7 +572,7 @@ def test_a_rented_machine_without_a_reconciler_destroys_itself_after_the_unatten
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("unattended", ["finish", *proofs("1h")])
-def test_a_machine_destroys_itself_and_stops_adding_cost_after_the_api_key_expires(
+def test_if_the_api_key_expires_a_finished_jobs_machine_destroys_itself_and_stops_costing_money(
     cloud, clock, unattended
 ):
     clock.stay_awake()

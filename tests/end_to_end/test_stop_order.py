@@ -48,7 +48,7 @@ def taken_over(user, _keys):
         pytest.param(taken_over, 'restart_on = "same-machine"', id="the same, with lives"),
     ],
 )
-def test_a_scheduler_node_gets_its_stop_signal_only_after_the_workers_that_use_it_have_exited(
+def test_a_node_that_workers_depend_on_is_stopped_only_after_those_workers_have_exited(
     user, end, keys
 ):
     write(user, keys)

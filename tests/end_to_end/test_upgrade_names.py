@@ -90,7 +90,9 @@ def test_the_group_class_accepts_settings_for_a_plug_in_that_shares_a_built_in_p
 
 
 @pytest.mark.parametrize("kind", [*BUILT_IN, "plug-in:slurm"])
-def test_a_provider_entry_has_the_same_provider_type_after_being_stored_and_loaded(kind):
+def test_saving_and_reloading_a_providers_configuration_preserves_which_kind_of_provider_it_is(
+    kind,
+):
     assert ProviderEntry.restored(ProviderEntry, ProviderEntry(kind).stored()).kind == kind
 
 
@@ -101,7 +103,7 @@ def test_a_saved_run_keeps_its_plug_in_when_a_release_adds_a_built_in_provider_o
     assert ProviderEntry.restored(ProviderEntry, stored).kind == f"plug-in:{kind}"
 
 
-def test_an_unknown_setting_does_not_switch_a_run_from_a_built_in_provider_to_a_plug_in(
+def test_a_run_on_a_built_in_provider_rejects_a_setting_meant_for_a_plug_in_of_the_same_name(
     site, tmp_path
 ):
     record = tmp_path / "state/cluster-reconciler/runs/7-abcdef/run.json"

@@ -30,7 +30,7 @@ def test_capabilities_lookup_does_not_prevent_garbage_collection_of_the_provider
     assert reference() is None
 
 
-def test_capabilities_are_detected_on_a_provider_class_with_slots():
+def test_the_optional_features_of_a_provider_are_detected_even_if_it_has_no_instance_dict():
     class Slotted:
         __slots__ = ()
         machine_prices = "free"
@@ -42,7 +42,7 @@ def test_capabilities_are_detected_on_a_provider_class_with_slots():
     assert Capabilities.of(provider) == Capabilities(runs=provider, prices="free")
 
 
-def test_a_providers_prepare_lease_method_is_detected_even_if_it_has_no_other_rental_methods():
+def test_a_provider_can_implement_prepare_lease_without_the_rest_of_the_rental_interface():
     class Pacing:
         def prepare_lease(self, identity, spec, price_max): ...
 
@@ -51,7 +51,7 @@ def test_a_providers_prepare_lease_method_is_detected_even_if_it_has_no_other_re
     assert can.prepare_lease is not None and can.renting is None
 
 
-def test_plug_in_methods_named_like_internal_capabilities_are_ignored():
+def test_a_plug_in_does_not_enable_an_internal_feature_by_defining_a_method_of_the_same_name():
     class PlugIn(Locking):
         def change_settings(self): ...
 

@@ -94,7 +94,9 @@ def test_a_settings_file_written_at_job_startup_does_not_count_as_a_new_checkpoi
 
 
 @pytest.mark.parametrize(("name", "is_cut"), [("step-2/rank0", True), ("samples", False)])
-def test_an_empty_step_folder_marks_the_checkpoint_as_incomplete(tmp_path, name, is_cut):
+def test_a_checkpoint_is_incomplete_if_the_job_died_leaving_an_empty_folder_for_the_next_save(
+    tmp_path, name, is_cut
+):
     record_life(tmp_path, time.time() - 100)
     write(tmp_path / "work/ckpt/step-1/model", "whole")
     probe(tmp_path)
@@ -105,7 +107,7 @@ def test_an_empty_step_folder_marks_the_checkpoint_as_incomplete(tmp_path, name,
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
-def test_a_checkpoint_copy_aborts_if_its_open_deleted_files_leave_no_room_for_the_next_save(
+def test_a_checkpoint_download_aborts_if_holding_deleted_files_open_would_fill_the_nodes_disk(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr("resource.setrlimit", lambda *_: None)
@@ -175,7 +177,7 @@ def test_checkpoint_transfer_keeps_the_content_of_files_deleted_or_overwritten_m
         ),
     ],
 )
-def test_a_gang_member_resumes_with_the_newest_complete_checkpoints_of_all_members(
+def test_a_node_of_a_gang_scheduled_job_resumes_with_the_newest_complete_checkpoints_from_all_nodes(
     tmp_path, other, own, expected
 ):
     for rank, paths in enumerate([other, own]):

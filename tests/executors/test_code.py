@@ -60,14 +60,14 @@ def _any_age(request, monkeypatch):
 
 
 @pytest.mark.usefixtures("_any_age")
-def test_a_snapshot_restores_a_deleted_folder_with_hard_links_and_sparse_files(tmp_path):
+def test_a_code_snapshot_reproduces_a_folder_exactly_even_after_the_original_is_deleted(tmp_path):
     folder = random_tree(tmp_path / "app", random.Random(3), 20)
     before, saved = described(folder), code.snapshot(folder, tmp_path / "saved")
     shutil.rmtree(folder)
     assert described(built(code.saved_tree(saved), tmp_path / "node")) == before
 
 
-def test_a_snapshot_after_an_edit_stores_only_that_file(app, tmp_path):
+def test_a_second_code_snapshot_stores_only_the_file_whose_content_is_new(app, tmp_path):
     code.snapshot(app, saved := tmp_path / "saved")
     before = stored(saved)
     code.snapshot(write(app, {"lib/b.py": "edited", "copy.py": "one"}), saved)
@@ -174,7 +174,7 @@ def test_a_code_tar_archive_is_built_only_for_third_party_providers(app, tmp_pat
     assert got == {"a.py": b"one", "same.py": b"one", "lib/b.py": b"two", "empty": b""}
 
 
-def test_job_inputs_override_resumed_files_at_the_same_path(tmp_path):
+def test_a_jobs_input_files_take_precedence_over_files_restored_from_its_previous_attempt(tmp_path):
     resumes = write(tmp_path / "own", {"ckpt": "1", "outputs/a-0/x/old": "2", "outputs/a-0/y": "3"})
     inputs = write(tmp_path / "a-0", {"x": "new"}), write(tmp_path / "b-0", {"z": "4"})
     life = LifeSpec(1, inputs=(*map(str, inputs), str(tmp_path / "none")), resumes=str(resumes))
@@ -188,7 +188,9 @@ def test_job_inputs_override_resumed_files_at_the_same_path(tmp_path):
     assert [one.path for one in alone.entries] == ["outputs", "outputs/b-0", "outputs/b-0/z"]
 
 
-def test_input_copy_tolerates_a_removed_hard_link_but_fails_on_changed_content(tmp_path):
+def test_copying_an_input_file_fails_if_it_was_just_edited_but_not_if_only_its_link_count_changed(
+    tmp_path,
+):
     saved = write(tmp_path / "w-0", {"step": "1"})
     os.utime(saved / "step", (1e9, 1e9))
     os.link(saved / "step", tmp_path / "of a local node")

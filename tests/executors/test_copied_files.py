@@ -50,7 +50,9 @@ def test_copying_code_includes_a_nested_repositorys_tracked_files_and_reports_di
     assert differences_from_git(app) == Differences(["lib/private"], ["lib/new.dat"], [])
 
 
-def test_a_file_in_the_global_git_excludes_is_copied_and_reported(tmp_path):
+def test_a_file_ignored_only_by_the_global_gitignore_is_copied_and_listed_as_a_difference_from_git(
+    tmp_path,
+):
     app = repository(tmp_path / "app", "", ["a.py"], [".env"])
     write(tmp_path, {"git/ignore": ".env"})
 

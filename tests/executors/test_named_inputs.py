@@ -26,7 +26,9 @@ def prepare_remote(lease, life):
 
 
 @pytest.mark.parametrize("prepare", [prepare_local, prepare_remote])
-def test_restoring_a_checkpoint_overwrites_neither_a_named_input_nor_its_source(tmp_path, prepare):
+def test_restoring_a_checkpoint_does_not_overwrite_input_files_that_have_the_same_path(
+    tmp_path, prepare
+):
     for name in ("set/rows", "resumes/a/data/rows", "resumes/a/step", "resumes/b"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(name)
@@ -57,7 +59,7 @@ def test_linking_an_input_refuses_to_replace_an_existing_workdir_file(tmp_path):
     assert (tmp_path / "data").read_text() == "mine"
 
 
-def test_an_input_under_a_symlinked_code_folder_does_not_overwrite_its_source(tmp_path):
+def test_an_input_file_stays_intact_if_its_destination_is_the_same_file_through_a_symlink(tmp_path):
     for folder in ("store", "code", "lease"):
         (tmp_path / folder).mkdir()
     (source := tmp_path / "store/base.pt").write_text("weights")

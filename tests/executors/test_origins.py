@@ -57,7 +57,7 @@ def test_outputs_fetched_by_a_custom_provider_record_which_command_produced_them
     assert (found.ids, found.command, found.exit_code) == ((node.origin,), "echo 1 > o", 0)
 
 
-def test_a_job_gets_its_inputs_from_the_archive_if_another_run_has_replaced_the_outputs_folder(
+def test_a_job_gets_the_archived_copy_of_its_input_folder_if_another_run_replaced_the_original(
     tmp_path,
 ):
     # given a start that was given a folder, which another run has then taken
@@ -73,7 +73,7 @@ def test_a_job_gets_its_inputs_from_the_archive_if_another_run_has_replaced_the_
     assert paths == {"right", "outputs", "outputs/n-0", "outputs/n-0/right"}
 
 
-def test_a_moved_output_folder_is_found_by_its_id_even_if_the_id_is_very_long(tmp_path):
+def test_an_output_folder_tagged_with_a_very_long_id_can_still_be_found_after_it_is_moved(tmp_path):
     fetched(tmp_path / "n-0", "i" * 100_000, "file")
     (tmp_path / "earlier").mkdir()
 

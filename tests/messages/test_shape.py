@@ -101,7 +101,9 @@ def test_the_nodes_of_two_groups_never_share_an_id(names):
         (shape(group("a", m.NODES_MAX), group("b")), f"at most {m.NODES_MAX} may be"),
     ],
 )
-def test_an_impossible_shape_is_refused_before_anything_is_planned(broken, says):
+def test_an_invalid_cluster_definition_raises_an_error_when_it_is_expanded_or_reconciled(
+    broken, says
+):
     for refuse in (broken.expand, lambda: reconcile(state_of(), broken, T0)):
         with pytest.raises(m.ShapeError, match=says):
             refuse()
@@ -150,14 +152,16 @@ ENDLESS.append(ENDLESS)
         ),
     ],
 )
-def test_a_shape_field_refuses_values_of_the_wrong_type(field, values, says):
+def test_a_cluster_definition_is_rejected_if_a_field_has_a_value_of_the_wrong_type(
+    field, values, says
+):
     for value in values:
         with pytest.raises(m.ShapeError, match=says):
             wanting(**{field: value}).expand()
 
 
 @pytest.mark.parametrize("commands", ["true", {"true"}, frozenset({"true"}), 3], ids=repr)
-def test_verify_commands_must_be_an_ordered_sequence(commands):
+def test_the_verify_commands_setting_rejects_unordered_collections_such_as_sets(commands):
     # the order of a set differs from one process to the next
     boot = replace(m.BootSpec(), verify_commands=commands)
 
@@ -171,7 +175,7 @@ def test_the_groups_field_refuses_anything_but_a_sequence_of_group_specs(groups)
         replace(shape(), groups=groups).expand()
 
 
-def test_mutating_the_callers_lists_and_dicts_does_not_change_an_accepted_shape():
+def test_a_validated_cluster_definition_is_unaffected_by_later_changes_to_the_callers_lists_and_dicts():
     labels, env, commands = {"zone": "a"}, {"A": "1"}, ["true"]
     groups = [group("extra")]
     boot = replace(m.BootSpec(env=env), verify_commands=commands)
@@ -191,7 +195,7 @@ def test_mutating_the_callers_lists_and_dicts_does_not_change_an_accepted_shape(
     assert accepted.nodes["g-0"].shape.provider_labels == {"zone": "a"}
 
 
-def test_expanding_a_changed_shape_reuses_the_spec_objects_of_unchanged_nodes():
+def test_rebuilding_node_specs_after_a_config_change_reuses_the_objects_of_unchanged_nodes():
     first = expand_shape(shape(group("a", 2), group("b", 2), limits={"memory": 1}))
 
     changed = shape(group("a", 2), group("b", 2, command="x"), group("c"), generation=2)
@@ -248,7 +252,7 @@ def toml(value):
 
 
 @pytest.mark.parametrize("through", [through_json, through_yaml, through_toml])
-def test_a_shape_round_trips_through_json_yaml_and_toml(through):
+def test_a_cluster_definition_round_trips_through_json_yaml_and_toml(through):
     built = shape(RICH)
 
     read = msgspec.convert(through(msgspec.to_builtins(built)), m.ClusterShape)
@@ -256,7 +260,7 @@ def test_a_shape_round_trips_through_json_yaml_and_toml(through):
     assert read.expand() == built.expand()
 
 
-def test_integer_and_float_bandwidths_give_the_same_spec():
+def test_a_node_spec_serializes_identically_whether_its_bandwidth_is_given_as_an_int_or_a_float():
     whole, fraction = wanting(min_up_mbps=5), wanting(min_up_mbps=5.0)
 
     assert msgspec.json.encode(whole.expand()) == msgspec.json.encode(fraction.expand())

@@ -40,9 +40,7 @@ def decoded(kind, fields):
         ("its ready command to succeed", WaitKind.OTHER),
     ],
 )
-def test_a_node_status_from_an_older_release_gets_its_missing_wait_reason_code_from_its_text(
-    text, kind
-):
+def test_decoding_an_old_node_status_infers_the_wait_kind_field_from_the_waits_for_text(text, kind):
     assert decoded(NodeView, NODE | {"waits_for": text}).wait_kind == kind
 
 
@@ -73,12 +71,14 @@ def test_a_node_status_from_an_older_release_gets_its_missing_wait_reason_code_f
         ("failed", "exited with code 1: its outputs were not fetched: ", Step.OTHER),
     ],
 )
-def test_an_event_from_an_older_release_gets_its_missing_step_field_from_its_text(kind, text, step):
+def test_decoding_an_event_from_an_older_release_infers_its_step_field_from_the_message_text(
+    kind, text, step
+):
     assert decoded(RunEvent, EVENT | {"kind": kind, "text": text}).step == step
 
 
 @pytest.mark.parametrize("text", ["busy", "busy, next try in 2 s", "busy (restart 3 in 8 s)"])
-def test_a_failure_event_from_an_older_release_gets_its_missing_cause_field_from_its_text(text):
+def test_decoding_an_old_failure_event_infers_its_cause_field_from_the_message_text(text):
     assert decoded(RunEvent, EVENT | {"kind": "failed", "text": text}).cause == "busy"
 
 
@@ -99,9 +99,7 @@ def test_decoding_a_status_or_event_does_not_overwrite_fields_with_values_guesse
         ("; its command: train; its last output: one | two", ("train", ["one", "two"])),
     ],
 )
-def test_a_failure_reason_is_split_into_the_cause_and_the_command_with_its_last_output(
-    details, parts
-):
+def test_a_failure_message_can_be_parsed_into_its_cause_command_and_last_output(details, parts):
     assert split_reason(f"exited with code 1{details}") == ("exited with code 1", details)
     assert command_and_output(details) == parts
 

@@ -72,12 +72,12 @@ def readings(source):
         "caution.text.startswith(UNREADABLE)",
     ],
 )
-def test_the_scanner_detects_common_ways_of_parsing_message_text(code):
+def test_the_check_for_code_that_depends_on_message_wording_detects_the_common_patterns(code):
     assert readings(code)
 
 
 @pytest.mark.slow
-def test_only_allowlisted_code_parses_our_own_message_texts(repository):
+def test_no_source_code_outside_an_allowlist_depends_on_the_wording_of_our_own_messages(repository):
     found = {
         (str(path.relative_to(repository)), code)
         for folder in ("actors", "decider", "executors", "messages")

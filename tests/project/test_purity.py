@@ -54,7 +54,7 @@ def test_decider_and_messages_call_no_impure_builtins(folder, repository):
 
 @pytest.mark.process
 @both
-def test_importing_decider_or_messages_loads_no_impure_module(folder):
+def test_importing_the_decider_or_messages_package_loads_no_io_clock_or_threading_module(folder):
     # given an interpreter that has loaded only what the pure packages use
     program = f"""
 import datetime, enum, hashlib, msgspec, msgspec.json, msgspec.structs, sys, typing

@@ -28,7 +28,7 @@ def broken_booking(monkeypatch):
 
 
 @pytest.mark.usefixtures("broken_booking")
-def test_the_periodic_check_reruns_a_reconcile_pass_whose_message_was_lost():
+def test_a_periodic_timer_triggers_reconciliation_if_the_message_that_requested_it_was_lost():
     # given a cluster whose first pass got lost: it is queued for ever, and nothing queues another
     c = SteppingCluster(shape(), retry=NO_JITTER, start=T0, safety_tick=TICK)
     assert (c.drive(), c.queued, c.passes) == ([], True, 0)

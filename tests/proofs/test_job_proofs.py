@@ -64,7 +64,9 @@ FAULTS = {
 """What the law says of each, and a seed that is known to find it. If it does not, others follow."""
 
 
-def test_the_simulation_command_also_replays_the_traces_that_it_records(capsys):
+def test_a_simulation_run_from_the_command_line_checks_that_its_recorded_trace_can_be_replayed(
+    capsys,
+):
     assert main(["--jobs", "--kills", "--seed", "50"]) == 0
     assert "law: a line replayed" in capsys.readouterr().out
 

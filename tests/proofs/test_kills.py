@@ -47,7 +47,7 @@ def test_simulated_clusters_converge_despite_reconciler_kills():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1177206205, 1177206235, 3614114994])
-def test_a_new_reconciler_never_starts_a_node_before_the_nodes_address_references_are_resolved(
+def test_after_a_reconciler_restart_no_node_starts_before_the_peer_addresses_it_needs_are_known(
     seed,
 ):
     assert first_failure([seed], Mode.SAFETY) is None

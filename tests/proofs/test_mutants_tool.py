@@ -78,7 +78,7 @@ def test_the_mutation_tool_replaces_call_arguments_with_none_and_drops_variadic_
     assert before.replace("min(a, b)", "b") in found
 
 
-def test_the_mutation_tool_lists_every_variadic_function_of_the_decider():
+def test_the_mutation_tools_hard_coded_list_of_variadic_functions_is_complete():
     variadic = {
         function.name
         for file in Path(steps.__file__).parent.glob("*.py")

@@ -63,7 +63,7 @@ def test_simulated_unattended_jobs_finish_correctly_despite_reconciler_kills(see
 
 
 @pytest.mark.parametrize("plant", FAULTS)
-def test_the_simulation_of_unattended_jobs_detects_an_injected_bug_without_invariant_checks(
+def test_simulating_jobs_that_outlive_the_reconciler_catches_an_injected_bug_even_with_invariants_off(
     plant, monkeypatch
 ):
     said, first = FAULTS[plant]

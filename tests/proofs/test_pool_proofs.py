@@ -56,7 +56,9 @@ def scenario(seed):
 
 @pytest.mark.parametrize("plant", FAULTS)
 @pytest.mark.slow
-def test_the_pool_simulation_detects_an_injected_bug_with_invariant_checks_off(plant, monkeypatch):
+def test_the_machine_reuse_simulation_catches_an_injected_bug_even_without_its_invariant_checks(
+    plant, monkeypatch
+):
     said, first = FAULTS[plant]
     plant(monkeypatch.setattr)
 

@@ -52,7 +52,7 @@ def test_the_digest_of_a_simulation_is_repeatable_and_differs_between_seeds():
     assert first == again != other
 
 
-def test_a_random_choice_depends_only_on_the_seed_and_the_choices_name():
+def test_a_seeded_simulation_draws_the_same_random_number_for_a_key_whatever_the_order_of_draws():
     names = [f"choice/{number}" for number in range(50)]
     one, other = Chance(7), Chance(7)
     forwards = {name: one.number(name) for name in names}
@@ -79,7 +79,7 @@ def test_an_interrupted_simulation_prints_its_totals_so_far(repository):
     assert running.returncode == 130
 
 
-def test_a_simulation_started_with_the_keep_flag_replays_only_the_listed_actions_and_faults(capsys):
+def test_the_simulator_replays_only_the_actions_and_faults_listed_in_its_keep_option(capsys):
     life = draw(3)
     kept = [move.name for move in life.moves[::2]]
     faults = list(run(life, Mode.SAFETY).fired)[::2]
@@ -118,7 +118,7 @@ def test_a_failing_simulation_is_shrunk_and_printed_with_a_command_that_replays_
     assert len(command[-1].split(",")) <= 8
 
 
-def test_the_simulations_checker_fails_if_the_desired_state_still_has_nodes_after_a_drain():
+def test_the_simulation_fails_if_nodes_are_still_requested_after_the_cluster_was_shut_down():
     world = SimulatedWorld(draw(3))
     oracle = Oracle(world)
     world.settle()

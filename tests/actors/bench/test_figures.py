@@ -76,7 +76,7 @@ def test_bench_command_computes_each_reported_value_from_the_matching_raw_measur
     assert {figure.name for figure in FIGURES if figure.measure in USUAL} == {*FOUND, "plan_growth"}
 
 
-def test_bench_command_runs_only_the_requested_measures_and_traces_only_the_smallest_cluster():
+def test_bench_command_runs_only_the_chosen_benchmarks_and_measures_tracing_only_at_the_smallest_size():
     found, said = measured(30, 20)
     assert {value.nodes for value in found if value.measure is Measure.TRACE} == {20}
     assert {line.partition(":")[0] for line in said} == {"20 nodes", "30 nodes"}
@@ -84,7 +84,7 @@ def test_bench_command_runs_only_the_requested_measures_and_traces_only_the_smal
     assert [value.figure for value in alone] == ["plan", "full_pass_to_plan"]
 
 
-def test_bench_command_divides_a_larger_clusters_planning_time_by_the_planning_time_for_1000_nodes(
+def test_bench_command_reports_the_growth_of_planning_time_relative_to_a_1000_node_cluster(
     monkeypatch,
 ):
     def growth(*nodes):
@@ -110,7 +110,7 @@ def test_a_benchmark_result_keeps_its_obsolete_performance_target_fields_set_to_
 
 
 @pytest.mark.process
-def test_bench_command_measures_real_work_when_python_runs_with_assertions_disabled():
+def test_bench_command_reports_plausible_timings_when_python_runs_with_assertions_disabled():
     done = subprocess.run(
         [sys.executable, "-O", "-m", "cluster_reconciler.actors", "bench", "--nodes", "300",
          "--quick", "--only", "pass", "event", "--json"],

@@ -117,7 +117,7 @@ def test_the_repair_benchmark_stays_within_the_requested_repair_rate(ready):
     assert 0 < cost["repairs_share"] <= cost["repairs_share_all"]
 
 
-def test_the_benchmark_reports_that_a_median_event_takes_less_time_than_replacing_a_lost_node(
+def test_the_benchmarked_median_time_to_handle_an_event_is_less_than_the_time_to_replace_a_node(
     ready,
 ):
     event = event_cost(ready, events=4)
@@ -182,7 +182,7 @@ def test_the_far_apart_function_orders_nodes_so_that_consecutive_nodes_have_dist
     assert all(min(step, nodes - step) >= nodes // 4 for step in steps)
 
 
-def test_the_repair_benchmark_simulates_consecutive_losses_on_nodes_with_distant_indices(
+def test_the_repair_benchmark_fails_its_nodes_in_scattered_order(
     monkeypatch,
 ):
     lost, tell = [], Production.lose
@@ -197,7 +197,7 @@ def test_the_repair_benchmark_simulates_consecutive_losses_on_nodes_with_distant
     assert lost == list(repairs.far_apart(sorted(cluster.state.nodes)))
 
 
-def test_no_garbage_is_collected_while_tracing_is_measured():
+def test_automatic_garbage_collection_is_off_during_the_benchmark_of_tracing_overhead():
     seen = []
 
     def note(phase, about):
@@ -303,7 +303,7 @@ def test_the_benchmarks_memory_measurement_counts_a_shared_object_once():
     assert size_of(text, seen) == 0
 
 
-def test_benchmark_time_per_message_uses_the_best_time_of_each_segment_across_repetitions():
+def test_the_per_message_benchmark_combines_the_fastest_timing_of_each_part_of_its_repeated_runs():
     runs = [[Stretch(100, 10), Stretch(900, 5)], [Stretch(700, 10), Stretch(50, 5)]]
     assert of_a_message(runs) == (100 + 50) / 15
 

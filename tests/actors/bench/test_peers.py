@@ -119,7 +119,7 @@ def test_comparison_benchmark_propagates_an_exception_from_our_own_code_to_the_c
     assert script.said[-1] == "ours 50 ends"
 
 
-def test_the_comparison_benchmark_replans_every_node_only_in_its_full_pass_measurement():
+def test_the_full_pass_benchmark_replans_every_node_but_the_steady_state_benchmark_does_not():
     ours = OurCluster(20)
     assert ours.converge() > 0
     driver = ours.loop.driver

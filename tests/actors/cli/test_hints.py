@@ -10,7 +10,9 @@ from tests.kits.cli.process_kit import up  # noqa: F401
 
 
 @pytest.mark.parametrize(("verb", "hint"), [("tail", "`logs`"), ("describe", "`status")])
-def test_a_subcommand_known_from_other_tools_suggests_the_equivalent(verb, hint, capsys):
+def test_typing_another_tools_subcommand_exits_2_and_suggests_this_tools_equivalent(
+    verb, hint, capsys
+):
     assert main([verb]) == 2
     assert hint in capsys.readouterr().err
 

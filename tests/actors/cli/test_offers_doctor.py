@@ -95,7 +95,7 @@ def test_offers_command_sums_the_hourly_price_only_of_machines_that_run_at_the_s
     assert offers_for(load_shape("cluster.toml")).per_hour == per_hour
 
 
-def test_offers_command_computes_the_hourly_price_from_the_offers_it_would_rent_even_if_others_are_cheaper():
+def test_offers_command_quotes_the_price_of_the_machines_it_would_rent_instead_of_the_cheapest():
     write(mood="types", w="count = 3")
 
     [group] = offers_for(load_shape("cluster.toml")).groups

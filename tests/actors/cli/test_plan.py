@@ -89,7 +89,7 @@ def test_plan_command_reports_no_change_when_log_sources_are_reordered(planned):
     )
 
 
-def test_plan_command_lists_the_destruction_of_replaced_nodes_one_phase_before_their_recreation(
+def test_plan_command_shows_old_machines_being_destroyed_before_their_replacements_are_created(
     planned,
 ):
     new = OLD.replace("role: r", "role: s").replace("count: 2", "count: 3")

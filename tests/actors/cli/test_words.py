@@ -38,7 +38,7 @@ SOON = {"waits_for": "its restart after a failure", "until": T0 + timedelta(seco
         (replace(leaving("w-0"), **DELETED), "stopped"),
     ],
 )
-def test_each_node_status_maps_to_its_displayed_state_word(node, word):
+def test_the_cli_shows_the_expected_label_for_each_node_state(node, word):
     assert state_word(node) == word
 
 

@@ -69,7 +69,7 @@ def printed(kept, numbers, node="w-0", attempt=1, stream="stdout"):
     kept.flush()
 
 
-def test_the_journal_does_not_store_output_lines_again_when_they_are_resent_to_a_new_reconciler(
+def test_node_output_that_is_sent_again_after_a_reconciler_restart_is_not_stored_twice(
     tmp_path, monkeypatch
 ):
     # given a line of stderr that is overwritten, and a last line that a kill has cut
@@ -89,7 +89,7 @@ def test_the_journal_does_not_store_output_lines_again_when_they_are_resent_to_a
     assert texts == ["100", "[lines that were not kept: 3]", "104"]
 
 
-def test_stored_output_lines_from_before_and_after_a_command_restart_get_different_start_numbers(
+def test_stored_output_records_whether_each_line_was_printed_before_or_after_a_restart(
     tmp_path,
 ):
     # given a restart between two lines, whose event is still on its way
@@ -102,7 +102,9 @@ def test_stored_output_lines_from_before_and_after_a_command_restart_get_differe
     assert [line.life for line in OutputReader(tmp_path).read("w-0")] == [0, 1]
 
 
-def test_journal_files_are_limited_in_number_and_size(tmp_path, monkeypatch):
+def test_the_files_that_store_a_runs_events_and_node_output_are_limited_in_number_and_size(
+    tmp_path, monkeypatch
+):
     for name, value in {"OUTPUT_PART": 20, "EVENTS_PART": 500, "REMOVED_MAX": 1}.items():
         monkeypatch.setattr(journal, name, value)
     kept = Journal(tmp_path)

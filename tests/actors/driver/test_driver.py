@@ -202,7 +202,7 @@ def test_the_driver_does_not_apply_a_cancelled_request():
     assert c.desired == shape()
 
 
-def test_the_driver_applies_its_providers_and_check_plans_constructor_arguments():
+def test_the_driver_can_be_configured_to_verify_every_plan_and_to_reject_unknown_providers():
     compared = []
     for options in ({}, {"providers": ["memory"], "check_plans": True}):
         driver = Driver(shape(), d.RetryPolicy(), **options)
@@ -213,7 +213,7 @@ def test_the_driver_applies_its_providers_and_check_plans_constructor_arguments(
         driver.offer(shape(replace(group(), provider="cloud"), generation=2), T0)
 
 
-def test_the_driver_recovers_from_a_lost_request_to_reconcile_at_the_second_periodic_check():
+def test_a_dropped_request_to_reconcile_delays_work_only_until_the_second_periodic_check():
     c = Stepped(check_invariants=False)
     c._actor.actor_inbox.get()
     dispatched = []
@@ -223,7 +223,7 @@ def test_the_driver_recovers_from_a_lost_request_to_reconcile_at_the_second_peri
     assert (dispatched, c._driver.planning.compared) == ([0, 1], 1)
 
 
-def test_the_driver_stops_applying_a_plan_at_the_first_new_node_with_an_unexpected_attempt_id(
+def test_the_driver_discards_the_rest_of_a_plan_that_adds_a_node_with_an_out_of_sequence_number(
     monkeypatch,
 ):
     def crossed(state, desired, now):

@@ -32,7 +32,7 @@ class Withdrawing(Submitting):
         return True
 
 
-def test_nodes_are_still_retried_and_deleted_when_the_executors_expire_and_retire_methods_raise():
+def test_errors_from_the_executor_during_timeouts_and_cleanup_do_not_prevent_retries_or_node_deletion():
     # given two creates that expire, and an executor that cannot say whether they ran
     c = Stepped(shape(group(count=2)), executor=Raises(lambda _: None))
     c.drive()

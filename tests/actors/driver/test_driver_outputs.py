@@ -68,7 +68,7 @@ def test_a_provider_call_that_cannot_be_submitted_to_the_executor_is_scheduled_f
 
 
 @pytest.mark.parametrize("never_runs", [False, True])
-def test_an_overdue_provider_call_fails_only_after_the_executor_reports_whether_the_call_began(
+def test_the_driver_asks_whether_a_timed_out_provider_call_ever_started_before_scheduling_a_retry(
     never_runs,
 ):
     driver, late = creating(), at(120)
@@ -83,7 +83,7 @@ def test_an_overdue_provider_call_fails_only_after_the_executor_reports_whether_
     assert ambiguous == (None if never_runs else op(1, 1))
 
 
-def test_deleting_a_node_cancels_its_queued_provider_call_and_then_releases_its_executor():
+def test_deleting_a_node_withdraws_its_queued_machine_request_before_declaring_the_node_destroyed():
     driver, reply = creating(), Future()
     [wanted, queued, answer] = driver.handle(Asked(m.UpdateDesired(NOBODY), reply), T0)
     assert (wanted.kind, queued) == (EventKind.GENERATION, Tell(m.RunPass()))

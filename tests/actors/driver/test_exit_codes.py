@@ -14,7 +14,7 @@ def codes(cluster):
 
 
 @pytest.mark.parametrize(("given", "shown"), [(0, 0), (3, 3), (-15, 143), (None, None)])
-def test_a_nodes_exit_code_is_taken_from_the_exit_code_field_of_its_first_failure_report(
+def test_a_nodes_exit_code_is_not_parsed_from_the_failure_text_or_overwritten_by_a_later_failure(
     given, shown
 ):
     cluster = Stepped()

@@ -55,7 +55,7 @@ def test_a_destroy_that_succeeds_after_its_deadline_is_not_repeated(seconds):
     assert (world.cluster.converged, len(world.live)) == (True, 2)
 
 
-def test_a_cancel_that_succeeds_after_its_deadline_is_not_repeated():
+def test_cancelling_a_nodes_startup_is_not_retried_if_the_call_succeeds_after_timing_out():
     world = World()
     world.script.start().never_join()
     world.settle()
@@ -65,7 +65,7 @@ def test_a_cancel_that_succeeds_after_its_deadline_is_not_repeated():
     assert (world.cluster.converged, len(world.calls(CallKind.CANCEL_BOOTSTRAP))) == (True, 1)
 
 
-def test_a_node_becomes_ready_even_if_its_final_startup_call_succeeds_after_the_deadline():
+def test_a_node_becomes_ready_even_if_the_provider_acknowledges_its_join_only_after_the_call_times_out():
     world = World()
     world.slow(world.script.accept(), 130, times=None, late_reply=False)
     world.run(200)

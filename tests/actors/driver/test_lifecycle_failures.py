@@ -185,7 +185,7 @@ def test_status_shows_which_lost_nodes_are_queued_behind_the_restarts_of_other_n
     ],
     ids=["machine", "session", "failure"],
 )
-def test_a_late_provider_result_for_a_nodes_earlier_attempt_is_refused_as_stale(result, made):
+def test_a_provider_reply_is_ignored_if_its_node_was_replaced_after_the_call_was_made(result, made):
     c = Stepped()
     [create] = c.drive()
     assert c.seen(m.NodeLost("gone")) == []
@@ -211,7 +211,7 @@ def test_a_duplicate_operation_result_is_applied_once():
     assert (c.node(), c.queued) == (before, False)
 
 
-def test_a_provider_result_of_the_wrong_type_leaves_the_operations_outcome_unknown():
+def test_a_provider_call_that_returns_the_wrong_type_is_treated_as_having_possibly_succeeded():
     c = Stepped()
     [create] = c.drive()
     before = c.node().record
@@ -267,7 +267,7 @@ def test_a_timed_out_call_to_start_a_node_is_retried_on_the_same_machine():
     assert brief(c.advance(1)) == [(op(1, 3), m.StartBootstrap)]
 
 
-def test_deleting_a_node_after_an_ambiguous_start_call_cancels_its_startup_before_destroying_its_machine():
+def test_deleting_a_node_that_may_have_started_cancels_its_startup_before_destroying_its_machine():
     c = Stepped()
     c.fail(c.leased(), "connection reset", ambiguous=True)
     c.drive()

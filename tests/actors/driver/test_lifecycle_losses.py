@@ -10,7 +10,7 @@ from cluster_reconciler.decider import END_OF_TIME
 from tests.kits.driver.driver_kit import Stepped, Submitting, brief
 
 
-def test_retries_continue_near_the_maximum_datetime():
+def test_scheduling_retries_does_not_overflow_when_the_clock_is_near_the_largest_datetime():
     c = Stepped(start=END_OF_TIME - timedelta(seconds=20))
     dispatched = c.drive()
     while len(dispatched) < 8:
@@ -29,7 +29,7 @@ def test_the_drivers_next_wake_up_time_is_in_the_future_after_it_has_handled_all
         assert c.requeue_at is None or c.requeue_at > c.now
 
 
-def test_an_executor_may_return_the_result_directly_from_submit():
+def test_the_driver_accepts_results_that_an_executor_returns_synchronously_from_submit():
     class Returning:
         def submit(self, effect):
             outcome = LEASED if isinstance(effect.command, m.CreateLease) else None
@@ -43,7 +43,7 @@ def test_an_executor_may_return_the_result_directly_from_submit():
     assert c.node().record.failed_reason == "no such image"
 
 
-def test_a_node_becomes_ready_even_if_each_provider_call_finishes_while_it_is_being_submitted():
+def test_a_node_becomes_ready_even_if_every_provider_call_completes_synchronously():
     def at_once(effect):
         match effect.command:
             case m.CreateLease():

@@ -199,7 +199,7 @@ def test_an_address_lookup_that_finds_nothing_is_repeated_after_two_seconds_and_
         m.BootstrapObserved(SESSION, m.BootstrapStage.CANCELLED),
     ],
 )
-def test_a_node_fails_if_its_startup_ends_before_the_node_has_reported_itself_alive(end):
+def test_a_node_fails_if_its_startup_session_closes_before_it_joins_the_cluster(end):
     c = Stepped()
     c.bootstrapping()
     [destroy] = c.seen(end)

@@ -21,7 +21,7 @@ def two_nodes():
     return c, second
 
 
-def test_a_create_that_returns_another_nodes_machine_fails_the_attempt():
+def test_a_node_fails_and_requests_a_new_machine_if_the_provider_gives_it_another_nodes_machine():
     # given a node, and another that is given the same machine
     c, create = two_nodes()
     kept = c.node("g-0")
@@ -37,7 +37,7 @@ def test_a_create_that_returns_another_nodes_machine_fails_the_attempt():
     assert c.node("g-0") == kept
 
 
-def test_creates_back_off_when_the_provider_always_returns_the_same_machine():
+def test_machine_requests_back_off_when_the_provider_keeps_returning_another_nodes_machine():
     c, create = two_nodes()
     waiting, creates = [create], 0
     for _ in range(600):
@@ -52,7 +52,7 @@ def test_creates_back_off_when_the_provider_always_returns_the_same_machine():
     assert c.node("g-0").record.lease == TAKEN.lease
 
 
-def test_a_node_wrongly_given_another_nodes_machine_does_not_destroy_it_while_the_owner_exists():
+def test_deleting_a_node_that_was_given_a_duplicate_machine_id_spares_the_other_nodes_machine():
     # given a node whose machine is being destroyed, and another that is given the same machine:
     # some providers give a name out again
     c, create = two_nodes()
@@ -84,7 +84,7 @@ def test_two_nodes_may_hold_the_same_machine_when_the_duplicate_machine_check_is
     assert [node.record.lease for node in driver.state.nodes.values()] == [TAKEN.lease] * 2
 
 
-def test_the_duplicate_machine_check_forgets_machines_that_no_node_holds():
+def test_the_check_for_duplicate_machine_ids_remembers_only_a_bounded_number_of_unused_machines():
     c, machines = Stepped(), Machines()
     c.drive()
     for number in range(3_000):

@@ -185,7 +185,7 @@ def test_a_node_is_retried_when_its_backoff_ends_even_if_the_planners_cached_dec
 # -- what else the tick compares ------------------------------------------------------------------
 
 
-def test_the_periodic_check_expires_an_overdue_operation_that_incremental_planning_missed(
+def test_the_periodic_full_scan_catches_a_timed_out_provider_call_that_the_incremental_planner_missed(
     monkeypatch,
 ):
     monkeypatch.setattr(IncrementalReconciler, "overdue", lambda *_: [])

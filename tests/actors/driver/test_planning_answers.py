@@ -96,7 +96,9 @@ def test_checking_the_incremental_planner_against_a_full_scan_detects_a_wrong_co
     assert asked.told == [f"{DIFFERS}converged is {not converged}; of all nodes it is {converged}"]
 
 
-def test_planning_falls_back_to_full_scans_after_an_incremental_exception(monkeypatch):
+def test_the_plan_is_computed_from_scratch_when_the_incremental_planner_raises_an_exception(
+    monkeypatch,
+):
     def raising(*_given):
         raise LookupError("a slot")
 

@@ -137,7 +137,7 @@ LIFE_OF = {"taken for done": short_of_ids, "cancel deadline": giving_way}
 
 
 @pytest.mark.parametrize("fault", STALE_FAULTS)
-def test_the_periodic_check_reports_an_injected_stale_cache_bug_and_the_cluster_converges(
+def test_a_cluster_with_a_stale_planner_cache_warns_at_the_periodic_full_scan_and_still_converges(
     fault, monkeypatch
 ):
     STALE_FAULTS[fault].plant(monkeypatch.setattr)
@@ -150,7 +150,7 @@ def test_the_periodic_check_reports_an_injected_stale_cache_bug_and_the_cluster_
 
 
 @pytest.mark.parametrize("life", LIVES)
-def test_incremental_and_full_plans_match_without_an_injected_bug(life):
+def test_incremental_planning_matches_planning_from_scratch_when_fault_injection_is_off(life):
     world = life()
     planning = world.cluster._driver.planning
     assert (planning.differences, planning.compared >= 8) == (0, True)

@@ -67,7 +67,7 @@ def test_a_change_of_a_nodes_address_restarts_the_nodes_that_use_the_address(tmp
     assert proved(tmp_path / "trace").state == world.cluster.state
 
 
-def test_a_node_that_may_have_started_with_another_nodes_outdated_address_is_replaced():
+def test_a_node_whose_start_is_unconfirmed_is_replaced_when_its_dependency_gets_a_new_address():
     world = world_of(group("s"), group("w", S="s-0"))
     world.provider.script.start(node="w-0").lose_reply()
     world.settle()
@@ -77,7 +77,7 @@ def test_a_node_that_may_have_started_with_another_nodes_outdated_address_is_rep
     assert workers(world) == ("running", None, 1, True, "b")
 
 
-def test_a_lost_node_skips_the_replacement_queue_when_the_rest_of_its_group_needs_its_address():
+def test_a_lost_node_that_others_depend_on_is_replaced_despite_the_limit_on_concurrent_repairs():
     # Given w-1 with the only place for repairs
     world = world_of(group("w", 3, S="w-0"))
     world.settle()

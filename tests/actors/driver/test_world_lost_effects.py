@@ -37,7 +37,7 @@ def test_a_create_call_that_returns_after_its_deadline_causes_no_duplicate_machi
     ],
     ids=["lost reply", "exception", "exit", "generator exit", "not made"],
 )
-def test_after_an_ambiguous_create_the_machine_is_looked_up_before_any_retry(
+def test_a_machine_request_with_an_unknown_outcome_is_retried_only_after_looking_for_the_machine(
     fault, arguments, then, seconds
 ):
     world = World(3)
@@ -100,7 +100,7 @@ def test_the_status_says_why_a_machine_died_in_its_bootstrap():
 
 
 @pytest.mark.parametrize("raises", [False, True])
-def test_a_destroy_of_a_missing_machine_ends_within_one_retry(raises):
+def test_removing_a_node_whose_machine_is_already_gone_needs_at_most_one_retry(raises):
     world = World()
     world.settle()
     assert world.provider.remove(world.identity("g-0"))
@@ -112,7 +112,7 @@ def test_a_destroy_of_a_missing_machine_ends_within_one_retry(raises):
 
 
 @pytest.mark.parametrize("alive", [False, True])
-def test_a_node_whose_machine_vanishes_from_the_providers_list_is_replaced_unless_known_to_be_alive(
+def test_a_node_whose_machine_is_no_longer_listed_is_replaced_unless_the_node_is_known_to_be_alive(
     alive,
 ):
     world, warnings = World(4), {}
@@ -159,7 +159,9 @@ def test_scaling_to_zero_removes_nodes_at_every_stage():
 
 
 @pytest.mark.parametrize("late_reply", [False, True])
-def test_deleting_a_node_waits_for_its_running_create_and_leaks_no_machine(late_reply):
+def test_a_node_deleted_while_its_machine_is_being_created_waits_for_the_machine_and_destroys_it(
+    late_reply,
+):
     world = World(settle_time=timedelta(seconds=10))
     world.provider.read_lag = timedelta(seconds=9)
     world.slow(world.script.create(), seconds=500, late_reply=late_reply)

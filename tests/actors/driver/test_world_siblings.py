@@ -93,7 +93,7 @@ def test_repeating_a_scale_down_during_slow_destroys_removes_no_extra_nodes():
     assert world.ready == {"g-0", "g-1", "g-2", "g-3"}
 
 
-def test_an_unfinished_destroy_is_polled_with_growing_delays():
+def test_a_machine_that_is_slow_to_be_destroyed_is_polled_at_growing_intervals():
     # given a provider that always answers that the machine is still there
     world = World(6)
     world.settle()
@@ -123,7 +123,7 @@ def test_a_converged_cluster_runs_only_periodic_check_passes_and_calls_no_provid
     assert (world.cluster.passes - passes, world.calls(), world.cluster.events) == (20, (), ())
 
 
-def test_a_refused_create_is_repeated_after_growing_waits_whatever_the_other_nodes_do():
+def test_a_refused_machine_request_is_retried_with_exponential_backoff_unaffected_by_other_nodes():
     world = World(10)
     world.script.create("g-0").refuse("no such image", times=8)
     world.run(400)

@@ -18,7 +18,7 @@ from tests.kits.driver.driver_kit import World
 pytestmark = pytest.mark.usefixtures("quiet_log")
 
 
-def test_each_machine_that_vanishes_in_its_bootstrap_is_cleaned_up_and_replaced_once():
+def test_every_machine_lost_during_startup_causes_exactly_one_cleanup_and_one_replacement():
     # given four nodes that do not join, of which one vanishes every 30 s for 30 minutes
     world, dice, losses = World(4), random.Random(11), 0
     world.provider.auto_join = False
@@ -76,7 +76,7 @@ def test_slow_or_failing_providers_do_not_delay_the_nodes_of_a_healthy_provider(
     world.close()
 
 
-def test_a_queued_create_retry_never_runs_if_its_node_is_deleted():
+def test_deleting_a_node_cancels_the_queued_retry_of_its_machine_request():
     # given a create that is refused after its deadline, and a second one behind it
     world = World()
     world.slow(world.script.create(), seconds=130)

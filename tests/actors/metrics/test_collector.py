@@ -201,7 +201,7 @@ def test_promtool_accepts_the_metrics_of_several_clusters(rented):
     promtool("check", "metrics", text=text)
 
 
-def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monkeypatch):
+def test_metrics_are_collected_without_messaging_or_waiting_for_a_busy_driver(monkeypatch):
     is_busy, may_go_on, handle = threading.Event(), threading.Event(), Driver.handle
 
     def slow(driver, message, now):
@@ -225,7 +225,7 @@ def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monk
     assert pages[0].states("g") == {"running": 2}
 
 
-def test_node_count_metrics_stay_cached_for_a_duration_proportional_to_their_cpu_cost(
+def test_node_count_metrics_are_cached_in_proportion_to_the_cpu_time_that_computing_them_took(
     monkeypatch,
 ):
     now = [0.0]

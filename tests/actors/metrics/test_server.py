@@ -81,7 +81,7 @@ def test_the_metrics_server_rejects_other_paths_and_methods(port, capfd):
     assert capfd.readouterr() == ("", "")
 
 
-def test_idle_clients_are_evicted_and_do_not_block_a_scrape(port):
+def test_the_metrics_server_disconnects_its_oldest_idle_clients_to_answer_a_new_request(port):
     with ExitStack() as stack:
         count = 2 * serving.CLIENTS_MAX
         connect = lambda: socket.create_connection(("127.0.0.1", port), timeout=DEADLINE_S)

@@ -114,7 +114,7 @@ def test_cluster_status_agrees_with_an_independent_model_after_every_message_of_
     assert stages | {m.NodeStage.HANDED_OFF} == set(m.NodeStage)
 
 
-def test_the_status_checker_detects_each_falsified_field():
+def test_the_test_helper_that_verifies_cluster_status_notices_each_deliberately_wrong_field():
     # given the status of a ready node and of one that fails
     world = World(2)
     world.script.create("g-1").refuse("sold out", times=None)

@@ -31,12 +31,14 @@ def shape(**more):
 
 
 @pytest.mark.parametrize("name", OPTIONS)
-def test_a_boot_option_that_the_provider_does_not_implement_is_refused(name):
+def test_starting_a_cluster_fails_if_a_group_uses_a_setting_that_its_provider_does_not_support(
+    name,
+):
     with pytest.raises(ShapeError, match=f"'web': provider memory does not implement {name}; rem"):
         Cluster.start(shape(**OPTIONS[name]), providers=[Plain()])
 
 
-def test_a_plug_in_accepts_only_the_boot_options_that_it_declares():
+def test_a_node_setting_is_refused_unless_the_provider_plugin_declares_support_for_it():
     plug_in = Plain()
     plug_in.boot_options = ["stop_signal"]
     providers = [proxy_of(plug_in, "memory", [])]

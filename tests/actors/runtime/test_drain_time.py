@@ -61,7 +61,9 @@ def test_drain_warns_when_its_timeout_argument_is_too_short(warnings):
 
 
 @pytest.mark.parametrize(("left_s", "shown"), [(100, "18s"), (3, "3s")])
-def test_drain_progress_shows_the_earlier_of_the_stop_and_drain_deadlines(left_s, shown):
+def test_shutdown_progress_counts_down_to_the_nodes_stop_timeout_or_the_overall_timeout_if_sooner(
+    left_s, shown
+):
     stepped = cluster(shape(slow(20)))
     ready(stepped)
     stepped.tell(Drain())

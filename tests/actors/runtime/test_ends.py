@@ -60,7 +60,7 @@ def test_two_concurrent_cluster_close_calls_both_return_only_after_the_machines_
     assert (provider.world.leases, provider.closed) == ((), True)
 
 
-def test_closing_a_cluster_without_draining_makes_a_drain_in_another_thread_raise_drain_incomplete():
+def test_a_forced_close_makes_a_graceful_close_in_another_thread_raise_and_list_the_remaining_machines():
     provider = MemoryProvider()
     cluster = started(provider)
     hang = provider.script.destroy("g-0").hang(limit=NEVER)
@@ -257,7 +257,7 @@ def test_each_cluster_picks_a_random_retry_seed_unless_given_a_seed():
     assert (0 not in seeds, len(set(seeds)), seeds[-1]) == (True, 3, 5)
 
 
-def test_events_include_the_past_only_on_request_and_end_when_the_cluster_closes():
+def test_the_event_stream_includes_earlier_events_only_if_asked_and_ends_when_the_cluster_closes():
     cluster = started()
     readers = cluster.events(past=True), cluster.events()
     cluster.close()
@@ -297,7 +297,9 @@ class Describing(MemoryProvider):
         (OSError("no"), "OSError: no"),
     ],
 )
-def test_node_details_from_a_provider_are_validated_escaped_and_capped(says, shown):
+def test_status_validates_escapes_and_truncates_the_node_details_that_a_provider_supplies(
+    says, shown
+):
     provider = Describing()
     provider.says = says
     with started(provider) as cluster:

@@ -73,7 +73,9 @@ def test_the_python_api_example_runs_without_log_output(tmp_path):
 
 
 @pytest.mark.process
-def test_the_embedded_host_example_runs(repository):
+def test_the_example_of_embedding_a_cluster_in_a_python_program_prints_the_expected_output(
+    repository,
+):
     done = run(repository / "examples" / "embedded_host.py")
     assert (done.stdout.splitlines(), done.stderr) == (
         [
@@ -149,13 +151,13 @@ def workers(count, generation=-1):
 
 
 @pytest.mark.parametrize("text", ['{"group": []}', '{"groups": [{"group_id": "w", "coun": 3}]}'])
-def test_decoding_a_shape_requires_groups_and_their_counts(text):
+def test_a_json_cluster_definition_is_rejected_if_it_omits_the_groups_or_a_groups_node_count(text):
     """A misspelt key would else end every node of a running cluster."""
     with pytest.raises(msgspec.ValidationError, match=r"needs (groups|a count)"):
         msgspec.json.decode(text, type=ClusterShape)
 
 
-def test_a_minimal_shape_gets_default_run_generation_and_role_values():
+def test_a_cluster_definition_gets_defaults_for_an_omitted_run_id_or_generation_or_role():
     filled = ClusterShape(1, 1, (RunNodeGroupSpec(1, "worker", "", 2, "memory"),))
     assert workers(2).canonical() == filled
 
@@ -173,7 +175,7 @@ def test_a_group_with_a_missing_or_inconsistent_required_field_is_refused(group,
         ClusterShape(groups=(group,)).expand()
 
 
-def test_the_driver_increments_the_generation_only_when_the_shape_changes():
+def test_the_generation_number_increases_only_when_an_update_changes_the_cluster_definition():
     cluster = SteppingCluster(workers(1))
     accepted = []
     for shape in (workers(1), workers(2), workers(2), workers(2, generation=7), workers(1)):
@@ -182,7 +184,7 @@ def test_the_driver_increments_the_generation_only_when_the_shape_changes():
     assert accepted == [(1, 1), (2, 2), (2, 2), (7, 2), (8, 1)]
 
 
-def test_concurrent_shape_updates_get_separate_generations_and_replay_identically(tmp_path):
+def test_concurrent_cluster_updates_each_get_their_own_version_number_and_can_be_replayed(tmp_path):
     trace = tmp_path / "run.jsonl"
     with Cluster.start(workers(1), providers=[MemoryProvider()], trace=trace) as cluster:
         updates = [

@@ -47,7 +47,9 @@ def until(cluster, kind, node=None):
 
 
 @pytest.mark.process
-def test_a_dependent_job_gets_the_outputs_of_a_gang_that_failed_once_and_then_resumed(project):
+def test_a_gang_scheduled_job_resumes_after_a_failure_and_passes_its_outputs_to_the_next_job(
+    project,
+):
     Path("train.sh").write_text(
         "echo try >> checkpoint\n"
         'if [ "$CLUSTER_RECONCILER_TRY" = 1 ]; then\n'
@@ -76,7 +78,7 @@ def test_a_dependent_job_gets_the_outputs_of_a_gang_that_failed_once_and_then_re
 
 
 @pytest.mark.process
-def test_edited_code_runs_only_after_an_update_code_call_and_only_for_tasks_that_have_not_succeeded(
+def test_update_code_reruns_the_failed_task_with_the_edited_code_but_not_the_successful_task(
     project,
 ):
     Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')

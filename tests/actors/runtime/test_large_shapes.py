@@ -134,7 +134,9 @@ def test_a_reconcile_pass_over_ten_thousand_nodes_takes_far_less_than_a_second(c
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [DEFAULT_IN_FLIGHT, 200])
-def test_ten_thousand_new_nodes_respect_the_in_flight_limit_and_show_why_they_wait(limit):
+def test_starting_10000_nodes_obeys_the_limit_on_concurrent_provider_calls_and_shows_why_the_rest_wait(
+    limit,
+):
     cluster = large(10_000, limit)
     assert len(cluster.drive()) == limit
     status = cluster.status()

@@ -44,7 +44,7 @@ def words(count):
     return ["x" * (number + 1) for number in range(count)]
 
 
-def test_the_log_records_at_most_64_distinct_startup_stages_per_node_without_repeats(line):
+def test_each_startup_stage_of_a_node_is_logged_only_once_and_at_most_64_are_logged(line):
     steps = words(66)
     assert [line(STAGE, step) for step in steps] == [*steps[:64], None, None]
     assert (line(STAGE, steps[0]), line(STAGE, steps[65], node="g-1")) == (None, steps[65])
@@ -93,7 +93,7 @@ def test_events_below_info_level_are_not_deduplicated(line, kind):
 
 
 @pytest.mark.parametrize("kind", [EventKind.CONVERGED, EventKind.DIVERGED])
-def test_a_convergence_log_line_counts_as_a_repeat_only_while_the_shape_version_stays_the_same(
+def test_repeated_convergence_log_lines_are_suppressed_until_the_cluster_definition_changes(
     line, kind
 ):
     texts = ["generation 10001"] * 3 + ["generation 10002"]
@@ -109,7 +109,7 @@ def test_a_repeated_log_line_is_truncated_to_200_characters(line, length, end):
 
 
 @pytest.mark.parametrize("level", ["INFO", "WARNING"])
-def test_failures_are_deduplicated_the_same_way_at_info_and_warning_level(host, level):
+def test_the_repeat_count_in_logged_node_failures_does_not_depend_on_the_log_level(host, level):
     # given a node that fails, fails again, is stable for a while and fails, ends and fails
     loguru.logger.remove()
     with logged(level) as log:

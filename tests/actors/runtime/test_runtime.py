@@ -115,7 +115,7 @@ ELSEWHERE = shape(replace(group(), provider="elsewhere"), generation=4)
         (nodes(2, generation=3), ContentChanged, "count the generation up"),
     ],
 )
-def test_a_refused_shape_changes_nothing(offered, error, says):
+def test_a_rejected_configuration_update_leaves_the_running_cluster_unchanged(offered, error, says):
     with start() as cluster:
         cluster.update_desired(nodes(1, generation=3))
         with pytest.raises(error, match=says):

@@ -65,7 +65,7 @@ class Throttled(SteppingWorld):
     ids=["defaults", "retry after 7 s", "waits of at most 10 s"],
 )
 @pytest.mark.slow
-def test_three_hundred_throttled_creates_spread_out_and_all_become_ready(
+def test_300_nodes_on_a_rate_limited_provider_spread_their_retries_over_time_and_all_become_ready(
     retry, retry_after, has_short_waits
 ):
     world = Throttled(retry, retry_after)

@@ -178,7 +178,7 @@ def test_gc_command_removes_a_runs_machines_only_after_the_runs_stored_state_was
 
 
 @pytest.mark.parametrize("in_file", [True, False])
-def test_a_run_set_to_finish_its_jobs_without_a_reconciler_is_stored_in_format_version_3(
+def test_the_setting_to_finish_jobs_without_a_reconciler_is_saved_with_the_run_and_passed_to_providers(
     user, in_file
 ):
     path = Path("cluster.toml")
@@ -205,7 +205,7 @@ def test_a_run_set_to_finish_its_jobs_without_a_reconciler_is_stored_in_format_v
         ('unattended = "finish"', "kubernetes", "outputs = ['a']", ""),
     ],
 )
-def test_starting_a_background_run_warns_what_jobs_would_lose_if_the_reconciler_went_offline(
+def test_a_background_run_warns_at_startup_how_a_reconciler_outage_would_affect_its_jobs(
     user, monkeypatch, top, kind, keys, cost
 ):
     monkeypatch.setenv("KUBECONFIG", str(user.folder / "no-kubeconfig"))

@@ -58,7 +58,9 @@ def test_validate_notes_a_git_ignored_file_that_is_copied_anyway(user, project, 
     assert 'notice: files that git ignores are copied: ".env"' in user("validate --strict")
 
 
-def test_an_upgrade_does_not_count_as_a_code_change_but_a_later_edit_does(user, project):
+def test_a_code_fingerprint_saved_by_an_older_release_still_matches_until_a_file_is_edited(
+    user, project
+):
     # given the fingerprint of a release, which skipped the model and a committed file
     run("git", "init", write(project, {".gitignore": "log*", "logging.py": ""}))
     run("git", "add", "-f", ".")

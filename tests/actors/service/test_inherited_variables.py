@@ -62,7 +62,7 @@ def test_inherited_variables_reach_the_node_and_are_never_written_to_disk(user, 
         ({"count": 0}, ""),
     ],
 )
-def test_one_notice_covers_all_groups_that_do_not_inherit_the_same_environment_variables(
+def test_the_warning_about_environment_variables_not_passed_to_nodes_is_given_once_for_several_groups(
     user, keys, names
 ):
     Path(".env").write_text("HF_HOME=/other")

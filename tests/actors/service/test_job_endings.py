@@ -69,7 +69,7 @@ def test_up_with_the_failed_flag_does_not_rerun_a_job_that_succeeded_while_no_re
         ("exit $RANK", 'restart = "on-failure"\ntogether = true\n', 2, "stopped"),
     ],
 )
-def test_down_command_records_one_result_for_a_whole_gang_even_if_a_member_already_exited_0(
+def test_after_the_down_command_all_nodes_of_a_gang_scheduled_job_show_the_same_state_even_if_one_exited_0(
     user, command, more, ends, state
 ):
     # given a gang whose first member has exited with 0, when `down` finds it
@@ -127,7 +127,7 @@ def test_a_run_ends_when_all_its_groups_are_scaled_to_zero_nodes(user):
     assert user.json("ps")["runs"] == []
 
 
-def test_apply_with_the_keep_flag_and_an_unchanged_file_keeps_the_run_alive_after_scaling_to_zero(
+def test_applying_with_the_keep_flag_prevents_a_run_from_ending_when_it_is_scaled_to_zero(
     user,
 ):
     # given a run that is kept from now on

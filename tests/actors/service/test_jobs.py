@@ -157,7 +157,9 @@ def test_wait_command_follows_a_background_run_until_its_jobs_finish_and_its_ser
     assert user.json("ps")["runs"] == [] and not user.processes("sleep")
 
 
-def test_nodes_may_by_default_run_without_a_reconciler_for_as_long_as_a_long_jobs_time_limit(user):
+def test_a_long_job_time_limit_raises_the_default_time_that_nodes_survive_without_a_reconciler(
+    user,
+):
     write_jobs(user, "sleep 300", f'restart = "never"\ntime_limit = "3h"\n{SERVICE}')
 
     assert user.json("up -d")["run"]["unattended"] == 3 * 3600

@@ -55,7 +55,7 @@ def job_after_the_next_down(user):
     return job, report
 
 
-def test_an_edited_job_does_not_regain_its_old_result_when_the_reconciler_is_killed_during_the_drain(
+def test_a_jobs_result_from_before_an_edit_stays_discarded_if_the_reconciler_dies_during_shutdown(
     user,
 ):
     folder = job_that_cannot_be_fetched(user)
@@ -69,7 +69,7 @@ def test_an_edited_job_does_not_regain_its_old_result_when_the_reconciler_is_kil
     assert (job.state, job.result, job.outputs) == ("stopped", None, None)
 
 
-def test_a_job_whose_outputs_the_user_gave_up_on_stays_failed_after_a_reconciler_crash_in_shutdown(
+def test_a_job_with_abandoned_outputs_is_still_reported_failed_if_the_reconciler_dies_during_shutdown(
     user,
 ):
     folder = job_that_cannot_be_fetched(user)

@@ -68,7 +68,7 @@ def holding(user):
     return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
 
 
-def test_resuming_an_aborted_run_skips_tasks_whose_earlier_successful_outputs_are_still_intact(
+def test_resuming_after_an_accidental_fresh_start_skips_finished_tasks_whose_outputs_survived(
     user,
 ):
     # given a finished grid, and a plain start that has numbered its rows anew
@@ -139,7 +139,9 @@ def test_a_dependent_job_reruns_for_a_new_matrix_row_even_after_a_reconciler_res
     assert set(Path("outputs/best-0/all").read_text().split()) == {"a", "b"}
 
 
-def test_a_matrix_row_removed_just_before_a_drain_keeps_its_outputs(user):
+def test_a_task_removed_from_a_sweep_just_before_shutdown_resumes_from_its_outputs_when_added_back(
+    user,
+):
     hold = f'trap "until [ -e {user.folder}/go ]; do sleep 0.05; done; exit 1" TERM'
     run = f"touch {user.folder}/on; sleep 99 & wait"
     line = f"{hold}; test $x = a -o -e {user.folder}/go || {{ {run}; }}"

@@ -115,7 +115,9 @@ def test_a_run_can_be_taken_over_and_ended_even_if_its_outputs_folder_cannot_be_
         ('workdir = "."', False),
     ],
 )
-def test_nodes_that_write_their_outputs_in_one_folder_get_a_notice(user, project, keys, is_named):
+def test_validation_warns_when_independent_nodes_would_write_their_outputs_in_the_same_folder(
+    user, project, keys, is_named
+):
     # given a job with outputs
     Path("cluster.toml").write_text(f'{JOB}command = "true"\noutputs = "m"\n{keys}')
 

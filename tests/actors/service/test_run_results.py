@@ -54,7 +54,7 @@ def drained(first, last, *, wanted=SHAPE, view=VIEW, left=()):
         (LOST, LOST, "failed", ()),
     ],
 )
-def test_a_jobs_reported_result_reflects_its_state_at_the_end_of_the_drain(
+def test_the_final_run_status_includes_changes_to_a_jobs_state_during_shutdown(
     first, last, state, unfetched
 ):
     status = drained(first, last)
@@ -62,7 +62,7 @@ def test_a_jobs_reported_result_reflects_its_state_at_the_end_of_the_drain(
     assert (status.nodes[0].state, status.unfetched, status.finished) == (state, unfetched, True)
 
 
-def test_a_job_with_unfetched_outputs_stays_in_the_finishing_state_even_if_a_checkpoint_was_fetched():
+def test_a_job_is_not_reported_finished_when_only_its_checkpoint_and_not_its_final_output_was_fetched():
     first, last = (replace(life, resumes="/results/w-0") for life in (RUNS, EXITED))
 
     status = drained(first, last, view=replace(VIEW, outputs="/results/w-0"), left={"w-0"})
@@ -89,7 +89,7 @@ def test_a_changed_job_that_is_still_queued_drops_its_old_result_and_outputs():
         ("succeeded", CHANGED, "resting", DONE, None),
     ],
 )
-def test_stored_job_results_override_the_last_saved_status(
+def test_a_jobs_result_in_the_state_file_takes_precedence_over_the_last_status_snapshot(
     tmp_path, seen, wanted, where, life, result
 ):
     attempts = {where: (StoredAttempt("w-0", 1, 1, life=life),)}

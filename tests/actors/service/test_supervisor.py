@@ -80,6 +80,6 @@ def test_sys_exit_in_a_supervisor_callback_fails_the_run_and_removes_its_nodes(s
         (Phase.SEALED, Phase.SEALED),
     ],
 )
-def test_a_run_that_has_begun_one_kind_of_shutdown_cannot_switch_to_another_kind(first, second):
+def test_a_run_that_is_already_ending_rejects_a_request_to_end_in_a_different_way(first, second):
     phase = RunPhase()
     assert (phase.advance(first), phase.advance(second), phase.now) == (True, False, first)

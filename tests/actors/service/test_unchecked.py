@@ -78,7 +78,7 @@ def test_up_command_lists_only_its_own_runs_folders_with_unfetched_outputs(user)
 
 
 @pytest.mark.process
-def test_down_command_says_that_leftover_machines_were_not_checked_if_an_older_release_ended_the_run(
+def test_down_command_warns_that_a_run_ended_by_an_older_release_was_not_checked_for_leftover_machines(
     user,
 ):
     user.write(count=1, command="echo up", more='restart = "never"')
@@ -97,7 +97,7 @@ def test_down_command_says_that_leftover_machines_were_not_checked_if_an_older_r
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_the_unchecked_method_reports_an_earlier_runs_leftover_machine_only_after_the_cluster_closes():
+def test_a_machine_left_by_an_earlier_run_is_listed_as_unchecked_only_after_the_cluster_is_closed():
     provider = MemoryProvider()
     _, lease_id = make(provider, 9, "old-0")
 

@@ -63,7 +63,7 @@ def loaded(text):
          'provider = "box"\nimage = "a"\nmounts = ["./app:/a:ro"]\ngpus = "1"\ncpus = 2.0'),
     ],
 )  # fmt: skip
-def test_a_python_group_has_the_same_spec_and_digest_as_the_group_in_a_file(keys, text):
+def test_a_group_defined_in_python_equals_the_same_group_loaded_from_a_cluster_file(keys, text):
     of_file = loaded(f"{PROVIDERS}[groups.w]\n{text}").shape
 
     shape = ClusterShape(groups=[Group("w", **keys)])
@@ -86,7 +86,9 @@ def test_a_python_group_has_the_same_spec_and_digest_as_the_group_in_a_file(keys
         ({"env": "TOKEN=open-sesame"}, 'env: expected a table, found "TOKEN=***'),
     ],
 )
-def test_an_invalid_python_group_raises_the_same_error_as_a_file(keys, text):
+def test_the_group_constructor_reports_an_invalid_setting_with_the_error_type_used_for_cluster_files(
+    keys, text
+):
     with pytest.raises(ShapeFileError, match=r'^Group\("w"\): ') as raised:
         Group("w", **keys)
 
@@ -100,7 +102,7 @@ def test_a_warning_from_the_group_constructor_points_to_the_callers_source_file(
     assert seen[0].filename == __file__
 
 
-def test_a_group_defined_in_python_may_omit_its_docker_image_and_refer_to_another_groups_address():
+def test_the_python_api_accepts_a_docker_group_with_no_image_that_uses_another_nodes_address():
     group = Group("w", provider="docker", env={"DB": "address:db-0"})
 
     assert [*ClusterShape(groups=[Group("db"), group]).expand()] == ["db-0", "w-0"]
@@ -115,7 +117,7 @@ def test_the_group_constructor_returns_an_ordinary_group_spec_that_can_be_pickle
 
 
 @pytest.mark.process
-def test_redefining_a_cluster_files_group_in_python_with_a_higher_count_keeps_the_existing_node():
+def test_scaling_up_from_python_keeps_the_node_that_was_started_from_a_cluster_file():
     command = "echo up; exec sleep 60"
     file = loaded(f'[groups.w]\ncommand = "{command}"\nready.output = "up"')
     with Cluster.start(file.shape, providers=file.make_providers()) as cluster:

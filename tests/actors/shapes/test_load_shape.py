@@ -22,7 +22,7 @@ def file(tmp_path, monkeypatch):
     return path
 
 
-def test_the_load_shape_function_and_up_command_agree_on_the_run_id_in_a_new_state_directory(file):
+def test_loading_a_cluster_file_before_its_first_run_gives_the_same_run_id_as_starting_it(file):
     first = load_shape(file)
 
     assert first.shape == load(str(file), starts=True).loaded.shape

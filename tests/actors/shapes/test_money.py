@@ -55,7 +55,7 @@ def spec(*parts, **more):
     return read(file(*parts, **more)).loaded.shape.groups[0]
 
 
-def test_the_budget_and_owner_settings_are_loaded_from_the_file_and_survive_a_json_round_trip():
+def test_the_budget_and_owner_in_a_cluster_file_are_unchanged_after_saving_to_json_and_reloading():
     top = 'owner = "ada"\nbudget = { per_hour = 2, total = 25.5, margin = "10m" }'
 
     loaded = run_identity.settled(read(file(top=top)).loaded)
@@ -137,7 +137,7 @@ def test_a_group_can_unset_the_defaults_of_its_cloud_provider():
     assert spec('gpu = ""\nspot = false', table=table).shape.options == {"max_price": "1"}
 
 
-def test_the_options_and_arguments_of_a_plug_in_stay_as_they_are_written():
+def test_gpu_spot_and_price_settings_of_a_provider_plugin_are_passed_through_unparsed():
     options = 'shape.options = { spot = "false", gpu = "", max_price = "cheap" }'
 
     loaded = read(file(options, table='gpu = "big"', kind="os:Cloud")).loaded

@@ -33,7 +33,7 @@ from tests.kits.waiting import DEADLINE_S
         ),
     ],
 )
-def test_a_likely_mistake_in_a_group_gets_a_notice_with_a_fix_and_still_passes_strict_validation(
+def test_strict_validation_suggests_a_fix_for_a_likely_mistake_in_a_group_but_still_exits_0(
     tmp_path, capsys, keys, words
 ):
     (file := tmp_path / "shape.json").write_text(json.dumps({"groups": {"w": keys}}))
@@ -51,7 +51,9 @@ def test_a_likely_mistake_in_a_group_gets_a_notice_with_a_fix_and_still_passes_s
         ("yaml", "groups:\n  w:\n    env:\n      N: 3\n      M: %s # a remark\n"),
     ],
 )
-def test_an_env_number_is_accepted_only_if_converting_it_preserves_its_spelling(suffix, text):
+def test_an_unquoted_environment_variable_value_is_accepted_only_if_it_is_a_plain_decimal_integer(
+    suffix, text
+):
     [group] = read(text % "-1", suffix).loaded.shape.groups
 
     assert group.boot.env == {"N": "3", "M": "-1"}

@@ -90,7 +90,7 @@ def loaded(text, suffix="yaml"):
     return loading.loaded
 
 
-def test_a_shape_means_the_same_in_every_format():
+def test_equivalent_toml_yaml_and_json_cluster_files_load_to_the_same_settings():
     as_json = msgspec.json.encode(msgspec.yaml.decode(YAML)).decode()
     group = RunNodeGroupSpec(
         run_id=7,
@@ -182,7 +182,7 @@ def test_durations_round_trip_through_parse_and_format(written):
     ],
     ids=["same_content", "other_content", "given_by_the_file"],
 )
-def test_a_changed_shape_gets_the_next_generation_number_unless_its_file_gives_the_number(
+def test_editing_a_cluster_file_increments_its_generation_number_unless_the_file_sets_that_number(
     text, generation
 ):
     old = msgspec.structs.replace(loaded(ONE_NODE).shape, generation=5)
@@ -255,13 +255,13 @@ def test_valid_but_suspicious_settings_get_a_warning(monkeypatch, case):
     assert [f"{each.line}: {each.path}: {each.text}" for each in loading.cautions] == cautions
 
 
-def test_an_invalid_value_causes_no_follow_up_warning():
+def test_a_setting_with_an_invalid_value_gets_an_error_but_no_additional_warning():
     loading = read(f'{SOUND}[retry]\ninitial_delay = "1h"\nmax_delay = "2 hours"\n')
     assert [each.path for each in loading.faults] == ["retry.max_delay"]
     assert "retry.max_delay" not in [each.path for each in loading.cautions]
 
 
-def test_cluster_files_in_the_older_verbose_syntax_do_not_get_the_warnings_of_the_short_syntax():
+def test_likely_typos_in_commands_cause_warnings_in_the_short_file_syntax_but_not_in_the_older_syntax():
     released = RELEASED.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     in_short = IN_SHORT.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     assert [len(read(text).cautions) for text in (released, in_short)] == [0, 2]
@@ -309,7 +309,7 @@ env = { GREETING = "hello" }
 """
 
 
-def test_short_and_long_group_forms_give_the_same_shape():
+def test_the_short_and_the_verbose_syntax_for_groups_load_as_the_same_cluster_definition():
     released, in_short = loaded(RELEASED, "toml"), loaded(IN_SHORT, "toml")
     assert in_short.shape == released.shape
     for suffix, written in (("yaml", msgspec.yaml.encode), ("json", msgspec.json.encode)):

@@ -52,7 +52,9 @@ def test_a_truncated_or_corrupted_store_file_is_refused():
                 decoded(damaged, "it")
 
 
-def test_the_store_is_written_before_each_create_start_and_destroy(store, monkeypatch):
+def test_the_state_file_is_saved_before_a_machine_is_created_or_started_or_destroyed(
+    store, monkeypatch
+):
     monkeypatch.setattr(writer, "WAIT_S", NEVER_S)
     provider, seen = Keeping(), []
 
@@ -67,7 +69,7 @@ def test_the_store_is_written_before_each_create_start_and_destroy(store, monkey
     assert seen == [(False, False), (True, False), (True, True)]
 
 
-def test_the_store_batches_writes_and_saves_a_shared_spec_once(store):
+def test_the_state_store_batches_writes_and_saves_identical_node_settings_only_once(store):
     written = []
     store.write = written.append
 
@@ -78,7 +80,7 @@ def test_the_store_batches_writes_and_saves_a_shared_spec_once(store):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_the_cluster_runs_with_a_warning_while_the_store_disk_is_full_or_hangs(
+def test_the_cluster_warns_but_keeps_working_while_its_state_file_is_on_a_full_or_hanging_disk(
     store, monkeypatch, hangs
 ):
     mended = threading.Event()
@@ -226,7 +228,9 @@ def test_the_state_store_reports_data_loss_when_its_change_log_is_unexpectedly_m
     assert (store.read(), store.loss, changes.exists()) == (sweep(61), None, False)
 
 
-def test_a_changes_file_from_a_newer_release_is_refused_as_newer_and_not_as_damaged(store):
+def test_reading_a_state_change_log_with_a_higher_version_raises_an_error_about_a_newer_release(
+    store,
+):
     for count in (60, 61):
         store.write(sweep(count))
     changes = Path(f"{store.path}.changes")
@@ -238,7 +242,9 @@ def test_a_changes_file_from_a_newer_release_is_refused_as_newer_and_not_as_dama
 
 
 @pytest.mark.parametrize("mishap", ["rerun", "run.json", "run.json.changes", "full"])
-def test_the_store_is_rewritten_in_full_when_a_change_cannot_be_appended(store, mishap):
+def test_the_whole_state_file_is_rewritten_when_an_update_cannot_be_appended_to_its_change_log(
+    store, mishap
+):
     store.write(sweep(60))
     store.write(sweep(61))
     wanted = sweep(63)

@@ -82,7 +82,7 @@ def test_a_node_that_never_reconnects_is_restarted_even_if_its_machine_exists_or
         assert first(events, EventKind.READY).attempt == 2
 
 
-def test_losing_all_heartbeat_connections_at_once_restarts_one_node_instead_of_the_whole_cluster():
+def test_only_one_node_is_restarted_when_all_nodes_lose_their_heartbeat_connections_at_once():
     world, provider = World(), MemoryProvider()
     clock = TickingClock(T0)
     world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock)

@@ -57,7 +57,9 @@ def test_arbitrary_bytes_decode_to_a_message_or_raise_frame_error(data):
 
 
 @pytest.mark.parametrize("length", [0, frames.FRAME_BYTES_MAX + 1, 2**32 - 1])
-def test_an_empty_or_too_large_frame_is_refused_before_it_is_read(length):
+def test_a_heartbeat_protocol_message_is_rejected_as_soon_as_its_length_prefix_is_zero_or_too_large(
+    length,
+):
     with pytest.raises(FrameError, match=f"a frame of {length} bytes is announced"):
         list(FrameBuffer().feed(length.to_bytes(4, "big")))
 

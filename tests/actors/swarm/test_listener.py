@@ -99,7 +99,9 @@ def test_a_reconnecting_node_replaces_its_old_connection_and_is_not_reported_as_
     assert (listener.is_alive(NODE), world.told) == (True, [JOINED])
 
 
-def test_the_end_of_a_nodes_process_is_reported_at_once(world):
+def test_the_heartbeat_listener_reports_a_node_as_lost_as_soon_as_it_is_told_that_its_process_died(
+    world,
+):
     listener = world.listen()
     connected = world.join()
     listener.process_dead(NODE, "killed by signal 9; last line: bye")
@@ -107,7 +109,7 @@ def test_the_end_of_a_nodes_process_is_reported_at_once(world):
     assert (receive(connected)["type"], listener.is_alive(NODE)) == ("refused", False)
 
 
-def test_the_heartbeat_listener_disconnects_a_node_whose_attempt_has_ended_and_refuses_its_token(
+def test_the_heartbeat_listener_disconnects_a_removed_node_and_does_not_let_it_reconnect(
     world,
 ):
     listener = world.listen()
@@ -177,7 +179,7 @@ def test_invalid_data_from_a_joined_node_closes_its_connection_but_the_node_stil
     assert (listener.is_alive(NODE), world.present()[1]) == (True, WELCOME)
 
 
-def test_a_heartbeat_sent_before_the_hello_is_refused(world):
+def test_the_heartbeat_listener_rejects_a_client_that_skips_the_initial_hello_message(world):
     world.listen()
     stranger = world.connect()
 
@@ -187,9 +189,7 @@ def test_a_heartbeat_sent_before_the_hello_is_refused(world):
 
 
 @pytest.mark.parametrize("frame", [KEEPERS_HEARTBEAT, encode(Heartbeat())], ids=["keeper", "other"])
-def test_a_heartbeat_in_either_json_encoding_makes_a_node_suspected_dead_count_as_alive_again(
-    world, frame
-):
+def test_a_node_suspected_of_being_dead_counts_as_alive_again_after_one_heartbeat(world, frame):
     clock = ManualClock(datetime(2026, 1, 1, tzinfo=UTC))
     listener = world.listen(clock=clock)
     listener.report_doubts(lambda *what: world.tell("doubted", *what))

@@ -120,7 +120,7 @@ def test_a_node_joining_with_a_newer_session_replaces_its_old_session_without_be
     assert "has given way to session 6" in members.hello(3).reason
 
 
-def test_ending_a_nodes_attempt_reports_no_loss_and_lets_only_newer_attempts_of_the_node_join(
+def test_a_deliberately_stopped_node_is_not_reported_lost_and_only_its_replacement_may_join(
     members,
 ):
     assert (members.retire(NODE), members.retire(NODE)) == (1, None)
@@ -253,7 +253,7 @@ def test_a_remote_node_without_heartbeats_is_first_suspected_dead_and_declared_l
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_a_local_node_is_declared_lost_right_after_the_grace_period_if_no_other_node_misses_heartbeats(
+def test_a_local_node_is_declared_lost_without_extra_delay_if_only_its_own_heartbeats_time_out(
     count,
 ):
     members = patient(count, local=True)
@@ -262,7 +262,7 @@ def test_a_local_node_is_declared_lost_right_after_the_grace_period_if_no_other_
     assert members.judge(START + GRACE) == [Lost(NODE, SILENT, 0)]
 
 
-def test_local_nodes_are_only_suspected_dead_when_all_their_heartbeats_stop_at_about_the_same_time():
+def test_local_nodes_whose_heartbeats_all_stop_together_are_marked_suspect_instead_of_lost():
     members = patient(2, local=True)
     members.heard(1, START + timedelta(seconds=1))
     assert members.judge(START + GRACE) == [Suspected(NODE, SILENT)]

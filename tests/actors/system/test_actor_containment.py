@@ -81,7 +81,7 @@ def test_an_actor_logs_a_handler_exception_without_local_variables_and_continues
 
 
 @pytest.mark.parametrize("threaded", [False, True])
-def test_a_base_exception_ends_only_its_actor_and_notifies_the_watchers(system, threaded):
+def test_system_exit_in_an_actor_stops_only_that_actor_and_tells_its_watchers_why(system, threaded):
     # given two actors, and a watcher that raises
     dying, other = Recorder(system, "dying"), Recorder(system, "other")
     dying.watch(lambda _reason: [].remove(1))

@@ -66,7 +66,7 @@ def test_rescheduling_replaces_a_timer_and_a_cancelled_timer_never_fires(timers)
     assert (timers.fired, timers.next_due()) == (["second"], None)
 
 
-def test_a_timer_scheduled_by_a_callback_fires_only_in_the_next_round(timers):
+def test_an_overdue_timer_added_by_a_timer_callback_waits_until_timers_are_next_checked(timers):
     def again():
         timers.fired.append("again")
         timers.schedule("key", START - SECOND, again)

@@ -169,7 +169,9 @@ def test_replaying_a_trace_with_an_edited_header_reports_the_state_field_that_th
     assert field in (None, found.difference.field)
 
 
-def test_replay_detects_a_changed_seed_at_the_first_random_delay(tmp_path):
+def test_replaying_a_trace_with_an_altered_random_seed_reports_a_mismatch_at_the_first_retry_delay(
+    tmp_path,
+):
     policy = msgspec.structs.replace(POLICY, jitter=0.5)
     run = Recording(tmp_path / "run.jsonl", shape(), policy)
     [create] = run.begin()

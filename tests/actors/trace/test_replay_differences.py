@@ -203,7 +203,7 @@ def test_the_state_digest_changes_when_a_node_or_cluster_field_changes(count):
     assert len(digests) == 1 + len(others)
 
 
-def test_the_state_digest_depends_on_the_spec_and_not_on_the_checksum_cache(monkeypatch):
+def test_equal_node_settings_give_the_same_state_checksum_whether_or_not_it_is_cached(monkeypatch):
     monkeypatch.setattr(checksums, "SPECS_MAX", 2)
     record = STATE.nodes[NODE].record
     spec = record.desired

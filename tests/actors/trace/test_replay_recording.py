@@ -21,7 +21,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_the_trace_records_a_requests_message_without_the_future_for_its_reply(run):
+def test_requests_that_expect_a_reply_are_written_to_the_trace_as_plain_messages(run):
     replies = {}
 
     def ask(name, message, *, cancelled=False):

@@ -73,7 +73,7 @@ def test_the_trace_of_a_simulated_run_replays_identically(tmp_path, seed):
     assert (quick.difference, quick.state) == (None, full.state)
 
 
-def test_a_trace_from_before_the_repair_share_setting_existed_replays_identically(tmp_path):
+def test_a_trace_from_a_release_without_a_limit_on_concurrent_repairs_replays_identically(tmp_path):
     # given a run without a limit for repairs, in which six nodes are lost at once
     every = replace(group(count=6), repair_share=1.0)
     run = Recording(tmp_path / "life.jsonl", shape(every))

@@ -128,7 +128,7 @@ def test_the_trace_reader_returns_the_header_and_messages_that_were_written(path
     ]
 
 
-def test_a_ready_made_trace_line_is_written_unchanged_after_the_lines_queued_before_it(path):
+def test_a_trace_line_given_with_all_its_fields_is_written_unchanged_and_in_order(path):
     traced = begin(path, Trigger())
     traced.write(Delivery(LOST, 2, NOW, "driver").record(), LOST, (), "0a1b2c3d", raised="odd")
     traced.close()
@@ -178,7 +178,7 @@ def test_the_trace_writer_refuses_to_overwrite_a_file_that_is_not_a_trace(path):
     assert [file.read_text() for file in path.parent.iterdir()] == ["[groups.worker]\n"]
 
 
-def test_unknown_or_unencodable_messages_are_traced_only_by_type_name(path, log):
+def test_the_trace_file_stores_only_the_type_name_of_an_unknown_or_unencodable_message(path, log):
     foreign = NodeObserved(NODE, ATTEMPT, NodeLost(object()))
     _, query, observed, trigger = written(path, {"secret": "hunter2"}, foreign, Trigger())
     assert (query.message, observed.message, trigger.message) == (
@@ -225,13 +225,13 @@ def test_the_trace_queue_stays_bounded_and_loses_no_line_when_its_thread_lags(
     assert [line.sequence for line in lines] == [*range(1, 2_001)]
 
 
-def test_unencodable_executor_answers_are_omitted_from_the_trace(path, log):
+def test_a_trace_line_keeps_its_message_but_omits_call_results_that_cannot_be_serialized(path, log):
     _, line = written(path, RunPass(), calls=[SubmitAnswer(OPERATION, object())])
     assert (line.message, line.answers) == (RunPass(), ())
     assert "a line cannot be encoded" in "".join(log)
 
 
-def test_a_hanging_disk_ends_the_trace_with_a_note_and_does_not_block_the_driver(
+def test_tracing_stops_and_records_why_instead_of_blocking_when_the_disk_hangs(
     path, log, monkeypatch
 ):
     # given a pipe that nobody reads, in place of a disk that hangs

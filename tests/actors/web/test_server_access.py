@@ -57,7 +57,9 @@ def test_cross_site_requests_are_refused_even_with_the_token(site, run):
 
 
 @pytest.mark.parametrize("host", ["localhost:9000", "127.0.0.1:9000", "[::1]:9000", "localhost"])
-def test_loopback_host_headers_with_any_port_are_accepted_for_tunnels(site, host):
+def test_the_dashboard_accepts_a_localhost_host_header_with_any_port_so_that_tunnels_work(
+    site, host
+):
     assert site.request("GET", "/api/runs", Host=host, Origin=f"http://{host}").status == 200
 
 

@@ -38,7 +38,7 @@ def started(node, session=SESSION):
     return answered(node, BootstrapStarted(session), at(500))
 
 
-def test_an_early_report_that_a_node_has_joined_is_applied_once_its_start_call_returns(
+def test_a_node_that_joins_before_the_provider_confirms_its_start_is_marked_joined_on_confirmation(
     unknown,
 ):
     node = started(fold(fold(unknown, JOINED), SwactorJoined(SESSION, "swactor-2")))
@@ -48,7 +48,7 @@ def test_an_early_report_that_a_node_has_joined_is_applied_once_its_start_call_r
 
 
 @pytest.mark.parametrize("end", ENDS, ids=str)
-def test_an_early_report_that_startup_has_ended_fails_the_node_once_its_start_call_returns(
+def test_a_node_whose_startup_ends_before_the_provider_confirms_its_start_is_marked_failed(
     unknown, end
 ):
     node = started(fold(fold(unknown, end), seen(BootstrapStage.SSH_READY)))
@@ -57,7 +57,7 @@ def test_an_early_report_that_startup_has_ended_fails_the_node_once_its_start_ca
     assert node.retry.consecutive_failures == unknown.retry.consecutive_failures + 1
 
 
-def test_a_node_becomes_ready_even_if_its_startup_reports_arrive_early_and_in_reverse_order(
+def test_a_node_becomes_ready_if_its_startup_reports_arrive_reversed_before_its_start_is_confirmed(
     unknown,
 ):
     node = fold(fold(unknown, CLOSED), JOINED)
@@ -66,7 +66,7 @@ def test_a_node_becomes_ready_even_if_its_startup_reports_arrive_early_and_in_re
     assert started(fold(node, seen(BootstrapStage.CANCELLED))) == started(node)
 
 
-def test_the_furthest_startup_stage_is_recorded_when_stage_reports_arrive_early_and_out_of_order(
+def test_a_late_report_of_an_earlier_startup_stage_does_not_set_back_a_nodes_progress(
     unknown,
 ):
     node = fold(unknown, seen(BootstrapStage.BOOT_CHECKING, 10))
@@ -78,21 +78,19 @@ def test_the_furthest_startup_stage_is_recorded_when_stage_reports_arrive_early_
 
 @pytest.mark.parametrize("end", [BootstrapStage.CONVERGED, BootstrapStage.CLOSED])
 @pytest.mark.parametrize("stage", WAY)
-def test_a_late_progress_report_does_not_change_the_stage_of_a_startup_that_has_already_ended(
-    stage, end
-):
+def test_a_node_keeps_its_final_startup_stage_when_a_progress_report_arrives_afterwards(stage, end):
     node = fold(w.deleting(fold(starting(), JOINED)), seen(end))
 
     assert started(fold(node, seen(stage))).record.bootstrap.last_stage is end
 
 
-def test_an_early_join_report_is_dropped_if_the_start_call_returns_a_different_session_id(unknown):
+def test_a_starting_node_ignores_a_join_report_that_turns_out_to_belong_to_another_session(unknown):
     node = started(fold(unknown, JOINED), 42)
 
     assert (node.record.stage, node.kept) == (NodeStage.BOOTSTRAP_RUNNING, ())
 
 
-def test_a_join_reported_twice_before_the_nodes_start_call_returns_is_buffered_only_once(unknown):
+def test_a_duplicate_join_report_is_ignored_while_the_nodes_start_is_still_unconfirmed(unknown):
     node = fold(unknown, JOINED)
 
     assert observe(node, JOINED, w.T0, w.POLICY) is node
@@ -109,7 +107,7 @@ def test_the_buffer_for_early_startup_reports_drops_the_oldest_reports_when_full
 
 
 @pytest.mark.parametrize("first", [JOINED, *ENDS], ids=str)
-def test_a_flood_of_output_does_not_evict_a_buffered_report_that_a_node_has_joined_or_ended(
+def test_a_nodes_join_or_end_report_stays_in_the_startup_buffer_despite_a_flood_of_output(
     unknown, first
 ):
     node = fold(unknown, first)
@@ -120,7 +118,7 @@ def test_a_flood_of_output_does_not_evict_a_buffered_report_that_a_node_has_join
     assert started(node).record.bootstrap.last_stdout_seq == 99
 
 
-def test_a_nodes_failure_reason_comes_from_the_first_buffered_report_that_its_startup_ended():
+def test_a_node_that_reports_a_startup_failure_and_then_a_closed_session_keeps_the_first_reason():
     node = started(fold(fold(starting(), FAILED), CLOSED))
 
     assert (node.record.failed_reason, node.active_bootstrap) == ("exit 1", SESSION)
@@ -136,7 +134,7 @@ def test_a_nodes_failure_reason_comes_from_the_first_buffered_report_that_its_st
     ],
     ids=str,
 )
-def test_a_lookup_discards_buffered_startup_reports_only_if_it_proves_the_node_never_started(
+def test_early_startup_reports_are_discarded_only_if_the_provider_confirms_the_node_never_started(
     answer, kept
 ):
     node = fold(w.dispatched(w.unsure_start(), at(500)), JOINED)
@@ -144,7 +142,7 @@ def test_a_lookup_discards_buffered_startup_reports_only_if_it_proves_the_node_n
     assert answered(node, answer, at(500)).kept == kept
 
 
-def test_a_nodes_buffered_startup_reports_are_dropped_when_its_start_call_fails_or_the_node_is_lost():
+def test_early_startup_reports_are_discarded_when_the_node_fails_to_start_or_is_lost():
     node = fold(starting(), JOINED)
 
     assert answered(node, BootstrapAbsent(), at(500)).kept == ()
@@ -152,7 +150,7 @@ def test_a_nodes_buffered_startup_reports_are_dropped_when_its_start_call_fails_
     assert w.lost(node).kept == ()
 
 
-def test_a_buffered_join_report_does_not_mark_a_node_ready_while_it_is_being_deleted():
+def test_a_node_deleted_during_startup_does_not_become_ready_even_if_it_had_already_joined():
     node = started(w.deleting(fold(starting(), JOINED)))
 
     assert (node.active_bootstrap, node.record.ready) == (SESSION, False)

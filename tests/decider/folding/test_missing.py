@@ -63,7 +63,9 @@ def test_a_successful_lookup_restores_a_node_that_was_missing_from_the_listing(n
 
 
 @GOING_ON
-def test_a_node_is_lost_when_both_the_listing_and_the_lookup_miss_its_machine(node):
+def test_a_node_is_lost_when_its_provider_neither_lists_its_machine_nor_finds_it_by_direct_lookup(
+    node,
+):
     gone = answered(looked_for(node), ABSENT, at(5))
 
     reason = "the node is lost: not listed, and a direct look does not find it either"
@@ -73,7 +75,9 @@ def test_a_node_is_lost_when_both_the_listing_and_the_lookup_miss_its_machine(no
 
 @GOING_ON
 @pytest.mark.parametrize("answer", NO_ANSWERS, ids=str)
-def test_an_inconclusive_lookup_is_retried_without_counting_as_a_failure(node, answer):
+def test_an_inconclusive_check_that_a_machine_still_exists_is_retried_and_is_not_a_failure(
+    node, answer
+):
     asked = looked_for(node)
 
     unsure = answered(asked, answer, at(1))
@@ -82,7 +86,7 @@ def test_an_inconclusive_lookup_is_retried_without_counting_as_a_failure(node, a
     assert next_step(unsure, 3) == "LookupEndpoint"
 
 
-def test_a_timed_out_lookup_is_retried_while_the_node_stays_ready():
+def test_a_node_stays_ready_when_the_check_that_its_machine_exists_times_out_and_is_retried():
     late = expire(looked_for(w.ready()), at(120), POLICY)
 
     assert late.record.ready
@@ -94,7 +98,9 @@ def test_a_timed_out_lookup_is_retried_while_the_node_stays_ready():
     ("asked_at", "retry_after", "again_at"),
     [(1, None, 3), (10, None, 20), (3600, None, 3660), (10, 5, 20), (10, 300, 310)],
 )
-def test_failed_lookups_back_off_up_to_the_maximum_delay(asked_at, retry_after, again_at):
+def test_failing_checks_that_a_machine_still_exists_are_retried_with_growing_delays_up_to_a_maximum(
+    asked_at, retry_after, again_at
+):
     after = None if retry_after is None else timedelta(seconds=retry_after)
     node = w.dispatched(missed(w.ready()), at(asked_at))
 
@@ -118,7 +124,7 @@ def test_a_node_continues_its_startup_while_its_machine_is_missing_from_the_prov
     assert next_step(missed(node)) == step
 
 
-def test_a_machine_missing_from_the_providers_list_is_looked_up_directly_even_if_its_node_becomes_ready():
+def test_a_node_becoming_ready_does_not_cancel_the_check_that_its_unlisted_machine_still_exists():
     node = answered(missed(w.handing_over()), w.ACCEPTED)
 
     assert node.record.ready
@@ -141,7 +147,7 @@ def test_a_booting_node_fails_when_both_the_providers_list_and_a_direct_lookup_m
     ],
     ids=["creating", "missing", "lost", "deleting"],
 )
-def test_a_missing_machine_report_is_refused_if_repeated_or_if_the_node_has_no_machine_in_use(
+def test_a_report_that_a_machine_is_missing_is_ignored_if_it_is_a_duplicate_or_the_node_uses_none(
     node, reason
 ):
     assert refusal(node, MISSING) == reason
@@ -151,7 +157,7 @@ def test_a_node_whose_machine_is_already_suspected_missing_fails_at_once_when_re
     assert fold(missed(w.ready()), w.GONE).record.failed_reason == "the node is lost: gone"
 
 
-def test_an_inconclusive_lookup_of_a_possibly_missing_machine_is_retried_after_a_backoff():
+def test_a_provider_that_cannot_tell_whether_a_machine_still_exists_is_asked_again_after_a_delay():
     unsure = answered(looked_for(w.ready()), m.LeaseAbsent(conclusive=False), at(10))
 
     assert unsure.retry.next_effect_at == at(20)

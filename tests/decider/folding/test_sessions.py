@@ -37,7 +37,7 @@ def refused(node, news):
 # -- the join and the hand-over -------------------------------------------------------------------
 
 
-def test_a_join_report_advances_the_stage_of_a_starting_node_but_not_of_a_node_being_deleted():
+def test_a_node_that_joins_the_cluster_moves_to_the_joined_stage_unless_it_is_being_deleted():
     facts = SwactorFacts("swactor-1", at(3))
     progress = join_progress(w.unsure_start(), at(3), w.POLICY)
 
@@ -49,7 +49,7 @@ def test_a_join_report_advances_the_stage_of_a_starting_node_but_not_of_a_node_b
 
 
 @pytest.mark.parametrize("end", [CLOSED, seen(Stage.CONVERGED)], ids=str)
-def test_a_node_becomes_ready_when_its_startup_session_closes_after_it_has_joined_the_cluster(end):
+def test_a_joined_node_becomes_ready_when_its_startup_ends_and_ignores_a_late_provider_reply(end):
     # given a hand-over that is still pending
     node = fold(w.handing_over(), end, at(5))
     assert node.record.ready
@@ -68,7 +68,7 @@ def test_a_node_becomes_ready_when_its_startup_session_closes_after_it_has_joine
         (joined(), seen(Stage.CONVERGED), Stage.CONVERGED),
     ],
 )
-def test_an_ended_session_keeps_its_last_stage_and_time(node, end, stage):
+def test_a_node_records_when_and_at_which_stage_its_startup_session_ended(node, end, stage):
     node = fold(node, end, at(7))
 
     assert node.active_bootstrap is None
@@ -115,7 +115,7 @@ def test_a_node_that_has_already_failed_ignores_later_errors_and_startup_reports
     [w.new(), w.starting(), w.reachable(), bootstrapping(), joined(), w.handing_over(), w.ready()],
     ids=lambda node: node.record.stage,
 )
-def test_a_lost_node_fails_at_any_stage(node):
+def test_a_node_reported_lost_is_marked_failed_however_far_its_startup_has_got(node):
     reason = "the node is lost: no heartbeat"
     failure = {"stage": NodeStage.FAILED, "failed_at": at(3), "failed_reason": reason}
     retry = {"consecutive_failures": 1, "restart_at": at(4), "last_error": reason}
@@ -135,7 +135,7 @@ def test_a_lost_nodes_failure_count_is_reset_only_if_the_node_had_been_ready_for
 
 
 @pytest.mark.parametrize("end", [end for end in ENDS if end != FAILED], ids=str)
-def test_a_session_end_during_cleanup_is_recorded_without_failing_the_attempt(end):
+def test_a_node_being_deleted_is_not_marked_failed_when_its_startup_session_ends(end):
     before = w.deleting(joined())
 
     node = fold(before, end, at(3))
@@ -154,7 +154,7 @@ def facts_after(*news):
     return node.record.bootstrap
 
 
-def test_reporting_a_startup_stage_changes_nothing_in_the_node_record_except_its_startup_progress():
+def test_a_startup_progress_report_updates_only_the_progress_fields_of_the_nodes_record():
     node = fold(bootstrapping(), seen(Stage.BOOT_CHECKING, 3, 4), at(1))
 
     facts = BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 3, 4, at(1), Stage.BOOT_CHECKING)
@@ -162,9 +162,7 @@ def test_reporting_a_startup_stage_changes_nothing_in_the_node_record_except_its
 
 
 @pytest.mark.parametrize(("earlier", "later"), list(pairwise(WAY)))
-def test_reporting_a_later_startup_stage_renews_the_startup_deadline_and_an_earlier_stage_is_ignored(
-    earlier, later
-):
+def test_a_nodes_startup_deadline_is_extended_only_by_reports_of_forward_progress(earlier, later):
     before = observe(bootstrapping(), seen(earlier), at(1), w.POLICY)
     assert before.record.bootstrap.last_stage is earlier
 
@@ -175,7 +173,7 @@ def test_reporting_a_later_startup_stage_renews_the_startup_deadline_and_an_earl
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
-def test_an_out_of_order_startup_report_updates_the_output_line_counts_but_not_the_stage():
+def test_a_delayed_startup_report_can_advance_a_nodes_output_position_but_not_set_back_its_stage():
     facts = facts_after(seen(Stage.BOOT_CHECKING, 3, 4), seen(Stage.SSH_READY, 5, 2))
 
     assert facts == BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 5, 4, at(1), Stage.BOOT_CHECKING)
@@ -196,7 +194,7 @@ def test_an_output_stream_error_during_node_startup_does_not_prevent_recording_l
     assert facts_after(error, checking).last_stage is Stage.BOOT_CHECKING
 
 
-def test_progress_in_copying_files_to_a_node_renews_its_startup_deadline_without_changing_its_stage():
+def test_a_nodes_startup_deadline_is_extended_as_long_as_copying_files_to_it_makes_progress():
     node = bootstrapping()
     for second in 3, 5:
         progress = join_progress(node, at(second), w.POLICY)
@@ -269,7 +267,7 @@ def test_a_startup_report_is_ignored_unless_its_session_id_is_the_nodes_active_s
 
 
 @pytest.mark.parametrize("news", [seen(Stage.BOOT_CHECKING, 3), w.JOINED, FAILED, CLOSED], ids=str)
-def test_a_startup_report_creates_the_nodes_startup_progress_record_if_that_is_missing(news):
+def test_a_nodes_startup_progress_is_recorded_even_if_the_node_has_no_progress_record_yet(news):
     by_hand = but(bootstrapping(), bootstrap=None)
 
     node = fold(by_hand, news, at(5))

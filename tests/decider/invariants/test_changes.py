@@ -85,11 +85,11 @@ HEALTHY = [
 
 
 @pytest.mark.parametrize(("old", "step"), HEALTHY, ids=range(len(HEALTHY)))
-def test_invariant_checks_accept_the_deciders_state_changes(old, step):
+def test_valid_node_state_transitions_pass_the_invariant_checks(old, step):
     changing(old, step(old))()
 
 
-def test_invariant_checks_accept_allocating_the_next_attempt_id():
+def test_adding_a_node_with_the_next_unused_attempt_number_passes_the_invariant_checks():
     check_step(w.state_of(), w.state_of(new(100), next_attempt=101))
 
 

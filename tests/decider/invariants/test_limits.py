@@ -36,7 +36,7 @@ def test_invariant_checks_report_each_violation_in_limits_plans_or_messages(says
     assert_reported(says, check)
 
 
-def test_the_invariant_check_for_changes_made_outside_the_driver_accepts_unchanged_nodes():
+def test_the_check_that_only_the_driver_modifies_nodes_passes_when_no_node_has_changed():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 
@@ -52,7 +52,7 @@ SOUND = [
 
 @pytest.mark.parametrize("wanted", [ONE, NONE, OTHER], ids=["same", "none", "other"])
 @pytest.mark.parametrize("seconds", [0, 1, 9, 100, 1000])
-def test_invariant_checks_accept_the_deciders_plan_for_any_single_node(wanted, seconds):
+def test_plans_for_a_cluster_of_at_most_one_node_pass_the_invariant_checks(wanted, seconds):
     for nodes in ([], *([make()] for make in SOUND)):
         for state in (state_of(*nodes), exhausted(*nodes)):
             check_plan(state, wanted, at(seconds), reconcile(state, wanted, at(seconds)))
@@ -60,7 +60,7 @@ def test_invariant_checks_accept_the_deciders_plan_for_any_single_node(wanted, s
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_invariant_checks_accept_the_deciders_plans_under_a_provider_limit(limit):
+def test_plans_pass_the_invariant_checks_when_concurrent_provider_calls_are_limited(limit):
     wanted = expand_shape(w.shape(group(count=3), generation=3, limits={"memory": limit}))
     for nodes in (
         failures(0, 0, 1),

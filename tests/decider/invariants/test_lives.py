@@ -9,7 +9,9 @@ from tests.kits.decider.broken.lives import BROKEN_LIVES, STOPPED, node
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_LIVES, ids=[says for says, _ in BROKEN_LIVES])
-def test_invariant_checks_report_each_command_lifecycle_violation(says, check):
+def test_invariant_checks_catch_each_broken_rule_about_starting_and_stopping_a_nodes_command(
+    says, check
+):
     with pytest.raises(AssertionError, match=says):
         check()
 

@@ -31,6 +31,6 @@ def test_invariant_checks_accept_consistent_nodes(make):
     check_state(ClusterState())
 
 
-def test_invariant_checks_keep_their_released_import_paths():
+def test_invariant_check_functions_can_still_be_imported_from_their_modules_in_earlier_releases():
     assert invariants_node.check_node is check_node
     assert invariants_change.check_change is check_change

@@ -37,7 +37,7 @@ def lose(world, node="g-0"):
     world.run(120)
 
 
-def test_a_job_that_loses_its_machine_uses_no_retry_if_it_saved_a_new_checkpoint_since_it_started():
+def test_losing_its_machine_does_not_cost_a_job_a_retry_if_it_saved_a_checkpoint_on_that_machine():
     world = World(job(retries=0, setup="install", **KEYS))
 
     for number in range(5):
@@ -55,7 +55,7 @@ def test_a_job_that_loses_its_machine_uses_no_retry_if_it_saved_a_new_checkpoint
 
 
 @pytest.mark.parametrize("shape", [job(retries=1, **KEYS), gang(count=2, retries=1, **SHARING)])
-def test_a_job_that_saves_checkpoints_gets_a_limited_number_of_extra_retries_per_manual_start(
+def test_the_extra_retries_that_a_job_earns_by_saving_checkpoints_are_capped_until_a_manual_restart(
     shape, monkeypatch
 ):
     monkeypatch.setattr("cluster_reconciler.decider.life.FREE_TRIES", 2)
@@ -95,7 +95,7 @@ def test_a_checkpointed_job_gets_an_extra_retry_only_if_it_was_interrupted_by_lo
     assert bool(world.running) == goes_on
 
 
-def test_a_checkpoint_is_restored_on_a_new_machine_but_not_on_the_same_machine():
+def test_a_restarted_job_is_sent_its_saved_checkpoint_only_if_it_moves_to_a_new_machine():
     world = World(job(**KEYS))
     save(world, "/copy")
 
@@ -154,7 +154,9 @@ def test_a_possibly_truncated_checkpoint_of_a_killed_job_is_not_restored(code, a
 @pytest.mark.parametrize(
     ("answer", "state", "folder"), [(Fetched(2), "succeeded", ""), (GONE, "failed", "/copy")]
 )
-def test_a_restarted_job_gets_its_checkpoint_only_if_it_had_failed(answer, state, folder):
+def test_manually_restarting_a_job_resumes_from_its_checkpoint_after_a_failure_but_not_after_a_success(
+    answer, state, folder
+):
     world = World(job(**KEYS))
     save(world, "/copy")
 
@@ -166,7 +168,7 @@ def test_a_restarted_job_gets_its_checkpoint_only_if_it_had_failed(answer, state
     assert world.running["g-0"].life.resumes == folder
 
 
-def test_a_stale_checkpoint_report_is_ignored():
+def test_a_checkpoint_is_ignored_if_it_is_reported_after_the_job_has_restarted_or_failed():
     world = World(job(retries=1, **KEYS))
     world.exit("g-0", code=1)
     world.run(5)
@@ -187,7 +189,7 @@ def test_changing_checkpoint_settings_does_not_restart_the_job():
     assert world.commands() == [(1, "run")]
 
 
-def test_a_gang_that_loses_a_member_gets_a_free_retry_if_any_member_saved_a_checkpoint():
+def test_losing_a_node_costs_a_gang_scheduled_job_no_retry_if_it_has_saved_a_new_checkpoint():
     world = World(gang(retries=0, **SHARING))
 
     for number in range(3):
@@ -202,7 +204,7 @@ def test_a_gang_that_loses_a_member_gets_a_free_retry_if_any_member_saved_a_chec
     assert set(world.states.values()) == {"failed"}
 
 
-def test_a_restarting_gang_waits_for_the_checkpoints_of_all_members_before_setup():
+def test_a_gang_scheduled_job_restarts_only_after_the_checkpoints_of_all_its_nodes_have_been_fetched():
     world = World(gang(count=2, setup="install", **SHARING))
     world.exit("g-0", "g-1")
 

@@ -23,7 +23,7 @@ def test_a_job_whose_start_call_times_out_after_its_setup_still_runs_its_command
     assert world.states == {"g-0": "running"}
 
 
-def test_outputs_are_fetched_from_a_machine_that_ran_a_command_the_reconciler_has_no_record_of():
+def test_removing_a_node_fetches_its_outputs_even_if_the_reconciler_did_not_know_that_its_job_had_run():
     # Given a machine that has run a later life than the setup that the state knows
     world = World(job(setup="install", outputs=("model.pt",)))
     identity, lives = world.identity("g-0"), world.provider.lives
@@ -38,7 +38,7 @@ def test_outputs_are_fetched_from_a_machine_that_ran_a_command_the_reconciler_ha
     assert (list(lives.fetched), world.live) == ([identity], frozenset())
 
 
-def test_a_gang_succeeds_if_stopping_a_lost_member_later_reveals_that_it_had_exited_with_0():
+def test_a_gang_scheduled_job_is_not_rerun_if_a_node_believed_lost_turns_out_to_have_succeeded():
     # Given a gang in which one member has succeeded, and the other has too, unreported
     world = World(gang(count=2, restart_on="new-machine"))
     world.exit("g-1")

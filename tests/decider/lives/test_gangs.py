@@ -133,7 +133,7 @@ def test_stopping_or_restarting_one_gang_member_does_the_same_to_all_members():
     assert set(world.running) == set(RANKS)
 
 
-def test_a_members_failure_also_restarts_service_gangs_and_gangs_that_retry_on_new_machines():
+def test_a_group_that_runs_together_restarts_when_one_node_fails_even_as_a_service_or_on_new_machines():
     world = World(gang(restart_on="new-machine"), service("s", 2, together=True))
     world.exit("g-2")
 
@@ -167,7 +167,7 @@ def test_a_dependent_job_gets_a_machine_and_inputs_only_after_its_dependencies_s
     assert world.running["train-2"].life.inputs == ("/results/prepare-0", "/results/prepare-1")
 
 
-def test_a_job_gets_the_output_folders_of_its_dependencies_as_inputs_only_if_this_run_fetched_them():
+def test_a_dependent_job_gets_as_inputs_only_the_folders_that_outputs_were_actually_fetched_to():
     world = World(job("a", 2, outputs=("data",)), job("b", after=("a",)))
     world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data",)), 1)
     world.exit("a-0", "a-1")
@@ -179,7 +179,7 @@ def test_a_job_gets_the_output_folders_of_its_dependencies_as_inputs_only_if_thi
     assert [node.outputs for node in world.status().nodes[:2]] == [None, "/results/a-1"]
 
 
-def test_a_restart_restores_outputs_for_failed_jobs_but_not_for_succeeded_jobs():
+def test_a_restarted_job_resumes_from_its_outputs_if_it_had_failed_but_not_if_it_had_succeeded():
     world = World(job("a", 2, outputs=("checkpoint",), restart="never"))
     world.exit("a-0")
     world.exit("a-1", code=1)
@@ -238,7 +238,7 @@ def test_a_finished_gang_runs_again_as_a_whole_if_one_member_is_missing_from_the
     assert [type(action) for action in plan.actions] == [Restart, Insert]
 
 
-def test_a_gang_with_a_missing_member_is_stopped_as_incomplete():
+def test_the_remaining_node_of_a_gang_scheduled_job_is_stopped_when_the_other_node_is_missing():
     world = World(gang(count=2))
     nodes = {"g-0": world.node("g-0")}
 

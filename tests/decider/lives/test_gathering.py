@@ -65,7 +65,7 @@ def test_a_gang_still_missing_a_machine_after_15_minutes_releases_the_machines_i
     assert not world.status().warnings and not world.cluster.state.gatherings
 
 
-def test_a_gang_ends_its_backoff_early_when_its_queued_member_gets_a_machine():
+def test_a_gang_scheduled_job_that_timed_out_waiting_for_a_machine_retries_as_soon_as_that_machine_arrives():
     world = Queue(impatient(gather_timeout=900), slots=2)
     world.run(1)
     world.provider.slots = 0
@@ -98,7 +98,9 @@ def test_a_gang_too_large_for_the_cluster_releases_its_machines_and_retries_with
     ("count", "first"),
     [(2, ("a-0", "b-0")), pytest.param(4, ("a-0", "a-1", "b-0", "b-1"), marks=pytest.mark.slow)],
 )
-def test_two_gangs_that_block_each_other_both_finish(count, first):
+def test_two_gang_scheduled_jobs_that_each_hold_machines_the_other_needs_both_finish_eventually(
+    count, first
+):
     world = Queue(impatient("a", count), impatient("b", count), slots=count, first=first)
     world.run(LIMIT - 1)
     assert world.placed == set(first) and not world.running
@@ -141,7 +143,7 @@ def test_a_gang_resumes_from_its_checkpoints_after_timing_out_waiting_for_a_repl
     assert world.node("g-0").life.resumes == "/results/g-0" and world.node("g-0").life.tries == 1
 
 
-def test_a_gang_members_newest_files_are_fetched_up_to_a_size_limit_before_its_machine_is_freed(
+def test_files_that_a_job_created_are_chosen_for_fetching_newest_first_up_to_a_size_limit(
     tmp_path, monkeypatch
 ):
     work = tmp_path / "work"
@@ -161,7 +163,7 @@ def test_a_gang_members_newest_files_are_fetched_up_to_a_size_limit_before_its_m
     assert files.left_behind(str(tmp_path), str(work)) == ["old"]
 
 
-def test_fetching_all_files_that_a_gang_member_created_skips_its_input_data_folder(
+def test_listing_the_files_that_a_job_created_includes_restored_files_but_not_its_input_folder(
     tmp_path,
 ):
     (tmp_path / "data").mkdir()
@@ -176,7 +178,7 @@ def test_fetching_all_files_that_a_gang_member_created_skips_its_input_data_fold
     assert not [path for path in paths if "data" in path]
 
 
-def test_a_gang_that_loses_a_member_mid_run_keeps_its_unbilled_machines_however_long_it_waits():
+def test_a_gang_scheduled_job_keeps_machines_that_cost_nothing_while_it_waits_to_replace_a_lost_node():
     world = World(impatient(count=2), retry=SLOW_RETRIES)
     world.provider.capacity = 1
     world.lose("g-1")
@@ -187,7 +189,7 @@ def test_a_gang_that_loses_a_member_mid_run_keeps_its_unbilled_machines_however_
     assert world.status("g-0").waits_for.endswith("keeps its own, with its files, until `stop g`")
 
 
-def test_a_gang_member_frees_its_slot_on_the_host_when_the_gang_times_out_waiting_for_machines():
+def test_a_gang_scheduled_job_gives_up_its_host_slots_when_it_cannot_get_all_its_machines_in_time():
     world = World(impatient(count=0), retry=SLOW_RETRIES)
     world.provider.script.create("g-1").play(refuses("no slot"), None)
     world.change(impatient(count=2))
@@ -207,7 +209,7 @@ def renting(*groups):
     return world
 
 
-def test_a_gang_that_timed_out_waiting_for_machines_rents_for_its_missing_member_first():
+def test_a_gang_scheduled_job_that_could_not_get_all_its_machines_retries_the_missing_machine_first():
     world = renting(impatient(count=2))
     world.provider.capacity = 0
 
@@ -244,7 +246,7 @@ def test_increasing_the_gather_timeout_extends_the_deadline_of_a_gang_that_is_wa
 
 
 @pytest.mark.parametrize("end", [lambda w: w.order("stop", "g"), lambda w: w.change(group("g"))])
-def test_a_gangs_deadline_for_getting_machines_is_cleared_when_the_gang_is_stopped_or_dissolved(
+def test_a_group_stops_waiting_for_all_its_machines_when_it_is_stopped_or_no_longer_runs_together(
     end,
 ):
     world = Queue(impatient(), slots=2)
@@ -269,7 +271,7 @@ def test_a_gang_waiting_for_machines_keeps_its_deadlines_across_reconciler_resta
     assert machines(world) == {"g-2": 3} and world.status("g-0").until == until
 
 
-def test_a_new_reconciler_starts_a_gang_that_has_all_its_machines_even_if_the_gather_timeout_has_passed():
+def test_a_restarted_reconciler_starts_a_gang_scheduled_job_that_has_all_its_machines_despite_the_timeout():
     world = Queue(impatient(), slots=2)
     world.provider.slots = 3
 
@@ -278,7 +280,7 @@ def test_a_new_reconciler_starts_a_gang_that_has_all_its_machines_even_if_the_ga
     assert machines(world) == {"g-0": 1, "g-1": 2, "g-2": 3} and len(world.running) == 3
 
 
-def test_a_new_reconciler_gives_a_gang_past_its_gather_timeout_30_more_seconds_to_get_its_machines():
+def test_a_restarted_reconciler_gives_an_overdue_gang_scheduled_job_30_more_seconds_to_get_its_machines():
     world = Queue(impatient(), slots=2)
 
     world.take_over(down=2 * LIMIT)
@@ -294,7 +296,7 @@ def test_a_new_reconciler_gives_a_gang_past_its_gather_timeout_30_more_seconds_t
     )
 
 
-def test_a_gang_waits_for_machines_without_a_timeout_when_an_older_trace_is_replayed():
+def test_a_gang_scheduled_job_never_times_out_waiting_for_machines_in_the_mode_for_replaying_old_traces():
     partial = Queue(impatient(), slots=2).cluster.state
     driver = Driver(shape(impatient()), NO_JITTER, limits_gangs=False, first_attempt=4)
     driver.state.nodes.update(partial.nodes)
@@ -317,14 +319,14 @@ def test_the_gather_timeout_setting_accepts_only_a_positive_duration_and_only_fo
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_GATHERINGS)
-def test_invariant_checks_report_violations_of_a_gangs_timeout_for_getting_its_machines(
+def test_invariant_checks_catch_a_mishandled_timeout_of_a_gang_scheduled_job_waiting_for_machines(
     says, check
 ):
     with pytest.raises(AssertionError, match=says):
         check()
 
 
-def test_invariant_checks_allow_unlimited_gang_waits_in_older_traces():
+def test_invariant_checks_let_a_gang_scheduled_job_from_an_old_trace_wait_for_machines_past_its_timeout():
     world = Queue(impatient(count=2), slots=1)
     state = replace(world.cluster.state, gatherings=None)
 

@@ -38,7 +38,7 @@ def test_a_failing_host_is_reported_and_avoided_and_every_job_succeeds(restart_o
     assert blamed(world) == [f"None {warning}"]
 
 
-def test_a_success_on_another_host_lets_the_jobs_that_failed_on_a_bad_host_resume():
+def test_jobs_that_all_failed_on_one_host_are_retried_once_a_job_succeeds_on_another_host():
     world = Fleet(job(count=7, retries=1, outputs=("log",)), fails=on("a"), seconds=60)
     world.work(until=lambda: world.results["failed"] == 3)
     assert not world.told(EventKind.PROGRESS)
@@ -95,7 +95,7 @@ def test_tasks_that_fail_on_every_host_end_without_a_host_being_blamed(keys, mos
     assert not blamed(world)
 
 
-def test_a_job_that_fails_everywhere_still_gets_all_its_retries_after_leaving_a_bad_host():
+def test_failures_on_a_faulty_host_do_not_count_against_a_jobs_retries_even_if_it_fails_elsewhere_too():
     world = Fleet(job(count=5), fails=lambda index, host: host == "a" or index == 0, seconds=30)
 
     world.work()
@@ -105,7 +105,7 @@ def test_a_job_that_fails_everywhere_still_gets_all_its_retries_after_leaving_a_
 
 
 @pytest.mark.parametrize("reuse", [False, True])
-def test_a_failed_task_with_zero_retries_is_not_rerun_even_if_another_task_succeeded_on_another_host(
+def test_zero_retries_prevents_a_rerun_even_if_the_tasks_host_may_be_to_blame_for_the_failure(
     reuse,
 ):
     world = Fleet(job(count=2, retries=0, reuse=reuse), fails=on(), hosts="ab")
@@ -120,7 +120,7 @@ def test_a_failed_task_with_zero_retries_is_not_rerun_even_if_another_task_succe
 
 
 @pytest.mark.parametrize("keys", [{"restart": "never"}, {"retries": 0}])
-def test_with_retries_disabled_each_job_runs_once_and_a_bad_host_is_avoided_after_three_failures(
+def test_a_host_is_avoided_after_three_jobs_fail_on_it_even_with_retries_disabled(
     keys,
 ):
     world = Fleet(job(count=9, **keys), fails=on("a"), seconds=30)
@@ -154,7 +154,7 @@ def test_the_trace_of_a_job_that_fails_with_zero_retries_replays_identically(tmp
     assert replayed(path)[0].difference is None
 
 
-def test_a_trace_of_version_0_4_ignoring_a_zero_retry_limit_replays_only_in_compatibility_mode(
+def test_replay_reproduces_the_old_bug_of_ignoring_zero_retries_only_in_compatibility_mode(
     tmp_path,
 ):
     path = record_a_failure_after_a_success(tmp_path / "trace.jsonl", as_version_0_4=True)
@@ -163,7 +163,7 @@ def test_a_trace_of_version_0_4_ignoring_a_zero_retry_limit_replays_only_in_comp
     assert replayed(path, obeys_zero_retries=True)[0].difference is not None
 
 
-def test_a_host_suspected_of_being_faulty_is_used_again_once_a_job_also_fails_on_a_good_host():
+def test_a_host_blamed_for_job_failures_is_used_again_when_a_job_also_fails_on_a_healthy_host():
     world = Fleet(job(count=9, parallel=3, restart="never"), fails=lambda n, _: n in {2, 3, 4, 6})
 
     world.work()
@@ -208,7 +208,7 @@ def test_a_new_reconciler_keeps_avoiding_a_host_that_was_found_to_be_bad():
     assert (world.jobs_on("a"), len(world.starts("g-0"))) == (before, 8)
 
 
-def test_a_bad_host_that_the_user_has_resumed_gets_jobs_again_even_after_a_reconciler_restart():
+def test_a_failing_host_that_the_user_unblocks_stays_unblocked_after_a_reconciler_restart():
     world = Fleet(job(count=12), fails=on("a"))
     world.work(until=lambda: blamed(world))
     world.fails, before = on(), world.jobs_on("a")
@@ -221,7 +221,7 @@ def test_a_bad_host_that_the_user_has_resumed_gets_jobs_again_even_after_a_recon
     assert not world.status().warnings
 
 
-def test_status_explains_how_to_unblock_a_bad_host_when_a_retry_is_waiting_for_another_host():
+def test_status_says_how_to_let_a_waiting_job_retry_on_the_host_where_it_failed():
     world = Fleet(job(count=3, retries=1), fails=on("a"), hosts="ab", queues=True)
     world.order("stop", "g-2")
     world.exit("g-1")
@@ -272,7 +272,7 @@ def test_a_host_is_no_longer_marked_bad_once_enough_of_its_failed_jobs_also_fail
     assert not judge.standings()
 
 
-def test_a_host_where_a_job_failed_is_not_marked_bad_if_the_job_then_succeeds_on_an_unidentified_host():
+def test_a_host_is_not_blamed_for_a_job_failure_if_it_is_unknown_where_the_successful_retry_ran():
     success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
 
     judge = Judge({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})

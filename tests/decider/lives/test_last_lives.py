@@ -24,7 +24,7 @@ def expire(world, node, cause, *, reported=EndCause.STOPPED, code=None):
 
 
 @pytest.mark.parametrize("make", [job, service])
-def test_a_clean_stop_at_the_wall_time_does_not_use_a_retry(make):
+def test_a_node_stopped_cleanly_at_its_machines_time_limit_resumes_without_using_up_a_retry(make):
     world = World(make(retries=0, outputs=("model",)))
 
     for _ in range(3):
@@ -48,7 +48,7 @@ def test_a_job_that_keeps_hitting_its_wall_time_without_progress_uses_up_its_ret
     )
 
 
-def test_a_gang_member_that_crashes_while_being_stopped_at_the_wall_time_uses_no_retry():
+def test_a_gang_scheduled_job_stopped_at_its_machines_time_limit_uses_no_retry_even_if_a_node_crashes():
     world = World(gang(count=2, retries=0))
 
     expire(world, "g-0", EndCause.STOPPED)
@@ -58,7 +58,7 @@ def test_a_gang_member_that_crashes_while_being_stopped_at_the_wall_time_uses_no
     assert (attempts(world), {*world.states.values()}) == ([3, 4], {"running"})
 
 
-def test_a_job_stopped_because_no_reconciler_was_connected_reruns_without_using_a_retry():
+def test_a_job_that_shut_itself_down_during_a_reconciler_outage_reruns_without_using_up_a_retry():
     world = World(job(retries=0))
 
     stop_finds(world, "g-0", EndCause.ORPHANED)
@@ -97,7 +97,7 @@ def test_a_service_waits_an_hour_to_rent_again_after_three_machines_are_preempte
     assert "unusable: `setup` taken back; the next is rented in an hour" in world.told("blocked")[0]
 
 
-def test_a_nodes_count_of_preempted_machines_is_reset_once_its_job_gets_past_setup():
+def test_machines_preempted_during_setup_no_longer_count_against_a_job_once_its_setup_succeeds():
     world = Rented(job(restart="never", setup="prepare"))
     take_back(world)
     take_back(world)

@@ -12,7 +12,7 @@ def sweep(count=3):
     return World(trials, job("best", after=("t",)))
 
 
-def test_stopping_a_failed_task_lets_the_dependent_job_run_with_the_other_tasks_outputs():
+def test_a_job_blocked_by_a_failed_task_runs_on_the_remaining_outputs_once_the_user_stops_that_task():
     world = sweep()
     world.exit("t-0")
     world.exit("t-1", code=1)
@@ -49,7 +49,7 @@ def test_a_dependent_job_is_skipped_when_no_task_has_succeeded():
 
 @pytest.mark.parametrize("verb", ["restart", "start"])
 @pytest.mark.parametrize(("failures", "way"), [(2, "`stop t-1 t-2`"), (6, "`stop t`")])
-def test_the_refusal_to_start_a_job_with_failed_dependencies_suggests_stopping_the_failed_tasks(
+def test_starting_a_job_blocked_by_failed_tasks_is_refused_with_a_command_that_unblocks_it(
     verb, failures, way
 ):
     world = sweep(failures + 1)
@@ -64,7 +64,7 @@ def test_the_refusal_to_start_a_job_with_failed_dependencies_suggests_stopping_t
     assert set(world.running) == {"best-0"}
 
 
-def test_a_dependent_of_a_failed_gang_can_only_restart_together_with_the_gang():
+def test_restarting_a_job_is_refused_unless_the_failed_gang_scheduled_job_it_depends_on_is_restarted_too():
     world = World(gang(restart="never"), job("best", after=("g",)))
     world.exit("g-0", code=1)
 

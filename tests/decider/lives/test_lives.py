@@ -34,7 +34,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 OTHER_IMAGE = DesiredNodeShape(image="other")
 
 
-def test_a_service_restarts_on_its_machine_after_a_backoff_and_is_set_up_once():
+def test_a_service_that_exits_restarts_on_the_same_machine_after_a_delay_without_repeating_setup():
     world = World(service(setup="install"))
     assert (world.states, world.status("g-0").waits_for) == ({"g-0": "setup"}, "its setup")
     world.exit("g-0")
@@ -81,7 +81,9 @@ def test_an_edited_service_is_restarted_or_replaced_only_if_the_changed_setting_
 
 
 @pytest.mark.parametrize("most", [None, 1])
-def test_adding_or_removing_a_groups_lifecycle_settings_replaces_its_machines(most):
+def test_switching_a_group_between_plain_nodes_and_a_restartable_service_replaces_its_machines(
+    most,
+):
     plain = replace(group(count=2), max_unavailable=most)
     world = World(plain)
 
@@ -113,7 +115,7 @@ def test_a_rolling_update_restarts_commands_one_by_one_and_stalls_on_a_failure()
     assert world.cluster.converged and world.provider.world.creations() == 3
 
 
-def test_a_rolling_update_waits_until_a_possibly_missing_machine_has_been_looked_up():
+def test_a_rolling_update_waits_until_the_provider_says_whether_an_unlisted_machine_still_exists():
     world = World(service(count=2, max_unavailable=1))
     world.provider.script.lookup("g-0").play(refuses("no answer"), 1)
     world.cluster.observe("g-0", 1, NodeMissing("not listed"))
@@ -125,7 +127,7 @@ def test_a_rolling_update_waits_until_a_possibly_missing_machine_has_been_looked
     assert world.cluster.converged
 
 
-def test_a_restarting_command_waits_for_the_node_whose_address_it_uses():
+def test_a_crashed_service_does_not_restart_until_the_node_that_it_depends_on_is_running_again():
     user = service("user", env={"HEAD": "address:head-0"}, setup="install")
     world = World(group("head"), user)
     world.exit("user-0", code=1)
@@ -163,7 +165,7 @@ def test_a_job_gets_no_machine_while_the_node_whose_address_it_needs_is_stopped(
     assert not world.live
 
 
-def test_a_command_can_be_marked_as_ended_while_its_machines_address_is_still_unknown():
+def test_the_end_of_a_nodes_command_is_recorded_even_if_the_node_has_no_address_yet():
     ready = World(service()).node("g-0")
     found = replace(
         ready, record=replace(ready.record, connection=None, stage=NodeStage.LEASE_CREATED)
@@ -174,7 +176,7 @@ def test_a_command_can_be_marked_as_ended_while_its_machines_address_is_still_un
     assert ended.record.stage is NodeStage.LEASE_CREATED and not ended.life.runs
 
 
-def test_a_finished_job_is_not_rerun_and_its_outputs_are_fetched_before_its_machine_is_destroyed():
+def test_a_successful_job_runs_once_and_has_its_outputs_fetched_before_its_machine_is_destroyed():
     world = World(job(outputs=("model.pt",)))
     world.run(90)
 
@@ -210,7 +212,7 @@ def test_a_job_fails_when_its_tries_are_used_up(keys, attempts):
     assert "restart" not in world.told("failed")[-1]
 
 
-def test_lost_machines_and_refused_starts_use_a_jobs_retries_but_refused_machine_requests_do_not():
+def test_a_job_uses_up_a_retry_when_it_fails_to_start_or_loses_its_machine_but_not_when_it_gets_none():
     world = World(job(count=0, retries=2))
     world.provider.script.create("g-0").play(refuses("no capacity"), 5)
     world.provider.script.start("g-0").play(refuses("no secret"), 1)
@@ -227,7 +229,7 @@ def test_lost_machines_and_refused_starts_use_a_jobs_retries_but_refused_machine
 
 
 @pytest.mark.parametrize(("restart", "state"), [("on-failure", "running"), ("never", "failed")])
-def test_a_job_stopped_because_no_reconciler_was_attached_gets_a_free_retry_if_it_allows_restarts(
+def test_a_job_stopped_by_a_reconciler_outage_reruns_with_no_retries_left_unless_restarts_are_disabled(
     restart, state
 ):
     world = World(job(restart=restart, retries=0))
@@ -238,7 +240,7 @@ def test_a_job_stopped_because_no_reconciler_was_attached_gets_a_free_retry_if_i
     assert world.states == {"g-0": state}
 
 
-def test_setup_runs_again_when_a_machine_turns_out_to_be_running_the_wrong_command():
+def test_a_job_starts_over_from_setup_when_its_machine_reports_running_an_outdated_command():
     world = World(job(setup="install"))
     world.exit("g-0")
 
@@ -281,7 +283,7 @@ def test_a_job_succeeds_even_if_its_command_exits_before_the_providers_start_cal
     assert world.states == {"g-0": "succeeded"}
 
 
-def test_exit_reports_are_ignored_for_an_earlier_try_and_for_a_node_without_lifecycle_settings():
+def test_a_running_node_ignores_an_exit_report_that_is_not_about_its_current_command():
     world = World(job(), group("plain"))
     first = world.node("g-0").record.bootstrap.session_id
     world.exit("g-0", code=1)
@@ -313,7 +315,7 @@ def test_changing_the_command_during_a_slow_start_runs_the_new_command(fails):
     world.close()
 
 
-def test_editing_a_command_whose_start_reply_was_lost_starts_the_new_command_without_a_lookup():
+def test_an_edited_command_is_started_without_checking_whether_the_old_command_had_started():
     world = World(service(count=0))
     world.provider.script.start("g-0").lose_reply()
     world.change(service())
@@ -487,7 +489,7 @@ def test_a_drain_blocked_by_a_stuck_output_fetch_finishes_once_the_user_abandons
 
 
 @pytest.mark.parametrize(("exit_code", "replaced"), [(None, 1), (137, 3)])
-def test_lost_nodes_are_replaced_gradually_but_nodes_that_report_an_exit_code_are_replaced_together(
+def test_nodes_that_vanish_are_replaced_gradually_but_nodes_that_exit_are_replaced_all_at_once(
     exit_code, replaced
 ):
     world = World(group(count=3))

@@ -62,7 +62,7 @@ def test_tasks_removed_from_the_matrix_and_added_back_keep_their_results_and_sav
     assert world.states["g-0"] == "succeeded"
 
 
-def test_a_task_with_new_matrix_values_inherits_neither_the_old_result_nor_its_files():
+def test_a_task_runs_again_from_scratch_when_its_matrix_parameters_change():
     world = World(job(count=2, outputs=("saved",)))
     world.exit("g-0")
 

@@ -86,7 +86,7 @@ def test_a_dependent_job_is_skipped_if_a_new_task_fails_and_reruns_once_it_succe
     assert len(world.running["best-0"].life.inputs) == 2
 
 
-def test_starting_a_stopped_job_reruns_it_if_the_matrix_it_depends_on_gained_a_task_meanwhile():
+def test_a_finished_job_reruns_when_started_if_its_upstream_sweep_gained_a_task_while_it_was_stopped():
     world = World(rows("a"), BEST)
     finish(world)
     world.order("stop", "best")
@@ -107,7 +107,7 @@ def test_adding_a_dependency_stops_a_running_job_until_that_dependency_finishes(
     assert set(world.running) == {"g-0"}
 
 
-def test_a_running_job_is_not_interrupted_when_a_non_matrix_job_that_it_depends_on_is_restarted():
+def test_restarting_an_ordinary_job_does_not_interrupt_a_running_job_that_depends_on_it():
     world = World(job(), BEST)
     world.exit("g-0")
 
@@ -116,7 +116,7 @@ def test_a_running_job_is_not_interrupted_when_a_non_matrix_job_that_it_depends_
     assert set(world.running) == {"g-0", "best-0"} and len(world.commands("best-0")) == 1
 
 
-def test_a_change_that_reruns_no_task_does_not_rerun_the_dependent_job():
+def test_a_finished_job_is_not_rerun_when_its_dependencies_are_edited_but_do_not_run_again():
     world = World(rows("abc"), BEST)
     finish(world)
 

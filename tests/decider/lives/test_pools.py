@@ -71,7 +71,7 @@ def vanish(world, task):
 # -- turns ----------------------------------------------------------------------------------------
 
 
-def test_pool_machines_are_set_up_once_and_run_tasks_in_turn():
+def test_machines_reused_across_tasks_run_setup_once_and_then_one_task_at_a_time():
     world = warm(sweep(4, 2))
     assert turns(world) == {"g-0": FIRST, "g-1": SECOND}
 
@@ -85,7 +85,7 @@ def test_pool_machines_are_set_up_once_and_run_tasks_in_turn():
     assert len(world.provider.lives.fetched) == 4
 
 
-def test_the_next_pool_task_waits_for_the_previous_tasks_fetch_and_cleanup():
+def test_a_machine_takes_its_next_task_only_after_fetching_outputs_and_cleaning_up_the_previous_task():
     world = warm(sweep(2, 2))
     world.order("stop", "g-1", SECOND)
     world.order("start", "g-1")
@@ -185,7 +185,7 @@ def test_a_task_does_not_use_up_a_retry_when_its_idle_pool_machine_turns_out_to_
     assert (world.states["g-0"], len(world.commands(FIRST))) == ("succeeded", 2)
 
 
-def test_a_pool_machine_reported_lost_is_kept_until_its_running_task_ends():
+def test_a_machine_that_is_reported_lost_is_not_destroyed_while_a_task_still_runs_on_it():
     world = warm(sweep(1))
 
     world.lose(FIRST)
@@ -198,7 +198,7 @@ def test_a_pool_machine_reported_lost_is_kept_until_its_running_task_ends():
     assert FIRST not in world.states
 
 
-def test_a_task_that_modifies_the_setup_files_is_retried_only_after_its_pool_machine_is_destroyed():
+def test_a_failed_task_that_altered_shared_setup_files_is_retried_only_once_its_machine_is_destroyed():
     world = warm(sweep(2, 2, restart_on="new-machine"))
     world.exit("g-1")
     world.provider.script.destroy("g-0").fail(MachineSpoiled("it has changed lib/a.py"), times=2)
@@ -216,7 +216,7 @@ def test_a_task_that_modifies_the_setup_files_is_retried_only_after_its_pool_mac
     assert world.states == {"g-0": "succeeded", "g-1": "succeeded"}
 
 
-def test_a_pool_machine_is_destroyed_even_if_its_task_cleanup_keeps_failing():
+def test_a_reusable_machine_is_destroyed_even_if_cleaning_up_after_its_last_task_keeps_failing():
     world = warm(sweep(1))
     world.provider.script.destroy("g-0", when=lambda _: machines(world)).refuse(times=None)
 
@@ -226,7 +226,7 @@ def test_a_pool_machine_is_destroyed_even_if_its_task_cleanup_keeps_failing():
     assert (world.states, world.live) == ({"g-0": "succeeded"}, frozenset())
 
 
-def test_a_pool_machine_is_kept_while_the_result_of_its_succeeded_task_cannot_be_written_to_disk(
+def test_a_tasks_machine_is_not_released_until_its_success_has_been_saved_to_disk(
     tmp_path,
 ):
     world = warm(sweep(1))
@@ -246,7 +246,7 @@ def test_a_pool_machine_is_kept_while_the_result_of_its_succeeded_task_cannot_be
     assert (world.states, len(world.commands("g-0"))) == ({"g-0": "succeeded"}, 1)
 
 
-def test_other_pool_machines_run_all_tasks_when_a_single_setup_fails():
+def test_when_setup_fails_on_one_machine_of_a_pool_the_other_machine_runs_all_tasks():
     world = World(sweep(3, 2, retries=0))
 
     world.exit(FIRST, code=1)
@@ -257,7 +257,7 @@ def test_other_pool_machines_run_all_tasks_when_a_single_setup_fails():
 
 
 @pytest.mark.parametrize("order", [("rerun", "g"), ("restart", "g.pool"), None])
-def test_tasks_are_skipped_when_setup_fails_on_all_pool_machines_and_run_once_a_new_setup_succeeds(
+def test_tasks_skipped_because_setup_failed_on_every_machine_are_run_once_setup_succeeds(
     order,
 ):
     world = World(sweep(3, 2, retries=0), job("z", after=("g",)))
@@ -274,7 +274,7 @@ def test_tasks_are_skipped_when_setup_fails_on_all_pool_machines_and_run_once_a_
     assert {*world.states.values()} == {"succeeded"}
 
 
-def test_a_failed_pool_setup_does_not_fail_the_run_once_no_task_needs_it():
+def test_a_run_succeeds_despite_a_failed_machine_setup_if_the_task_waiting_for_it_is_removed():
     world = warm(sweep(1, retries=0))
     world.exit("g-0")
     world.change(sweep(2, retries=0))
@@ -285,7 +285,7 @@ def test_a_failed_pool_setup_does_not_fail_the_run_once_no_task_needs_it():
     assert (world.status().finished, world.status().failure) == (True, None)
 
 
-def test_a_run_ends_if_its_tasks_need_the_address_of_a_skipped_service():
+def test_a_run_ends_when_its_remaining_tasks_need_a_service_whose_prerequisite_job_failed():
     tasks = sweep(env={"DB": "address:db-0"})
     world = World(job("data", restart="never"), service("db", after=("data",)), tasks)
 
@@ -297,7 +297,7 @@ def test_a_run_ends_if_its_tasks_need_the_address_of_a_skipped_service():
 # -- changes and orders ---------------------------------------------------------------------------
 
 
-def test_a_restarted_pool_finishes_its_current_task_and_then_repeats_setup_on_the_same_machine():
+def test_restarting_a_reusable_machine_lets_its_task_finish_and_then_reruns_setup_on_that_machine():
     world = warm(sweep(2))
 
     world.order("restart", "g.pool")
@@ -348,7 +348,7 @@ def test_a_succeeded_task_is_not_rerun_when_the_machine_reuse_setting_is_turned_
     assert started(world)[3:] == [(FIRST, "install"), ("g-1", "run")]
 
 
-def test_a_stopped_pool_releases_its_machines_and_resumes_from_fetched_outputs():
+def test_stopping_a_task_pool_frees_its_machines_and_starting_it_resumes_the_interrupted_task():
     world = warm(sweep(2))
     world.exit("g-0")
 
@@ -361,7 +361,7 @@ def test_a_stopped_pool_releases_its_machines_and_resumes_from_fetched_outputs()
     assert lives(world)[-1].session.life.resumes == "/results/g-1"
 
 
-def test_shutdown_stops_a_pool_task_before_stopping_the_service_that_the_task_depends_on():
+def test_shutdown_stops_a_task_on_a_reused_machine_before_the_service_that_the_task_depends_on():
     world = warm(service("db"), sweep(env={"DB": "address:db-0"}))
     world.slow(world.provider.script.stop("g-0"), 2)
 
@@ -433,7 +433,7 @@ def on_a(_index, host):
     return host == "a"
 
 
-def test_a_machine_on_a_bad_host_is_given_back_and_every_task_succeeds():
+def test_a_sweep_that_reuses_machines_stops_using_a_failing_host_and_completes_every_task():
     world = Fleet(sweep(6, 2, retries=1), fails=on_a)
 
     world.work()
@@ -442,7 +442,7 @@ def test_a_machine_on_a_bad_host_is_given_back_and_every_task_succeeds():
     assert len(world.jobs_on("a") - {FIRST}) == 3
 
 
-def test_the_last_task_gets_a_new_host_when_only_a_bad_pool_machine_is_left():
+def test_the_last_task_of_a_sweep_moves_to_a_new_host_if_it_keeps_failing_on_the_only_machine_left():
     world = Fleet(sweep(2, 2, retries=3), fails=on_a, seconds=0)
 
     world.work()
@@ -473,7 +473,7 @@ def step(world):
 
 
 @pytest.mark.slow
-def test_a_reconciler_restart_at_any_point_reruns_neither_a_pools_setup_nor_its_tasks():
+def test_restarting_the_reconciler_at_any_step_of_a_sweep_repeats_neither_machine_setup_nor_any_task():
     for steps in count():
         world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
         if not all(step(world) for _ in range(steps)):
@@ -513,7 +513,7 @@ def test_a_new_reconciler_reruns_no_pool_task_even_if_the_state_file_is_lost():
 
 
 @pytest.mark.parametrize("is_ready", [False, True])
-def test_a_new_reconciler_does_not_rerun_a_running_pool_task_that_is_missing_from_the_state_file(
+def test_a_reconciler_restarted_from_an_outdated_state_file_does_not_rerun_a_task_that_is_running(
     is_ready,
 ):
     world = (warm if is_ready else World)(sweep(2))
@@ -537,7 +537,7 @@ def test_a_new_reconciler_does_not_rerun_a_running_pool_task_that_is_missing_fro
         (sweep(2, 2, shape=msg.DesiredNodeShape("other")), True),
     ],
 )
-def test_a_new_reconciler_destroys_pool_machines_running_unknown_tasks_before_starting_tasks(
+def test_after_the_state_file_is_lost_no_task_starts_until_machines_with_unknown_tasks_are_destroyed(
     then, has_notes
 ):
     world = warm(sweep(2, 2))
@@ -557,7 +557,7 @@ def test_a_new_reconciler_destroys_pool_machines_running_unknown_tasks_before_st
     assert not any(life.session.life.resumes for life in lives(world))
 
 
-def test_a_pool_machine_that_reports_a_command_the_reconciler_has_no_record_of_is_replaced():
+def test_a_reusable_machine_is_replaced_when_it_reports_the_end_of_an_unknown_command():
     world = World(sweep(1))
     world.provider.script.stop(FIRST).answer(msg.LifeEnd(7, msg.EndCause.EXIT, "", 0), effect=True)
 

@@ -63,7 +63,7 @@ def results(spec, lives, wanted=None):
         pytest.param(exited(3, DRAIN + SECOND), None, id="fails in the drain"),
     ],
 )
-def test_a_job_result_follows_from_how_its_command_ended(life, result):
+def test_each_way_that_a_jobs_command_can_end_maps_to_the_expected_job_result(life, result):
     assert results(JOB, [life]) == [result]
 
 
@@ -89,7 +89,7 @@ BLAMED = Result(FAILED, "g-1 failed first: code 4")
         pytest.param([STOPPED, exited(4, DRAIN + SECOND)], [None] * 2, id="one loses its peer"),
     ],
 )
-def test_a_gang_result_follows_from_how_all_its_members_ended(lives, expected):
+def test_the_result_of_a_gang_scheduled_job_depends_on_how_each_of_its_nodes_ended(lives, expected):
     assert results(GANG, lives) == expected
 
 
@@ -136,7 +136,7 @@ def test_a_node_that_is_not_a_job_has_no_success_or_failure_result():
         (exited(3, began_at=DRAIN, is_setup=True), None, 3),
     ],
 )
-def test_the_record_of_a_setup_command_omits_its_duration_and_a_successful_exit_code(
+def test_the_setup_step_reports_no_duration_and_reports_an_exit_code_only_if_it_failed(
     life, duration, exit_code
 ):
     assert (life.duration, life.exit_code) == (duration, exit_code)

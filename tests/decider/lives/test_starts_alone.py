@@ -31,13 +31,15 @@ def starting(metadata):
 
 
 @pytest.mark.parametrize(("metadata", "first"), [({STARTS_ALONE: "true"}, "run"), ({}, "install")])
-def test_a_job_that_can_start_without_a_reconciler_has_no_separate_setup_step(metadata, first):
+def test_setup_is_part_of_the_start_command_of_a_job_that_can_start_while_the_reconciler_is_offline(
+    metadata, first
+):
     _, start = starting(metadata)
 
     assert start.command.session.boot.start_swactor_command == first
 
 
-def test_a_job_that_can_start_without_a_reconciler_may_stay_queued_for_30_days_without_timing_out():
+def test_a_job_that_its_provider_starts_directly_does_not_time_out_after_30_days_in_the_queue():
     cluster, start = starting({STARTS_ALONE: "true"})
     cluster.succeed(start, BootstrapStarted(7))
 
@@ -60,7 +62,7 @@ def test_status_shows_no_deadline_for_a_queued_job_that_can_start_without_a_reco
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_the_address_reported_at_startup_is_recorded_for_a_job_that_starts_without_a_reconciler(
+def test_a_job_that_its_provider_starts_directly_gets_its_address_from_its_startup_report(
     is_early,
 ):
     cluster, start = starting({STARTS_ALONE: "true"})
@@ -76,7 +78,7 @@ def test_the_address_reported_at_startup_is_recorded_for_a_job_that_starts_witho
     assert (host_of(node.record), node.life.host) == ("10.0.0.2", "n2")
 
 
-def test_the_address_reported_at_startup_is_ignored_for_a_job_that_the_reconciler_starts():
+def test_a_job_started_by_the_reconciler_does_not_take_its_address_from_its_startup_report():
     cluster, start = starting({})
     cluster.succeed(start, BootstrapStarted(7))
 

@@ -98,7 +98,9 @@ def test_up_command_still_fetches_the_outputs_when_its_stdout_is_closed(laptop, 
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_a_run_cannot_be_moved_off_its_controller_until_its_outputs_are_fetched(laptop, go):
+def test_a_run_from_a_remote_controller_cannot_be_started_locally_until_its_outputs_are_fetched(
+    laptop, go
+):
     laptop("up", "-d")
     go.touch()
     until(lambda: any(laptop.there.glob("ended-runs/*")))

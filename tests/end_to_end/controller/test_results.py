@@ -132,7 +132,9 @@ def test_a_run_can_be_taken_over_by_name_after_the_laptops_state_is_lost(laptop,
     laptop("down", **lost)
 
 
-def test_only_one_of_two_concurrent_starts_succeeds_even_with_different_host_aliases(laptop, go):
+def test_two_concurrent_up_commands_that_spell_the_controller_host_differently_start_only_one_run(
+    laptop, go
+):
     laptop.write("other.toml", JOB.format(go=go).replace("h0", f"{getpass.getuser()}@h0"))
 
     starts = [laptop.start("up", "-d", file) for file in ("cluster.toml", "other.toml")]

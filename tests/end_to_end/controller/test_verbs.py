@@ -166,7 +166,9 @@ def test_down_command_removes_the_run_from_the_controller(laptop):
     assert list(laptop.there.glob("runs/*")) == []
 
 
-def test_apply_command_asks_on_the_laptops_terminal_and_deploys_the_new_code_and_variables(laptop):
+def test_apply_on_a_remote_run_asks_for_confirmation_locally_and_deploys_the_new_code_and_env_vars(
+    laptop,
+):
     serve(laptop)
     laptop.write("app/page", "second")
     laptop.write("app/.env", "WORD=two")
@@ -227,7 +229,7 @@ def waiting_job(laptop, tmp_path):
     return *options, "--", "sh", "-c", script, ODD
 
 
-def test_ctrl_c_only_detaches_from_a_job_on_a_controller_and_the_wait_command_fetches_its_output(
+def test_a_job_managed_from_a_remote_host_survives_ctrl_c_and_the_wait_command_fetches_its_outputs(
     laptop, run_on_h0, waiting_job, tmp_path
 ):
     run = laptop.start(*run_on_h0, *waiting_job)
@@ -262,7 +264,7 @@ def test_a_succeeded_run_and_a_failed_run_keep_separate_logs_on_the_controller(l
     assert logs == ["job-0 | bad\n", "job-0 | good\n"]
 
 
-def test_the_price_is_confirmed_on_the_laptop_and_the_controller_stores_no_api_key(
+def test_a_run_managed_from_a_remote_host_confirms_the_price_locally_and_saves_no_api_key_remotely(
     laptop, tmp_path
 ):
     (folder := tmp_path / "cloud").mkdir()

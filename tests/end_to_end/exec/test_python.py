@@ -90,7 +90,9 @@ def test_exec_refuses_invalid_arguments(run, node, command, error, told):
 
 
 @pytest.mark.process
-def test_an_uploaded_file_can_be_downloaded_and_a_node_without_it_is_reported(run, tmp_path):
+def test_downloading_a_file_from_a_group_saves_the_copies_found_and_raises_for_a_node_that_lacks_it(
+    run, tmp_path
+):
     (tmp_path / "a").write_text("text")
 
     assert run.upload("w-0", tmp_path / "a", "b") == [CopyResult("w-0", 1, 4)]

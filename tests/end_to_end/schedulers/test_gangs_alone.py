@@ -188,7 +188,7 @@ Node.store_start = store_start
 
 
 @pytest.mark.parametrize("is_over", [False, *proofs(True)])
-def test_a_slurm_gang_starts_its_commands_only_after_the_start_instructions_of_all_members_are_stored(
+def test_no_node_of_a_multi_node_slurm_job_starts_its_command_until_every_node_has_been_given_one(
     alice, is_over
 ):
     # given a reconciler that has died between the two
@@ -237,7 +237,9 @@ def test_a_gang_cancelled_in_the_slurm_queue_is_resubmitted_without_using_a_retr
 @pytest.mark.parametrize(
     ("edit", "count", "stays"), [("", 2, True), *proofs(('env.X = "1"', 2, False), ("", 3, False))]
 )
-def test_a_gang_that_is_edited_in_the_queue_runs_the_new_command(alice, edit, count, stays):
+def test_a_gang_scheduled_job_whose_command_is_edited_while_it_is_queued_runs_the_new_command(
+    alice, edit, count, stays
+):
     # given
     gang(alice, "echo old >result")
     up = submit(alice, 2)

@@ -112,7 +112,9 @@ class TestJobsThatEndedWithoutAReconciler:
         said = alice.run("sh", "-c", f"{PROGRAM} fetch 2>&1 || true")
         assert "succeeded: job-0" in said and "`wait` collects" in said and "queued" not in said
 
-    def test_the_python_api_warns_that_queued_jobs_may_have_ended(self, alice):
+    def test_status_from_the_python_api_warns_that_jobs_it_shows_as_queued_may_already_have_ended(
+        self, alice
+    ):
         ask = "import cluster_reconciler as c; print(*c.connect().status().warnings)"
         assert "may have ended, which `status` shows" in alice.run(sys.executable, "-c", ask)
 
@@ -311,7 +313,7 @@ def test_a_slurm_job_started_without_a_reconciler_is_stopped_in_time_to_save_bef
     assert (alice.folder / "outputs/job-0/checkpoint").read_text() == "saved\n"
 
 
-def test_status_warns_that_a_queued_job_with_an_unattended_timeout_cannot_start_without_a_reconciler(
+def test_status_warns_that_a_queued_job_will_not_start_its_command_until_a_reconciler_runs_again(
     alice,
 ):
     # given
@@ -387,7 +389,7 @@ def test_restarting_a_queued_slurm_job_resubmits_it_with_the_current_values_of_i
 
 
 @pytest.mark.parametrize("is_queued", [True, False])
-def test_a_newly_declared_output_is_reported_missing_if_its_file_is_older_than_the_job(
+def test_an_output_declared_after_submission_counts_as_missing_if_the_file_predates_the_job(
     alice, is_queued
 ):
     # given
@@ -432,7 +434,7 @@ def test_a_job_runs_exactly_once_if_slurm_starts_it_while_its_files_are_still_up
     assert (runs(alice), len(alice.cluster.jobs("all").keys() - earlier.keys())) == (["command"], 1)
 
 
-def test_a_slurm_job_cancelled_before_its_start_instructions_were_stored_reruns_without_using_a_retry(
+def test_a_slurm_job_cancelled_before_it_was_given_its_command_is_resubmitted_without_using_a_retry(
     alice,
 ):
     # given a reconciler that has died just before
@@ -526,7 +528,7 @@ detached.launch_in = launch_late
 """
 
 
-def test_wait_command_does_not_rerun_jobs_if_a_competing_reconciler_finishes_the_run_first(alice):
+def test_wait_command_does_not_rerun_jobs_if_the_run_ends_just_before_it_starts_a_reconciler(alice):
     # given
     write(alice, f'{HELD}\ncommand = "echo command >>~/runs"\nrestart = "never"')
     run_to_the_end(alice, submit_and_leave(alice))

@@ -61,7 +61,7 @@ def test_two_gangs_deadlocked_over_machines_both_finish_after_one_releases_its_m
 
 
 @pytest.mark.proof
-def test_a_new_reconciler_releases_the_machines_held_by_a_gang_too_large_for_the_cluster(
+def test_a_new_reconciler_frees_the_machines_of_a_gang_scheduled_job_that_cannot_get_all_it_needs(
     kind, tmp_path
 ):
     with alice_on(kind, tmp_path) as alice:

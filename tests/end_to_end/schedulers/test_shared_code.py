@@ -78,7 +78,9 @@ def test_the_down_and_gc_commands_remove_the_shared_code_after_the_reconciler_is
 
 
 @pytest.mark.proof
-def test_no_code_is_left_behind_when_the_state_dir_is_local_to_each_host(tmp_path):
+def test_a_slurm_run_removes_its_uploaded_code_from_every_host_when_state_dir_is_not_shared(
+    tmp_path,
+):
     with alice_on("slurm", tmp_path, hosts=2) as alice:
         write_app(alice)
         alice.write(f"{SWEEP}count = 2\ncommand = '{LOOK_AND_SPOIL}'")
@@ -92,7 +94,9 @@ def test_no_code_is_left_behind_when_the_state_dir_is_local_to_each_host(tmp_pat
 
 
 @pytest.mark.parametrize("is_lost", [False, *proofs(True)])
-def test_queued_jobs_copy_the_shared_code_when_they_start_without_a_reconciler(tmp_path, is_lost):
+def test_queued_slurm_jobs_get_their_code_from_the_shared_disk_after_the_reconciler_is_killed(
+    tmp_path, is_lost
+):
     with alice_on("slurm", tmp_path, hosts=3) as alice:
         home, held = alice.cluster.home, SWEEP.replace("--exclusive", "--exclusive --hold")
         write_app(alice)

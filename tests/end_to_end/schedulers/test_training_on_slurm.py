@@ -47,7 +47,7 @@ def alice(tmp_path):
 
 @needs_lightning
 @pytest.mark.parametrize("launch", LAUNCHES)
-def test_each_way_of_launching_distributed_training_on_slurm_joins_two_hosts_in_one_job(
+def test_distributed_training_spans_two_hosts_in_a_single_slurm_job_with_every_launcher(
     alice, repository, launch
 ):
     keys, command = LAUNCHES[launch]

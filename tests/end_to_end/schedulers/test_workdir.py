@@ -81,7 +81,7 @@ def test_gc_command_after_a_killed_reconciler_keeps_the_files_in_a_slurm_jobs_wo
 
 
 @pytest.mark.proof
-def test_with_a_login_host_the_workdir_is_a_path_on_the_cluster(project, slurm):
+def test_workdir_names_a_remote_folder_when_slurm_is_reached_through_a_login_host(project, slurm):
     slurm.run("sh", "-c", "mkdir there; echo data >there/set", user=True)
     job = "restart = 'never'\noutputs = ['model']\ncommand = 'cp set model'"
     project.write(f"workdir = '~/there'\n{job}", project.through_login())

@@ -54,7 +54,7 @@ def test_conformance_checks_catch_common_bugs_in_a_plug_in_that_supplies_machine
         check(law, broken)
 
 
-def test_a_conformance_check_accepts_a_plug_in_instance_without_a_wrapper():
+def test_a_conformance_check_can_be_run_directly_on_an_instance_of_a_plug_in():
     here = Here({})
 
     check("a_node_joins", here)

@@ -24,7 +24,9 @@ def test_process_provider_does_not_rerun_a_command_after_a_reconciler_restart(tm
 
 
 @pytest.mark.parametrize("kind", [ProcessProvider, DockerProvider, SshProvider, MachinesProvider])
-def test_built_in_providers_declare_support_for_every_boot_option(kind):
+def test_built_in_providers_declare_support_for_http_checks_stop_signals_stop_hooks_and_inputs(
+    kind,
+):
     options = {"ready.http", "stop_signal", "before_stop", "inputs"}
 
     assert {*Capabilities.of(kind).boot_options} == options

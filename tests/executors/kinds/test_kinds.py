@@ -129,7 +129,7 @@ def test_a_failure_to_construct_one_provider_closes_the_providers_already_constr
     assert toy.cloud.is_closed
 
 
-def test_settings_of_a_registered_provider_kind_appear_in_plans_and_survive_storage(toy):
+def test_settings_of_a_custom_provider_type_show_in_plan_diffs_and_round_trip_through_json(toy):
     old, new = read(FILE), read(FILE.replace("north", "south").replace("= 2", "= 3"))
     entry = old.loaded.providers["toy"]
 
@@ -144,7 +144,7 @@ def test_settings_of_a_registered_provider_kind_appear_in_plans_and_survive_stor
     assert Group("w", provider="toy", bid=2).shape == old.loaded.shape.groups[0].shape
 
 
-def test_provider_settings_stored_by_version_0_2_equal_those_parsed_from_the_same_file():
+def test_provider_settings_saved_by_version_0_2_still_match_an_unchanged_cluster_file():
     stored = {"kind": "ssh", "hosts": ["a"], "lost_after": "PT9S", "python": "", "image": None}
     loaded = read('groups = []\n[providers.ssh]\nhosts = ["a"]\nlost_after = 9\npython = ""').loaded
 

@@ -85,7 +85,9 @@ def test_a_cluster_file_written_for_version_0_2_still_produces_the_same_node_spe
     assert containers.COPY_OF not in request["Labels"]
 
 
-def test_validate_command_warns_of_each_ignored_shape_option_and_explains_how_to_opt_in(capsys):
+def test_validate_command_warns_of_each_option_that_the_provider_ignores_and_says_how_to_enable_it(
+    capsys,
+):
     assert main(["validate", written(RELEASED)]) == 0
 
     told = capsys.readouterr().out
@@ -94,7 +96,7 @@ def test_validate_command_warns_of_each_ignored_shape_option_and_explains_how_to
 
 
 @pytest.mark.process
-def test_a_version_0_2_python_program_with_ignored_options_still_runs_its_local_node():
+def test_options_that_version_0_2_ignored_are_still_ignored_when_a_python_program_starts_a_local_node():
     options = {"gpu": "all", "copy": "/absent", "workdir": "inside", "join_after": "0.05"}
     group = RunNodeGroupSpec(
         7, "w", "w", 1, "process", DesiredNodeShape(options=options),
@@ -108,7 +110,7 @@ def test_a_version_0_2_python_program_with_ignored_options_still_runs_its_local_
 
 
 @pytest.mark.parametrize("name", READ_BY_RELEASE)
-def test_every_shape_option_added_after_version_0_2_is_opt_in(name):
+def test_provider_options_that_version_0_2_did_not_read_are_all_declared_opt_in(name):
     kind = kinds.kind_of(name)
     options = {key.name for key in kind.group_keys.values() if key.to.startswith("shape.options.")}
 
@@ -134,7 +136,7 @@ def test_every_way_of_requesting_gpus_in_a_shape_file_gives_the_same_gpu_require
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_setting_a_groups_workdir_does_not_also_enable_the_opt_in_gpu_option():
+def test_a_gpu_option_that_the_user_has_not_enabled_stays_ignored_when_the_group_sets_a_workdir():
     [spec] = nodes("[groups.w]\ncommand = 'a'\nworkdir = '.'\nshape.options.gpu = 'all'").values()
 
     assert (ProcessOptions.of(spec.shape.options).workdir, requirement_of(spec)) == (
@@ -143,13 +145,13 @@ def test_setting_a_groups_workdir_does_not_also_enable_the_opt_in_gpu_option():
     )
 
 
-def test_passing_an_opt_in_option_such_as_gpu_to_the_group_class_enables_it_for_any_provider():
+def test_keyword_arguments_such_as_gpu_on_a_group_are_automatically_added_to_its_enabled_options():
     group = Group("w", provider="lab", command="a", gpu=2, copy=".", hosts="a100", ipc="host")
 
     assert group.shape.options["enable"] == "copy gpu hosts ipc"
 
 
-def test_plan_command_shows_an_added_gpu_setting_without_the_internal_option_that_enables_it(
+def test_plan_output_shows_a_newly_added_gpu_setting_but_hides_the_internal_enable_option(
     capsys,
 ):
     text = "run_id = 7\n[groups.w]\ncommand = 'a'\n"
@@ -172,7 +174,7 @@ def test_plan_command_shows_an_added_gpu_setting_without_the_internal_option_tha
         ("workdir = '$HOME/a'", "~/a"),
     ],
 )
-def test_only_the_groups_workdir_setting_chooses_the_working_folder_of_a_slurm_job(
+def test_a_slurm_job_honors_workdir_as_a_group_setting_but_ignores_it_in_the_options_table(
     key, folder, capsys
 ):
     [spec] = nodes(f"[groups.w]\ncommand = 'a'\nprovider = 'slurm'\n{key}").values()
@@ -197,7 +199,7 @@ def test_strict_validation_accepts_the_sbatch_chdir_option_with_a_notice(capsys)
     ("first", "second", "lacks"),
     [("", ".", False), ("", "~/a", True), ("workdir = '~/a'", "~/a", False)],
 )
-def test_validate_command_warns_if_a_dependent_jobs_workdir_lacks_the_earlier_jobs_outputs(
+def test_validate_command_warns_if_a_job_would_not_find_its_dependencys_outputs_in_its_workdir(
     first, second, lacks, capsys
 ):
     job = "command = 'a'\nprovider = 'slurm'\nrestart = 'never'"
@@ -209,7 +211,9 @@ def test_validate_command_warns_if_a_dependent_jobs_workdir_lacks_the_earlier_jo
 
 
 @pytest.mark.parametrize(("key", "limit"), [("shape.disk_gb = 10", None), ("disk = 10", "10Gi")])
-def test_a_pods_storage_limit_comes_from_the_disk_setting_and_ignores_the_disk_gb_field(key, limit):
+def test_a_pods_ephemeral_storage_limit_is_set_by_the_disk_key_but_not_by_the_disk_gb_key(
+    key, limit
+):
     text = f'[groups.w]\nprovider = "kubernetes"\nimage = "a"\ncommand = "true"\n{key}'
     [group] = load_shape(written(text)).shape.groups
 

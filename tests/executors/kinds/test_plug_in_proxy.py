@@ -9,7 +9,9 @@ from cluster_reconciler.executors.provider import MachineOff, ProviderError
 @pytest.mark.parametrize(
     "error", [MachineOff("it is stopped"), ProviderError("no answer", is_away=True)]
 )
-def test_plug_in_proxy_preserves_the_type_and_details_of_a_provider_error(error):
+def test_a_provider_error_raised_by_a_plug_in_reaches_the_caller_with_its_type_and_details_intact(
+    error,
+):
     class PlugIn:
         def stop_command(self):
             raise error

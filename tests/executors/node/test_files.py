@@ -97,7 +97,7 @@ def test_delivering_new_code_removes_old_code_files_and_keeps_files_made_by_the_
     assert files.has_unfetched(str(node), str(node / "work"))
 
 
-def test_outputs_count_as_unfetched_until_their_fetch_is_recorded(tmp_path):
+def test_a_node_reports_having_unfetched_outputs_until_they_are_marked_as_fetched(tmp_path):
     node = write(tmp_path / "node", {"work/setup": ""})
     files.note_start(str(node), ["*.pt"])
     write(node / "work", {"m.pt": ""})

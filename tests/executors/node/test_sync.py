@@ -133,7 +133,7 @@ def test_cp_reports_a_file_modified_during_the_copy_as_an_error_except_in_lenien
 
 
 @pytest.mark.parametrize("client", ["sending", "receiving"])
-def test_cp_retry_for_a_modified_file_neither_hashes_nor_resends_other_files(
+def test_when_cp_retries_a_file_that_changed_mid_copy_it_does_not_rehash_or_resend_the_other_files(
     folder, tmp_path, monkeypatch, client
 ):
     sender, lasting = Sender(str(folder), is_lenient=False), {client: Copy()}

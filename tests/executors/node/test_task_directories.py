@@ -91,7 +91,7 @@ def test_task_cleanup_removes_a_symlink_without_deleting_its_target(tmp_path):
     assert not os.path.lexists(machine.work / "data")
 
 
-def test_task_cleanup_restores_folder_permissions(tmp_path):
+def test_folder_permissions_that_a_task_changed_are_restored_when_the_task_ends(tmp_path):
     machine = Machine(tmp_path)
     before = (machine.work / "env/lib").stat().st_mode
     machine.begin(1, "touch env/lib/new; chmod 500 env/lib")
@@ -110,7 +110,7 @@ def test_task_cleanup_keeps_the_bytecode_caches_of_libraries(tmp_path):
     assert files_in(machine.work) == AFTER_SETUP | {"env/lib/__pycache__/a.pyc": "compiled\n"}
 
 
-def test_code_edited_between_tasks_survives_later_task_cleanups(tmp_path):
+def test_resetting_a_reused_work_folder_does_not_undo_code_changes_made_between_tasks(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1)
     machine.end(1)
@@ -133,7 +133,7 @@ def test_code_edited_between_tasks_survives_later_task_cleanups(tmp_path):
         ("rm link", "echo more >>src/train.py", "and the setup other files of `copy`"),
     ],
 )
-def test_task_cleanup_fails_and_blocks_reuse_if_setup_files_cannot_be_restored(
+def test_a_machine_refuses_the_next_task_if_its_work_folder_could_not_be_reset_after_the_last_task(
     tmp_path, setup, line, cause
 ):
     machine = Machine(tmp_path, setup)
@@ -157,7 +157,7 @@ def test_repeated_cleanup_of_an_earlier_task_keeps_the_current_tasks_files(tmp_p
     assert (machine.work / "model").exists()
 
 
-def test_task_cleanup_keeps_unfetched_outputs_separately_from_setup_files(tmp_path):
+def test_a_finished_tasks_unfetched_outputs_are_moved_aside_when_its_work_folder_is_reset(tmp_path):
     machine = Machine(tmp_path)
     machine.begin(1, "echo weights >src/model", outputs=["src/model"])
 

@@ -104,7 +104,7 @@ def test_an_executor_actor_stops_without_a_result_if_its_only_operation_was_canc
     assert lines == []
 
 
-def test_an_executor_worker_runs_nothing_when_it_receives_an_operation_that_was_already_withdrawn(
+def test_a_worker_skips_an_operation_that_was_withdrawn_and_runs_the_next_operation(
     by_hand,
 ):
     by_hand.executors.submit(create(1))

@@ -84,7 +84,7 @@ def test_a_machine_that_appears_late_in_listings_is_not_created_twice():
     assert (attempt.world.creations(), attempt.world.doubles) == (1, frozenset())
 
 
-def test_the_timeout_for_finding_a_possibly_created_machine_starts_when_the_create_call_fails(
+def test_the_wait_for_a_machine_to_appear_is_measured_from_the_end_of_the_failed_create_call(
     slow,
 ):
     def late(_call, _effect):
@@ -96,7 +96,7 @@ def test_the_timeout_for_finding_a_possibly_created_machine_starts_when_the_crea
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_a_slow_lookup_begun_right_after_a_failed_create_cannot_prove_that_no_machine_exists(
+def test_a_lookup_started_too_soon_after_a_failed_create_is_inconclusive_even_if_it_returns_late(
     slow,
 ):
     slow.script.create().fail(RuntimeError())
@@ -104,7 +104,9 @@ def test_a_slow_lookup_begun_right_after_a_failed_create_cannot_prove_that_no_ma
     assert slow.asks(CREATE, CREATE) == [AMBIGUOUS, UNSEEN]
 
 
-def test_a_definitely_refused_create_is_retried_without_a_lookup(attempt):
+def test_after_a_provider_refuses_to_create_a_machine_the_retry_does_not_first_check_if_it_exists(
+    attempt,
+):
     refused = ProviderError("quota", retry_after=timedelta(seconds=9))
     attempt.script.create().fail(refused)
     assert attempt.asks(CREATE, CREATE) == [DEFINITE, FOUND]
@@ -112,7 +114,7 @@ def test_a_definitely_refused_create_is_retried_without_a_lookup(attempt):
     assert attempt.story == ["create_lease", "create_lease"]
 
 
-def test_lookups_that_find_no_machine_are_inconclusive_for_a_while_after_a_fatal_create_error(
+def test_after_a_fatal_create_error_a_machine_that_is_not_found_counts_as_absent_only_after_a_delay(
     slow,
 ):
     slow.script.create().end_attempt()
@@ -130,14 +132,16 @@ def test_looking_up_a_machine_that_was_never_requested_reports_it_as_absent_and_
 # -- a start without a certain answer -------------------------------------------------------------
 
 
-def test_a_session_whose_start_reply_was_lost_is_adopted(attempt):
+def test_retrying_a_node_startup_after_a_lost_reply_finds_it_running_and_does_not_start_it_again(
+    attempt,
+):
     attempt.script.start().lose_reply()
     answers = attempt.asks(CREATE, START, START, START)
     assert answers == [FOUND, AMBIGUOUS, STARTED, STARTED]
     assert attempt.story == ["create_lease", "start_bootstrap", "find_bootstrap"]
 
 
-def test_a_retried_start_call_refuses_to_adopt_a_session_that_belongs_to_another_attempt(
+def test_a_retried_node_startup_fails_if_the_provider_returns_the_session_of_a_different_attempt(
     attempt,
 ):
     others = (2 << 20) + 1
@@ -150,7 +154,7 @@ def test_a_retried_start_call_refuses_to_adopt_a_session_that_belongs_to_another
     )
 
 
-def test_a_retried_start_call_reports_that_the_startup_begun_by_the_first_call_has_ended(
+def test_repeating_the_start_call_reports_that_the_nodes_first_startup_has_already_ended(
     attempt,
 ):
     attempt.script.start().close_early()
@@ -161,7 +165,7 @@ def test_a_retried_start_call_reports_that_the_startup_begun_by_the_first_call_h
     assert attempt.news == [BootstrapClosed(FIRST)]
 
 
-def test_a_node_start_repeated_after_a_failure_gets_a_new_session_id(attempt):
+def test_retrying_a_failed_node_startup_uses_a_new_session_id(attempt):
     attempt.script.start().fail(RuntimeError())
     answers = attempt.asks(CREATE, START, START, START)
     assert answers == [FOUND, AMBIGUOUS, NO_SESSION, BootstrapStarted(SECOND)]
@@ -176,7 +180,7 @@ def test_a_node_start_repeated_after_a_failure_gets_a_new_session_id(attempt):
     ids=["lease", "session"],
 )
 @pytest.mark.parametrize("error", [RuntimeError("reset"), SystemExit("killed")], ids=repr)
-def test_lookups_that_find_nothing_are_inconclusive_for_a_while_after_a_provider_call_crashes(
+def test_after_a_create_or_start_call_crashes_a_not_found_answer_is_trusted_only_after_a_delay(
     slow, make, fail, adopt, unseen, absent, error
 ):
     if make is START:
@@ -197,7 +201,9 @@ def test_the_outcome_of_a_provider_call_with_a_lost_reply_stays_unknown_while_lo
     assert answers == [FOUND, AMBIGUOUS, AMBIGUOUS, DEFINITE, STARTED]
 
 
-def test_a_fatal_provider_error_from_a_machine_lookup_is_downgraded_to_an_ordinary_failure(attempt):
+def test_an_error_while_looking_up_a_machine_is_not_fatal_even_if_the_provider_marks_it_fatal(
+    attempt,
+):
     attempt.script.create().fail(RuntimeError())
     attempt.script.find().end_attempt(times=2)
     assert attempt.asks(CREATE, CREATE, ADOPT_LEASE) == [AMBIGUOUS, DEFINITE, DEFINITE]
@@ -219,7 +225,7 @@ def test_a_machine_found_by_an_endpoint_lookup_is_adopted_instead_of_being_creat
     assert attempt.story == ["lookup_endpoint"]
 
 
-def test_a_fatal_provider_error_stays_fatal_for_an_address_lookup_but_is_retryable_for_a_destroy(
+def test_a_provider_can_mark_a_failed_address_lookup_as_fatal_but_not_a_failed_destroy_call(
     attempt,
 ):
     attempt.script.lookup().end_attempt()
@@ -267,7 +273,7 @@ def test_cancelling_a_nonexistent_startup_and_destroying_a_nonexistent_machine_b
     assert attempt.asks(DESTROY) == [DESTROYED]
 
 
-def test_a_machine_recreated_after_a_destroy_gets_its_own_destroy_call_to_the_provider(attempt):
+def test_creating_and_destroying_a_machine_twice_sends_all_four_calls_to_the_provider(attempt):
     attempt.asks(CREATE, DESTROY, CREATE, DESTROY)
     assert attempt.story == ["create_lease", "destroy_lease"] * 2
 
@@ -281,7 +287,7 @@ def test_cleanup_calls_still_reach_the_provider_while_a_machines_destruction_is_
     assert attempt.story[-3:] == ["destroy_lease", "cancel_bootstrap", "destroy_lease"]
 
 
-def test_an_unconfirmed_destroy_reports_the_time_since_the_first_request(attempt):
+def test_repeating_a_destroy_call_reports_how_long_the_machines_deletion_has_been_pending(attempt):
     attempt.script.destroy().unfinished(times=2)
     answers = attempt.asks(CREATE, DESTROY, 30, DESTROY, 30, DESTROY)
     assert answers[1:] == [
@@ -313,9 +319,7 @@ NO_HOST = RuntimeError("no such host")
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_looking_for_a_started_command_on_a_deleted_machine_reports_that_the_command_does_not_exist(
-    deleted, fails
-):
+def test_a_nodes_startup_is_reported_as_not_found_once_its_machine_has_been_deleted(deleted, fails):
     if fails:
         deleted.script.find_session().fail(NO_HOST)
     assert deleted.asks(ADOPT_SESSION) == [NO_SESSION]
@@ -334,7 +338,9 @@ def test_an_error_in_cancelling_a_nodes_startup_is_ignored_if_its_machine_no_lon
     assert deleted.story[-2:] == ["cancel_bootstrap", "find_lease"]
 
 
-def test_an_error_in_cancelling_a_nodes_startup_is_reported_if_its_machine_still_exists(attempt):
+def test_cancelling_a_node_startup_fails_if_the_provider_raises_and_the_machine_still_exists(
+    attempt,
+):
     attempt.script.cancel().fail(RuntimeError("busy"))
     assert attempt.asks(CREATE, START, CANCEL) == [FOUND, STARTED, DEFINITE]
 
@@ -347,7 +353,7 @@ def test_a_machine_is_not_assumed_deleted_when_looking_it_up_raises_an_error(slo
     assert answers == [FOUND, AMBIGUOUS, UNSEEN_SESSION, DEFINITE]
 
 
-def test_looking_for_a_started_command_skips_the_machine_lookup_when_the_node_has_no_known_machine(
+def test_checking_whether_a_node_was_started_does_not_look_up_its_machine_if_none_is_known(
     attempt, slow
 ):
     attempt.script.find_session().fail(NO_HOST)
@@ -359,7 +365,9 @@ def test_looking_for_a_started_command_skips_the_machine_lookup_when_the_node_ha
 
 
 @pytest.mark.parametrize("answer", [LeaseCreated(FACTS, "10.0.0.1"), FACTS], ids=["part", "whole"])
-def test_the_error_for_a_malformed_create_result_includes_the_lease_id(attempt, answer):
+def test_if_a_provider_returns_a_new_machine_in_the_wrong_format_the_error_still_gives_its_id(
+    attempt, answer
+):
     attempt.script.create().answer(answer)
     assert attempt.asks(CREATE) == [AMBIGUOUS]
     assert attempt.errors[0].reason.endswith(f"; it has lease_id {FACTS.lease_id}")
@@ -375,12 +383,14 @@ GARBAGE = (
 
 
 @pytest.mark.parametrize("garbage", GARBAGE, ids=str)
-def test_the_machine_is_adopted_after_create_returns_a_malformed_result(attempt, garbage):
+def test_retrying_a_create_call_that_returned_garbage_finds_the_machine_it_had_created(
+    attempt, garbage
+):
     attempt.script.create().answer(garbage, effect=True)
     assert attempt.asks(CREATE, CREATE) == [AMBIGUOUS, FOUND]
 
 
-def test_a_malformed_reply_to_a_lookup_or_cancel_or_destroy_call_counts_as_a_definite_failure(
+def test_a_lookup_cancel_or_destroy_call_that_returns_garbage_counts_as_failed_rather_than_unknown(
     attempt,
 ):
     for calls in (attempt.script.lookup, attempt.script.cancel, attempt.script.destroy):
@@ -388,7 +398,9 @@ def test_a_malformed_reply_to_a_lookup_or_cancel_or_destroy_call_counts_as_a_def
     assert attempt.asks(CREATE, START, LOOK_UP, CANCEL, DESTROY)[2:] == [DEFINITE] * 3
 
 
-def test_a_malformed_provider_error_from_create_is_an_ambiguous_failure(attempt):
+def test_the_outcome_of_a_create_call_counts_as_unknown_if_it_raises_a_malformed_provider_error(
+    attempt,
+):
     hollow = ProviderError("x")
     hollow.error = "garbage"
     attempt.script.create().fail(hollow)
@@ -414,14 +426,14 @@ def test_a_provider_call_that_is_interrupted_twice_keeps_the_time_of_the_first_i
     assert before.interrupted(LATER) == after
 
 
-def test_the_timeout_for_finding_a_machine_of_unknown_age_starts_at_the_first_lookup():
+def test_if_a_machines_creation_time_is_unknown_the_wait_for_it_to_appear_starts_at_the_first_lookup():
     settle = timedelta(seconds=10)
     second, conclusive = UNSURE.not_seen(T0, settle)
     assert not conclusive
     assert second.not_seen(T0 + settle, settle) == (Holding(), True)
 
 
-def test_the_time_at_which_a_create_call_was_interrupted_is_remembered_after_its_machine_is_found():
+def test_recording_that_a_machine_was_found_keeps_the_timestamp_of_its_interrupted_create_call():
     found = UNSURE.interrupted(T0).found("lease")
     assert found == Holding("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):

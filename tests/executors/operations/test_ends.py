@@ -40,7 +40,7 @@ def test_stopping_a_command_that_ended_with_nothing_to_clean_up_skips_the_provid
     assert not waits and not rig.spawner.queued and "stop_command" not in rig.world.story()
 
 
-def test_skipping_an_unneeded_stop_call_does_not_skip_the_stop_call_after_the_command_restarts():
+def test_a_restarted_command_is_stopped_on_request_even_if_its_previous_exit_needed_no_cleanup():
     rig = after(CommandEnded(FIRST, EXIT, needs_stop=False))
     rig.submit(effect(3, StopCommand(FACTS, 1)))
 
@@ -49,7 +49,7 @@ def test_skipping_an_unneeded_stop_call_does_not_skip_the_stop_call_after_the_co
 
 
 @pytest.mark.parametrize(("needs_stop", "life"), [(True, 1), (False, 2)])
-def test_a_stop_after_a_commands_exit_reaches_the_provider_if_anything_may_still_be_running(
+def test_the_provider_is_still_asked_to_stop_an_exited_command_if_processes_may_remain(
     needs_stop, life
 ):
     rig = after(CommandEnded(FIRST, EXIT, needs_stop))

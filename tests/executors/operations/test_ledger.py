@@ -31,7 +31,7 @@ def ledger_with(*sequences, kept=32):
     return ledger
 
 
-def test_operation_history_accepts_a_repeated_operation_id_only_with_the_same_input():
+def test_an_operation_id_can_be_submitted_again_only_for_the_same_request():
     ledger = OperationLedger()
     record = ledger.enter(ONE)
     assert ledger.repeated(ONE) is record
@@ -46,7 +46,7 @@ def test_operation_history_accepts_a_repeated_operation_id_only_with_the_same_in
 @pytest.mark.parametrize(
     ("kept", "sequences", "too_old"), [(3, range(1, 101), 97), (1, (1, 2), 1), (1, (2, 1, 3), 2)]
 )
-def test_operation_history_keeps_only_the_latest_results_and_rejects_older_operation_ids(
+def test_resubmitting_an_operation_is_refused_once_its_result_has_been_evicted_from_the_history(
     kept, sequences, too_old
 ):
     ledger = ledger_with(*sequences, kept=kept)
@@ -98,7 +98,7 @@ def test_a_running_operation_is_formatted_with_its_start_time(since, told):
 
 
 @given(st.permutations(range(1, 30)), st.integers(min_value=0, max_value=29))
-def test_the_set_of_ended_attempt_ids_merges_ids_added_in_any_order_into_the_fewest_ranges(
+def test_ids_of_ended_attempts_are_stored_as_merged_ranges_whatever_order_they_are_added_in(
     order, count
 ):
     retired, expected = RetiredAttempts(), set(order[:count])

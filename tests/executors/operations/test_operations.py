@@ -118,7 +118,7 @@ def test_a_provider_call_is_refused_when_no_thread_can_start_and_succeeds_when_r
     assert rig.run(create(1)) == FOUND
 
 
-def test_executors_forget_a_nodes_ended_attempt_and_refuse_further_provider_calls_for_it(rig):
+def test_retiring_an_attempt_to_run_a_node_drops_its_records_and_refuses_its_later_operations(rig):
     rig.run(create(1))
     for attempt in (1, 2):  # The second was never seen.
         rig.executors.retire(attempt)
@@ -126,7 +126,7 @@ def test_executors_forget_a_nodes_ended_attempt_and_refuse_further_provider_call
     assert (rig.executors.attempts, rig.executors.recorded) == (0, 0)
 
 
-def test_executors_remember_a_nodes_ended_attempt_until_its_running_provider_call_finishes(rig):
+def test_an_executor_retired_during_a_provider_call_is_kept_until_it_has_delivered_the_result(rig):
     kept = []
 
     def retire():
@@ -175,13 +175,13 @@ def test_closing_executors_returns_when_the_last_operation_finishes(rig, monkeyp
 KILLED = EffectError("executor died: SystemExit: killed", Disposition.AMBIGUOUS)
 
 
-def test_a_machine_is_adopted_after_its_create_call_kills_the_executor_actor(rig):
+def test_if_the_executor_crashes_after_creating_a_machine_the_next_create_reuses_that_machine(rig):
     rig.script.create().fail_after_effect(SystemExit("killed"))
     assert [rig.run(create(1)), rig.run(create(1)), rig.run(create(2))] == [KILLED, KILLED, FOUND]
     assert rig.world.story() == ["create_lease", "find_lease"]
 
 
-def test_the_timeout_for_finding_a_possibly_created_machine_starts_when_the_create_call_crashes():
+def test_after_a_create_call_crashes_the_machine_counts_as_absent_if_it_does_not_appear_in_time():
     rig = Rig(settle=10)
     rig.script.create().fail(SystemExit("killed"))
     rig.run(create(1))
@@ -189,7 +189,7 @@ def test_the_timeout_for_finding_a_possibly_created_machine_starts_when_the_crea
     assert rig.run(create(2)) == LeaseAbsent(conclusive=True)
 
 
-def test_an_ended_attempt_is_forgotten_even_if_its_executor_dies_during_a_provider_call(rig):
+def test_an_executor_that_dies_mid_call_after_being_retired_is_no_longer_tracked(rig):
     def retire_and_die():
         rig.executors.retire(1)
         raise SystemExit("killed")
@@ -219,7 +219,7 @@ def context_of(rig):
     return rig.world.sessions[0].context
 
 
-def test_callbacks_for_valid_and_malformed_output_lines_are_told_which_node_and_attempt_sent_them():
+def test_the_callbacks_for_node_output_and_for_dropped_lines_receive_the_nodes_identity():
     lines, dropped = [], []
     rig = Rig(output=lambda *line: lines.append(line), dropped=lambda *why: dropped.append(why))
     context = context_of(rig)
@@ -230,7 +230,7 @@ def test_callbacks_for_valid_and_malformed_output_lines_are_told_which_node_and_
     assert (identity, why.partition("): ")[2]) == (IDENTITY, WRONG)
 
 
-def test_malformed_session_reports_are_logged_as_warnings_by_default(rig):
+def test_a_warning_is_logged_when_a_provider_reports_node_output_with_an_invalid_line_number(rig):
     context = context_of(rig)
     with logged() as lines:
         context.output(Stream.STDOUT, 1, "up")
@@ -261,7 +261,7 @@ def test_queued_provider_calls_never_run_after_the_nodes_attempt_ends_or_the_exe
     assert rig.executors.attempts == ("closed" in why)
 
 
-def test_executors_mask_text_with_the_secrets_of_the_given_attempt_only(rig):
+def test_redacting_text_for_a_node_attempt_does_not_use_the_secrets_of_other_attempts(rig):
     context_of(rig)
     masked = [rig.executors.masked(attempt, "swarm-token of \ud800") for attempt in (1, 9)]
     assert masked == [MASK + " of \\ud800", "swarm-token of \\ud800"]

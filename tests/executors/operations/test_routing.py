@@ -94,6 +94,6 @@ def test_a_provider_with_an_invalid_attribute_is_refused_with_the_attributes_nam
     assert str(refused.value).endswith(f", found {value!r}")
 
 
-def test_the_routing_entry_of_a_provider_is_immutable():
+def test_an_entry_in_the_table_that_routes_calls_to_providers_cannot_be_modified():
     with pytest.raises(AttributeError, match="immutable"):
         route_to(provider()).settle_time = timedelta(1)

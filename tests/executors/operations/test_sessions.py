@@ -41,14 +41,16 @@ def refusal(node, join=None, **env):
     return node.errors[0].reason
 
 
-def test_session_context_resolves_secret_references_and_hides_secrets_from_repr(node, tmp_path):
+def test_a_nodes_startup_context_loads_secrets_from_env_vars_and_files_but_omits_them_from_repr(
+    node, tmp_path
+):
     (tmp_path / "key").write_text("from the file\n")
     context = start(node, A="env:A_KEY", B=f"file:{tmp_path / 'key'}", C="literal")
     assert dict(context.env) == {"A": "the-secret", "B": "from the file", "C": "literal"}
     assert "the-secret" not in repr(context) and context.ticket.token not in repr(context)
 
 
-def test_a_session_does_not_start_if_a_referenced_secret_is_unset(node):
+def test_a_node_does_not_start_if_the_env_var_that_should_hold_its_secret_is_unset(node):
     assert "env A = env:SURELY_NOT_SET" in refusal(node, A="env:SURELY_NOT_SET")
 
 
@@ -57,7 +59,7 @@ def test_a_starting_node_is_given_the_configured_address_and_token_for_joining_t
     assert (ticket.address, ticket.token) == ("10.0.0.1:99", "the-secret")
 
 
-def test_a_literal_join_token_is_refused_without_appearing_in_the_error(node):
+def test_a_cluster_join_token_given_in_plain_text_is_refused_and_not_echoed_in_the_error(node):
     reason = refusal(node, SwarmJoinSpec("", "the-token-itself"))
     assert "must name a secret" in reason
     assert "the-token-itself" not in reason
@@ -85,7 +87,7 @@ def test_secrets_are_masked_in_a_nodes_startup_reports_failure_reasons_and_outpu
     assert node.lines == [(Stream.STDERR, 1, "using ***")]
 
 
-def test_malformed_or_misaddressed_session_reports_are_dropped(node):
+def test_a_nodes_startup_report_is_dropped_if_it_is_malformed_or_has_the_wrong_session_id(node):
     context = start(node)
     for report in ("joined", BootstrapFailed(FIRST, None), BootstrapFailed(1, "of another")):
         context.report(report)
@@ -113,7 +115,7 @@ def test_a_node_loss_is_reported_even_if_its_reason_is_not_a_string(node):
     assert [type(each) for each in node.news] == [NodeLost]
 
 
-def test_failure_reports_and_output_that_arrive_after_a_nodes_attempt_has_ended_are_ignored(node):
+def test_late_failure_reports_and_output_from_a_node_that_has_already_ended_are_ignored(node):
     context = start(node)
     node.over = True
     context.report(BootstrapFailed(FIRST, "late"))
@@ -122,7 +124,7 @@ def test_failure_reports_and_output_that_arrive_after_a_nodes_attempt_has_ended_
     assert (node.news, node.lines, node.dropped) == ([], [], [])
 
 
-def test_session_ids_are_unique_and_rise_within_an_attempt():
+def test_session_ids_are_unique_across_node_attempts_and_increase_within_each_attempt():
     ids, large = SessionIds(), 1 << 60
     made = [ids.next(attempt, n) for attempt in (1, 2, 3, large) for n in (0, 1)]
     assert len(set(made)) == len(made)

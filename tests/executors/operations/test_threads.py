@@ -96,7 +96,7 @@ def test_a_killed_executor_thread_fails_only_its_own_operation(threads):
     assert threads.world.creations("g-1") == 1
 
 
-def test_executor_threads_exit_when_their_attempts_finish(threads):
+def test_no_threads_are_left_after_a_hundred_executors_are_used_and_retired(threads):
     baseline = Baseline()
     for attempt in range(1, 101):
         threads.executors.submit(create(1, attempt))

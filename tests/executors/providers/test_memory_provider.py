@@ -81,7 +81,7 @@ def test_a_scripted_fault_applies_only_to_the_matching_node_attempt_and_call_num
 
 
 @pytest.mark.parametrize("idempotent", [False, True])
-def test_memory_provider_duplicates_a_machine_on_a_second_create_unless_idempotent(
+def test_a_repeated_create_call_makes_a_second_in_memory_machine_unless_idempotent_mode_is_on(
     machines, idempotent
 ):
     machines.idempotent = idempotent
@@ -105,7 +105,9 @@ def test_memory_provider_refuses_creates_beyond_its_capacity_or_rate_limit(machi
     machines.create("g-2", 3)
 
 
-def test_memory_provider_read_lag_delays_lookups_but_not_destroys(machines):
+def test_with_simulated_lag_a_new_in_memory_machine_is_invisible_at_first_but_can_be_destroyed(
+    machines,
+):
     def reads():
         found = machines.find_lease(IDENTITY), machines.lookup_endpoint(IDENTITY, FACTS)
         return *found, len(machines.list_leases(RUN))
@@ -120,7 +122,9 @@ def test_memory_provider_read_lag_delays_lookups_but_not_destroys(machines):
     assert machines.world.live == frozenset()
 
 
-def test_memory_provider_can_delay_an_endpoint_by_lookup_count_or_time(machines):
+def test_the_in_memory_provider_can_withhold_a_machines_address_for_some_lookups_or_some_time(
+    machines,
+):
     machines.script.lookup("g-0").not_yet(looks=2)
     assert machines.create() is None
     looks = [machines.lookup_endpoint(IDENTITY, FACTS) for _ in range(3)]
@@ -129,7 +133,9 @@ def test_memory_provider_can_delay_an_endpoint_by_lookup_count_or_time(machines)
     assert machines.create("g-1", 2) is None
 
 
-def test_memory_provider_sessions_can_be_scripted_to_stall_close_or_fail(machines):
+def test_the_in_memory_provider_can_simulate_a_node_startup_that_hangs_ends_early_or_fails(
+    machines,
+):
     machines.create()
     start = machines.script.start()
     start.never_join()
@@ -139,7 +145,7 @@ def test_memory_provider_sessions_can_be_scripted_to_stall_close_or_fail(machine
     assert [machines.start(n) for n in (1, 2, 3)] == [BootstrapObserved(1, WAITING), *ends]
 
 
-def test_memory_provider_repeats_the_failure_report_when_a_failed_node_startup_is_looked_up(
+def test_looking_up_the_startup_of_a_failed_in_memory_node_reports_the_failure_again(
     machines,
 ):
     machines.create()
@@ -191,7 +197,7 @@ def test_a_simulated_hang_in_the_memory_provider_ends_when_faults_are_cleared_or
         machines.create("g-1", 2)
 
 
-def test_memory_provider_reports_a_nodes_join_only_through_the_joined_callback_when_one_is_set(
+def test_the_in_memory_provider_calls_a_custom_join_callback_instead_of_reporting_the_join_itself(
     machines,
 ):
     joined = []

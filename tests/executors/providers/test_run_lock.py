@@ -10,7 +10,7 @@ from cluster_reconciler.executors.providers.run_lock import RunHeld, lock_run
 pytestmark = pytest.mark.process
 
 
-def test_retaking_a_released_run_lock_waits_for_a_child_process_that_inherited_the_lock(
+def test_locking_a_run_again_waits_until_a_child_process_that_inherited_the_old_lock_has_exited(
     tmp_path, monkeypatch
 ):
     lock = lock_run(tmp_path, 7)

@@ -28,7 +28,9 @@ def test_env_and_file_references_are_resolved_and_plain_values_are_unchanged(tmp
     assert [resolve(value) for value in values] == ["hello", "", "x", "gehe\u00efm "]
 
 
-def test_unresolvable_references_are_all_listed_without_revealing_secret_values(monkeypatch):
+def test_one_error_lists_every_secret_whose_env_var_or_file_is_missing_and_reveals_no_values(
+    monkeypatch,
+):
     monkeypatch.setenv("THERE", "the-secret")
     monkeypatch.delenv("MISSING", raising=False)
     env = {"A": "env:MISSING", "B": "file:/nowhere/at/all", "C": "env:THERE"}
@@ -41,11 +43,11 @@ def test_unresolvable_references_are_all_listed_without_revealing_secret_values(
 
 
 @pytest.mark.parametrize("text", ["env:", "env:A=B", "env:prod,team:ml", "file:", "plain-env:"])
-def test_a_value_with_invalid_reference_syntax_is_treated_as_plain_text(text):
+def test_a_value_that_only_resembles_a_reference_to_a_secret_is_left_unchanged(text):
     assert resolve(text) == text
 
 
-def test_env_values_with_the_literal_or_plain_env_prefix_are_masked_only_if_they_look_like_secrets(
+def test_an_env_value_marked_as_plain_text_is_redacted_only_if_it_looks_like_a_secret(
     monkeypatch,
 ):
     monkeypatch.setenv("M", "bert")
@@ -60,7 +62,7 @@ def test_env_values_with_the_literal_or_plain_env_prefix_are_masked_only_if_they
 
 
 @pytest.mark.parametrize("name", ["", "pipe", "huge", "bytes", "nul"])
-def test_file_references_reject_folders_pipes_and_large_or_binary_files(tmp_path, name):
+def test_a_secret_cannot_be_read_from_a_folder_a_pipe_a_large_file_or_a_binary_file(tmp_path, name):
     os.mkfifo(tmp_path / "pipe")
     for file, content in (("huge", b"x" * 70_000), ("bytes", b"\xff\xfe"), ("nul", b"a\0b")):
         (tmp_path / file).write_bytes(content)
@@ -68,14 +70,14 @@ def test_file_references_reject_folders_pipes_and_large_or_binary_files(tmp_path
         resolve(f"file:{tmp_path / name}")
 
 
-def test_resolved_values_do_not_show_in_a_repr(monkeypatch):
+def test_secrets_read_from_environment_variables_are_hidden_from_repr_and_str(monkeypatch):
     monkeypatch.setenv("KEY", "the-secret")
     resolved = resolve_env({"KEY": "env:KEY", "GREETING": "hello"})
     assert dict(resolved) == {"KEY": "the-secret", "GREETING": "hello"}
     assert "the-secret" not in f"{resolved!r} {resolved}"
 
 
-def test_a_password_written_directly_in_env_is_masked_like_a_secret_given_by_reference():
+def test_a_plain_text_password_in_the_env_setting_is_recognized_as_a_secret_to_redact():
     env = {"DB_PASSWORD": "hunter2", "GREETING": "hello", "MAX_TOKENS": "4096", "K": "env:K"}
     resolved = {**env, "K": "the-secret"}
     assert secrets_of(BootSpec(env=env), resolved) == ("hunter2", "the-secret")
@@ -176,7 +178,7 @@ def test_secrets_in_a_text_are_masked(text, shown):
     assert without_secrets(text) == shown
 
 
-def test_the_argument_after_a_secret_option_is_masked():
+def test_the_values_of_command_line_flags_such_as_token_and_secret_are_redacted():
     words = ["--token", "hunter2", "--verbose", "-u", "me:hunter2", "Bearer", "hunter2", "--port"]
     words += ["80", "--password", "--secret", "$S", "--token-file", "/x", "--secret=hunter2"]
     assert words_without_secrets(words) == (
@@ -214,7 +216,9 @@ def test_the_dash_p_value_is_masked_for_mysql_but_not_for_other_programs():
         ("- --password", "- env:X", "- env:X"),
     ],
 )
-def test_a_value_is_masked_when_the_previous_line_ends_in_a_secret_option(before, line, shown):
+def test_a_secret_is_redacted_even_if_its_command_line_flag_is_at_the_end_of_the_previous_line(
+    before, line, shown
+):
     assert line_without_secrets(line, before) == shown
 
 

@@ -17,11 +17,11 @@ def shown(*starts):
     return list(_output_lines(lines[-10:], 3))
 
 
-def test_node_status_shows_identical_output_of_several_starts_once():
+def test_node_status_shows_output_only_once_if_the_command_printed_the_same_after_each_restart():
     assert shown("ab", "ab", "ab") == ["last output, the same in 2 starts before:", "  a", "  b"]
 
 
-def test_node_status_says_at_least_how_many_earlier_starts_of_the_command_printed_the_same_output():
+def test_node_status_counts_how_often_a_restarted_command_has_printed_the_same_output():
     assert shown(*["abcd"] * 4)[0] == "last output, the same in at least 2 starts before:"
 
 

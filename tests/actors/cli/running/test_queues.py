@@ -80,7 +80,7 @@ def test_cli_keeps_waiting_for_startup_when_one_job_is_queued_and_another_was_re
     assert awaited_at_start([queued, refused]) == [queued, refused]
 
 
-def test_the_cli_startup_wait_skips_a_job_in_the_finishing_state_unless_the_job_is_being_removed():
+def test_waiting_for_startup_ignores_a_job_that_is_already_finishing_unless_it_is_being_removed():
     leaving = NodeView("b-0", "b", "lab", "finishing", is_job=True)
 
     assert awaited_at_start([leaving]) == []
@@ -100,7 +100,9 @@ def test_wait_command_keeps_waiting_for_nodes_in_a_scheduler_queue(seconds_waite
     assert seconds_waited(IN_QUEUE, leaves_queues=False) == RUNS_AT
 
 
-def test_an_explicit_timeout_waits_for_queued_nodes_until_it_expires(seconds_waited):
+def test_waiting_for_nodes_in_a_providers_queue_raises_not_ready_when_the_given_timeout_expires(
+    seconds_waited,
+):
     with pytest.raises(NotReady, match="the time is up"):
         seconds_waited(IN_QUEUE, timeout=timedelta(seconds=50))
 

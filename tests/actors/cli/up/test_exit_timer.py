@@ -10,7 +10,9 @@ from cluster_reconciler.actors.cli.up import command
 
 
 @pytest.mark.parametrize(("left", "code"), [((), 130), (("a machine",), 1)])
-def test_a_second_ctrl_c_sets_an_exit_timer_before_printing_anything(monkeypatch, left, code):
+def test_a_second_ctrl_c_schedules_a_forced_exit_before_printing_in_case_the_output_blocks(
+    monkeypatch, left, code
+):
     # given a session whose system calls and output are recorded in order
     calls = Mock()
     monkeypatch.setattr(command, "os", calls.os)

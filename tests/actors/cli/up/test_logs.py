@@ -67,7 +67,9 @@ def test_up_with_the_logs_and_json_flags_prints_node_output_as_events(up, tmp_pa
 
 
 @pytest.mark.process
-def test_an_unread_stdout_pipe_does_not_block_the_drain_of_up_with_the_logs_flag(up, tmp_path):
+def test_up_command_shuts_down_on_sigterm_even_if_nobody_reads_the_node_logs_from_its_stdout(
+    up, tmp_path
+):
     write_shape(tmp_path, db=f"yes {'x' * 999} | head -n 1000; exec sleep 1000")
     unread, written = os.pipe()
     with open(unread), open(written, "w"):

@@ -144,7 +144,7 @@ def test_the_plug_in_proxy_masks_secrets_in_an_error_raised_by_an_optional_provi
     )
 
 
-def test_sys_exit_in_a_plug_in_becomes_a_masked_error_with_file_and_line():
+def test_sys_exit_in_a_plugin_raises_an_error_with_its_source_location_and_with_secrets_redacted():
     class Exiting:
         def create(self):
             sys.exit("bad open-sesame")

@@ -78,7 +78,7 @@ class TestOnce:
         assert error in errors
         assert report.error is not None
 
-    def test_up_command_reports_no_leftover_machines_if_closing_the_cluster_completes_a_failed_drain(
+    def test_up_command_exits_0_if_shutdown_fails_at_first_but_the_final_cleanup_removes_all_machines(
         self, up_here
     ):
         code, out, errors = up_here("--once", "--json", drain="fails", close="ends them")
@@ -134,7 +134,9 @@ class TestSignals:
         assert "drained: nothing is left" in errors
 
     @pytest.mark.process
-    def test_a_first_signal_does_not_interrupt_the_drain_of_up_with_the_once_flag(self, run):
+    def test_a_single_ctrl_c_does_not_abort_a_shutdown_that_the_once_flag_has_already_started(
+        self, run
+    ):
         up = run("--once", drain="hangs")
         up.wait_for("stopping all nodes")
         up.send(signal.SIGINT)

@@ -103,7 +103,9 @@ class TestAnEdit:
         watched.end()
         assert heard.err.count("converged: 2 of 2") == 1
 
-    def test_an_edit_that_the_driver_refuses_is_skipped_with_the_reason(self, converged, heard):
+    def test_watch_mode_skips_a_file_edit_that_the_cluster_rejects_and_prints_the_reason(
+        self, converged, heard
+    ):
         watched, cluster = converged()
         cluster.refusals = [ShapeRefused("not on a Monday\x1b[31m")]
         # when a shape and a policy are edited, and then the shape once more
@@ -170,7 +172,7 @@ def test_watch_mode_ignores_the_timeout_flag_once_the_cluster_has_first_converge
     assert watched.end() == 130
 
 
-def test_watch_mode_cancels_the_removal_of_most_nodes_if_the_file_is_edited_again_right_after_the_warning(
+def test_watch_mode_delays_a_large_scale_down_so_that_another_edit_can_cancel_it(
     converged, heard, monkeypatch
 ):
     def edit_at_the_warning(screen, text, warn=UpScreen.warn):

@@ -94,7 +94,7 @@ def test_output_bursts_on_stdout_and_stderr_are_kept_in_full_even_if_the_command
 
 
 @pytest.mark.server
-def test_the_newest_lines_of_oversized_node_output_are_still_in_the_logs_after_a_reconciler_restart(
+def test_a_node_log_over_the_size_limit_keeps_its_newest_lines_across_a_reconciler_restart(
     user, place
 ):
     # given more than is kept
@@ -191,7 +191,7 @@ def test_the_logs_of_jobs_do_not_fill_the_disk_that_the_run_is_stored_on(tmp_pat
 
 
 @pytest.mark.process
-def test_a_slow_log_follower_gets_the_last_lines_of_an_ended_run(user):
+def test_following_logs_returns_the_final_lines_even_if_the_run_ends_before_they_are_read(user):
     up(user, "", "trap 'echo bye; exit' TERM; echo hello; sleep 99 & wait")
     lines = connect().logs(follow=True)
     assert next(lines).text == "hello"
@@ -228,7 +228,9 @@ def test_the_stored_logs_size_limit_is_measured_in_the_bytes_that_the_node_print
     assert note == f"[lines that were not kept: {count - len(kept)}]"
 
 
-def test_a_log_follower_gets_a_count_of_lines_lost_to_rotation(tmp_path, monkeypatch):
+def test_a_reader_following_a_node_log_is_told_how_many_lines_it_missed_because_of_log_rotation(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(journal, "OUTPUT_PART", 5000)
     kept, reader = Journal(tmp_path), OutputReader(tmp_path)
     store(kept, seq(10))
@@ -278,7 +280,9 @@ def test_logs_command_streams_in_time_order_with_bounded_memory_even_while_the_r
 
 
 @pytest.mark.process
-def test_logs_command_selects_the_latest_the_previous_or_all_stored_attempts(user, stored):
+def test_logs_can_be_read_for_a_nodes_latest_start_its_previous_start_or_all_stored_starts(
+    user, stored
+):
     run, kept = stored
     for attempt in range(10, 35):
         print_in(kept, "w-0", attempt, [str(attempt)], attempt)
@@ -304,7 +308,9 @@ def test_a_slow_log_reader_counts_lines_lost_to_rotation_and_terminates(tmp_path
     assert sum(line.missing or 1 for line in read) == int(read[-1].text)
 
 
-def test_a_gap_in_output_is_recognised_by_event_code_and_not_by_text(tmp_path):
+def test_node_output_that_looks_like_the_notice_about_dropped_lines_is_kept_as_ordinary_output(
+    tmp_path,
+):
     kept, note = Journal(tmp_path), "[3 lines are not shown; see its log]"
 
     kept.add_output(replace(event(0, note), step=Step.GAP))
@@ -334,7 +340,9 @@ def test_node_logs_stored_by_an_earlier_release_can_be_read_and_appended_to(tmp_
     assert texts(OutputReader(tmp_path)) == ["[lines that were not kept: 4]", *old.values(), "10"]
 
 
-def test_renumbered_output_lines_are_not_dropped_as_duplicates(tmp_path):
+def test_new_output_is_not_mistaken_for_a_duplicate_when_a_nodes_line_numbering_starts_over(
+    tmp_path,
+):
     store(Journal(tmp_path), seq(3))
 
     store(Journal(tmp_path), [RENUMBERED, "new"], 0)

@@ -131,7 +131,7 @@ def test_down_command_ends_the_projects_run_and_mentions_another_run_started_in_
     assert "still up" not in user("down")
 
 
-def test_stop_command_asks_for_the_run_flag_when_a_group_has_the_name_of_another_projects_run(
+def test_stop_command_refuses_an_argument_that_could_mean_a_local_group_or_another_projects_run(
     user, go
 ):
     user.write("a/cluster.toml", top='name = "a"')

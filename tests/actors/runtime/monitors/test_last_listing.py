@@ -80,7 +80,7 @@ def test_a_provider_error_in_the_check_for_leftover_machines_is_quoted_verbatim_
     assert "could not list its machines at the end: log in again;" in warning
 
 
-def test_closing_the_cluster_unblocks_a_drain_that_waits_for_a_hanging_check_for_leftover_machines(
+def test_closing_the_cluster_ends_a_drain_that_is_stuck_waiting_for_the_providers_machine_list(
     monkeypatch,
 ):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
@@ -99,7 +99,7 @@ def test_closing_the_cluster_unblocks_a_drain_that_waits_for_a_hanging_check_for
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("finds_right", [False, True])
-def test_no_machine_leaks_unreported_when_a_providers_create_call_returns_another_nodes_machine(
+def test_a_new_machine_is_either_found_or_reported_as_leftover_if_the_provider_returns_the_wrong_one(
     made, finds_right
 ):
     # given a create, and perhaps a look, that is answered with the machine of g-0
@@ -137,7 +137,7 @@ def test_a_destroyed_machine_counts_as_leftover_if_the_provider_lists_it_for_lon
     cluster.close(drain=False)
 
 
-def test_a_timed_out_drain_succeeds_if_its_last_machine_is_destroyed_during_the_check_for_leftovers(
+def test_shutdown_succeeds_past_its_timeout_if_the_last_machine_is_destroyed_during_the_final_check(
     monkeypatch,
 ):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)
@@ -155,7 +155,7 @@ def test_a_timed_out_drain_succeeds_if_its_last_machine_is_destroyed_during_the_
         cluster.drain(timeout=0)
 
 
-def test_a_leftover_machine_is_still_reported_when_an_outdated_empty_machine_list_arrives_late():
+def test_a_late_reply_to_an_older_machine_list_request_does_not_hide_a_leftover_machine():
     provider, answer, asking = MemoryProvider(), threading.Event(), []
     cluster = started(provider, count=0)
 
@@ -175,7 +175,7 @@ def test_a_leftover_machine_is_still_reported_when_an_outdated_empty_machine_lis
     assert [left.lease_id for left in cluster.possibly_left()] == [lease_id]
 
 
-def test_a_repeated_drain_waits_half_as_long_for_a_machine_list_request_that_still_hangs(
+def test_a_second_drain_call_waits_half_as_long_for_a_provider_that_hangs_while_listing_machines(
     monkeypatch,
 ):
     monkeypatch.setattr(checks, "LAST_LISTING_MAX_S", 0.5)

@@ -44,7 +44,7 @@ class Checking:
         return found
 
 
-def test_a_machine_that_stays_absent_is_reported_missing_at_the_2nd_4th_and_8th_provider_listing():
+def test_a_machine_that_the_provider_no_longer_lists_is_reported_missing_at_doubling_intervals():
     missing, one = MissingLeases(timedelta(0)), identity("g-0", 1)
     verdicts = [missing.judge(at(n), [one], [], lambda _identity: False) for n in range(1, 10)]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.missing] == [2, 4, 8]
@@ -83,7 +83,7 @@ def test_a_machine_being_created_or_just_destroyed_is_not_reported_as_unknown():
     assert checking.list(4) == [[]] * 4
 
 
-def test_a_machine_created_or_destroyed_during_a_listing_is_not_reported_as_unknown():
+def test_the_check_for_unknown_machines_ignores_machines_created_or_destroyed_while_it_runs():
     checking = Checking()
     (one, first_id), (two, second_id) = make(checking.provider, 1), make(checking.provider, 2)
     states = [{one: first_id}, {two: second_id}] * 8
@@ -91,7 +91,7 @@ def test_a_machine_created_or_destroyed_during_a_listing_is_not_reported_as_unkn
     assert checking.list(8) == [[]] * 8
 
 
-def test_a_duplicate_of_a_nodes_machine_in_the_providers_list_is_reported_as_unknown():
+def test_a_second_machine_that_the_provider_lists_for_the_same_node_is_reported_as_unknown():
     checking = Checking()
     known, lease_id = make(checking.provider, 1)
     _, second = make(checking.provider, 1)

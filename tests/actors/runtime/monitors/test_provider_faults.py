@@ -100,7 +100,7 @@ def test_machines_labelled_with_the_wrong_provider_name_cause_a_single_warning(k
     assert log == [f"WARNING {MISNAMED}"]
 
 
-def test_machines_labelled_with_many_wrong_provider_names_cause_at_most_32_warnings():
+def test_at_most_32_warnings_are_given_when_a_provider_labels_its_machines_with_wrong_provider_names():
     events = []
     faults = ProviderFaults(ManualClock(at(0)), events.append)
     for number in range(100):
@@ -119,7 +119,9 @@ def test_machines_labelled_with_many_wrong_provider_names_cause_at_most_32_warni
     ],
     ids=["wrong session", "no report"],
 )
-def test_an_invalid_session_report_shows_in_the_status_node_history_and_log(report, why):
+def test_a_providers_invalid_report_on_a_node_is_noted_in_the_status_and_the_nodes_history_and_the_log(
+    report, why
+):
     provider = WrongReport()
     provider.report = report
     text = f"session 1048577: a bad report was dropped (1 so far): {why}"

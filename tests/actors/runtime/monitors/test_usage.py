@@ -188,7 +188,7 @@ def test_cpu_activity_resets_the_idle_time(meter):
 
 
 @pytest.mark.parametrize("known", [{}, {"cpu_seconds": 1.0, "computes": True}])
-def test_a_node_gets_no_idle_time_when_its_cpu_time_reading_is_missing_or_unreliable(meter, known):
+def test_a_node_is_not_reported_as_idle_when_its_cpu_usage_is_unknown_or_unreliable(meter, known):
     meter.fault = lambda identities: dict.fromkeys(identities, Reading(meter.now, **known))
 
     assert meter.run(400).usage.idle_for is None

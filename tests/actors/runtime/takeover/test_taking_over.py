@@ -63,7 +63,7 @@ def running(command, name="g", count=1, env=None, **keys):
     return replace(group(name, count), boot=boot, **keys)
 
 
-def test_a_new_reconciler_keeps_only_the_existing_machines_that_still_match_the_shape(
+def test_a_restarted_reconciler_keeps_only_the_machines_that_still_match_the_cluster_definition(
     run, tmp_path
 ):
     run.left_with(shape(group("a", 2), group("b"), group("c")))
@@ -127,7 +127,7 @@ def test_a_new_reconciler_keeps_the_machines_of_unchanged_nodes_even_if_the_stat
     ("listed", "is_kept"),
     [({"digest": "3-abc"}, True), ({"digest": ""}, True), ({"state": LeaseState.DEAD}, False)],
 )
-def test_a_new_reconciler_replaces_a_dead_machine_but_keeps_a_machine_with_an_unknown_checksum_format(
+def test_a_restarted_reconciler_replaces_dead_machines_but_not_those_labelled_in_an_unknown_format(
     run, listed, is_kept
 ):
     run.left_with(nodes(1), store=None)
@@ -224,7 +224,7 @@ def test_a_new_reconciler_keeps_a_running_node_whose_secret_is_temporarily_unrea
     assert run.attempts() == [1]
 
 
-def test_a_new_reconciler_replaces_an_unreachable_node_once_the_unattended_timeout_expires(run):
+def test_a_restarted_reconciler_replaces_a_node_that_it_cannot_reconnect_to_in_time(run):
     run.left_with(nodes(1))
     run.provider.unattended = 5 * SHORT
     run.provider.script.start("g-0", attempt=1).refuse(times=None)
@@ -234,7 +234,7 @@ def test_a_new_reconciler_replaces_an_unreachable_node_once_the_unattended_timeo
     assert run.attempts() == [2]
 
 
-def test_a_new_reconciler_reconnects_to_a_worker_even_if_the_node_whose_address_the_worker_uses_is_down(
+def test_a_restarted_reconciler_reconnects_to_a_worker_even_if_a_node_that_it_depends_on_is_gone(
     run,
 ):
     wanted = shape(group("a"), running("work", "b", env={"A": "address:a-0"}))

@@ -79,7 +79,9 @@ def test_the_watcher_waits_longer_for_a_shortened_file_that_may_be_half_written(
     assert looks.saw(SHAPE) == ["count 1"]
 
 
-def test_the_watcher_ignores_a_half_written_file_that_follows_an_empty_file(looks):
+def test_the_file_watcher_waits_for_the_full_content_when_an_editor_empties_and_slowly_refills_a_file(
+    looks,
+):
     whole = SHAPE + "- {group_id: x, role: r, count: 4, provider: process}\n"
     assert looks.saw(whole) == ["count 1, 4"]
     # given an editor that empties the file for long

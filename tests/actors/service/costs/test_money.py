@@ -157,7 +157,9 @@ def test_the_rental_confirmation_prompt_stops_counting_files_to_upload_after_a_t
 
 
 @pytest.mark.process
-def test_the_cloud_account_key_is_withheld_from_env_files_and_inputs(user, shop):
+def test_the_cloud_api_key_is_stripped_from_env_files_and_input_files_before_they_reach_a_job(
+    user, shop
+):
     shop.knobs(account_keys=[key := "0123456789abcdef0123"])
     (user.folder / ".env").write_text(f"SHOP={key}\nOTHER=b")
     job = 'command = "echo [$SHOP] [$OTHER]; cat e"\nrestart = "never"\nenv_file = ".env"'
@@ -171,7 +173,9 @@ def test_the_cloud_account_key_is_withheld_from_env_files_and_inputs(user, shop)
 
 
 @pytest.mark.process
-def test_the_rent_prompt_mentions_the_spot_bid_limit_and_the_unattended_setting(shop):
+def test_the_prompt_to_rent_spot_machines_says_how_long_the_budget_lasts_and_how_to_keep_job_results(
+    shop,
+):
     shop.write(f"{JOB}\nspot = true", budget="total = 10", timed=True)
 
     _, shown = shop.asked("up -d", "n")
@@ -293,7 +297,7 @@ def test_watch_mode_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget
 
 
 @pytest.mark.process
-def test_up_command_replaces_a_reconciler_that_is_stuck_retrying_to_destroy_machines(
+def test_up_command_takes_over_a_run_whose_shutdown_is_stuck_on_machines_that_cannot_be_destroyed(
     user, shop, monkeypatch
 ):
     monkeypatch.setattr(earlier_run, "RETRY_TIMEOUT_S", 1.0)
@@ -370,7 +374,7 @@ def test_a_foreground_run_reports_the_cost_of_machines_it_could_not_destroy(user
 
 
 @pytest.mark.process
-def test_gc_destroys_machines_of_a_lost_state_directory_only_when_they_are_named(
+def test_after_the_state_directory_is_lost_gc_destroys_the_old_machines_only_if_given_their_ids(
     user, shop, monkeypatch
 ):
     # given two machines whose state directory is lost
@@ -414,7 +418,7 @@ def test_down_command_saves_output_printed_while_no_reconciler_ran(user, shop, l
 
 
 @pytest.mark.process
-def test_commands_suggest_the_failed_flag_when_starting_the_run_again_would_repeat_succeeded_jobs(
+def test_commands_explain_how_to_avoid_repeating_successful_jobs_when_an_ended_run_is_started_again(
     user, shop
 ):
     # given a run that has ended with one of its two jobs done
@@ -433,7 +437,7 @@ def test_commands_suggest_the_failed_flag_when_starting_the_run_again_would_repe
 
 @pytest.mark.process
 @pytest.mark.parametrize("is_late", [False, True], ids=["in its drain", "after its drain"])
-def test_a_second_down_command_destroys_the_machines_with_the_credentials_of_its_own_environment(
+def test_a_down_command_that_failed_for_lack_of_credentials_succeeds_when_repeated_with_them_set(
     user, shop, monkeypatch, is_late
 ):
     # given a reconciler whose environment lacks the key
@@ -450,7 +454,9 @@ def test_a_second_down_command_destroys_the_machines_with_the_credentials_of_its
 
 
 @pytest.mark.process
-def test_down_command_does_not_replace_a_reconciler_that_runs_under_a_service_manager(user, shop):
+def test_repeating_a_failed_down_command_does_not_restart_a_reconciler_that_runs_as_a_service(
+    user, shop
+):
     service = shop.command("up --service --drain-timeout 1s")
     until(lambda: shop.machines == 2 and connect().status(details=False).converged)
     shop.knobs(undeletable="w")

@@ -70,7 +70,9 @@ def test_the_notification_backoff_resets_after_a_quiet_period():
 
 
 @pytest.mark.parametrize("end", ["given up", "stopped"])
-def test_a_failed_or_stopped_node_that_runs_again_triggers_no_new_crash_loop_alert(end):
+def test_a_crash_loop_alert_is_not_repeated_when_a_failed_or_stopped_node_later_runs_without_crashing(
+    end,
+):
     # given a crash loop that was told of, and has ended
     night = Night()
     for _ in range(3):
@@ -143,7 +145,7 @@ def test_a_problem_that_clears_and_returns_causes_a_second_notification_only_aft
     assert night.told == [(0, "no_machines", 0), (10, "no_machines", 1)]
 
 
-def test_a_host_outage_causes_one_notification_only_if_the_outage_is_long():
+def test_a_long_host_outage_causes_one_notification_and_a_short_outage_causes_none():
     night = Night()
     for minute in range(200):
         is_silent = minute < 8 or minute >= 20

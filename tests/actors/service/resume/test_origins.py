@@ -141,7 +141,7 @@ def test_a_dependent_job_gets_the_outputs_of_its_own_run(user):
     assert "use needs the outputs of make-0" in user("up --failed b.toml", code=2)
 
 
-def test_a_resumed_job_fails_if_another_run_replaced_its_dependencys_outputs_in_a_shared_workdir(
+def test_resuming_a_job_fails_if_another_run_in_the_same_folder_has_overwritten_its_inputs(
     user,
 ):
     for name in "ab":
@@ -154,7 +154,7 @@ def test_a_resumed_job_fails_if_another_run_replaced_its_dependencys_outputs_in_
     assert "holds what run b fetched" in said and Path("outputs/make-0/who").read_text() == "b\n"
 
 
-def test_a_job_that_writes_nothing_does_not_take_ownership_of_an_earlier_runs_outputs_folder(
+def test_an_outputs_folder_still_names_the_earlier_run_as_its_origin_if_a_later_job_writes_nothing(
     user,
 ):
     fix("a")
@@ -330,7 +330,7 @@ def test_a_finished_jobs_working_folder_is_deleted_if_keeping_it_would_exceed_th
 
 
 @pytest.mark.parametrize(("outputs", "kept"), [("", 2), ("--outputs log", 0)])
-def test_a_jobs_working_folder_is_kept_if_its_summary_file_is_its_only_declared_output(
+def test_a_jobs_working_folder_is_kept_if_it_declares_a_summary_file_but_no_other_outputs(
     user, monkeypatch, outputs, kept
 ):
     monkeypatch.setattr(files, "KEPT_MAX", 2)

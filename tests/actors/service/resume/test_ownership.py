@@ -79,7 +79,7 @@ def test_commands_default_to_a_run_started_in_the_project_folder_but_not_to_a_ne
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
-def test_commands_default_to_a_run_of_a_custom_named_file_only_in_the_project_that_started_the_run():
+def test_a_run_whose_file_is_not_cluster_toml_is_the_default_only_in_the_project_it_was_started_from():
     write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
     stored("a/train.toml", "visitor", started_in="b")
     stored("c/train.toml", "resident", started_in="c/src")
@@ -112,7 +112,7 @@ def test_commands_do_not_default_to_another_projects_older_run_after_this_projec
     assert find_run(None, ended=True).origin().name == "later"
 
 
-def test_a_folder_outside_any_project_has_no_default_run_once_the_run_started_there_has_ended():
+def test_commands_outside_a_project_default_to_the_run_started_in_that_folder_only_until_it_ends():
     stored("a/cluster.toml", "unrelated", started_in="a")
     started = stored("b/cluster.toml", "started", started_in="plain")
     assert chosen_in("plain") == "started"
@@ -132,7 +132,7 @@ def test_down_command_asks_for_the_run_name_if_an_older_release_did_not_record_w
     assert "run old may have been started here and is still up; `down -r old` ends it" in said
 
 
-def test_down_command_in_a_project_that_is_not_running_mentions_a_job_started_there_by_the_run_command(
+def test_down_command_says_how_to_end_a_one_off_job_that_was_started_in_the_same_folder(
     user,
 ):
     write("b/cluster.toml", name="b")
@@ -150,7 +150,7 @@ def test_commands_in_a_folder_whose_run_has_ended_do_not_default_to_an_unrelated
 
 
 @pytest.mark.parametrize("file", ["a/cluster.toml", "a/cluster.yaml", "a/cluster.json"])
-def test_a_new_project_at_a_moved_projects_old_path_defaults_to_the_old_run_only_if_run_names_match(
+def test_commands_in_a_replaced_project_folder_select_the_old_run_only_if_the_run_name_is_the_same(
     file,
 ):
     stored(file)
@@ -285,7 +285,9 @@ def test_a_run_name_gives_the_same_run_id_in_the_python_api_as_in_a_cluster_file
 
 
 @pytest.mark.process
-def test_status_shows_how_python_api_changes_differ_from_the_file(user):
+def test_status_lists_the_differences_from_the_cluster_file_after_a_python_program_changes_the_run(
+    user,
+):
     user.write("job.toml", count=0, more="[limits.process]\nin_flight = 1")
 
     def differences():

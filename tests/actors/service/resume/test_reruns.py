@@ -53,7 +53,7 @@ def test_down_and_up_commands_suggest_the_failed_flag_to_resume_from_fetched_out
 
 
 @pytest.mark.process
-def test_repeating_a_failed_run_command_suggests_the_failed_flag(user):
+def test_running_a_failed_one_off_job_again_prints_a_hint_on_how_to_resume_it_instead(user):
     Path("train").write_text("echo 7 >saved; exit 1")
     run, way = "run --name a --copy . --outputs saved -- sh train", "`--name a --failed` gives"
 
@@ -164,7 +164,9 @@ def test_restarting_a_failed_job_after_a_code_edit_also_runs_its_skipped_depende
 
 
 @pytest.mark.process
-def test_restart_with_the_failed_flag_refuses_when_the_group_has_unapplied_edits(user):
+def test_restarting_failed_jobs_is_refused_while_their_settings_have_edits_that_are_not_yet_applied(
+    user,
+):
     script = 'echo start >> o; test "${BATCH:-32}" = 32'
     write_project(script)
     user("up -d --keep")

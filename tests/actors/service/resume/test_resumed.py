@@ -93,7 +93,7 @@ def test_a_new_reconciler_accepts_a_changed_token_for_a_plug_in_provider_but_ref
 
 
 @pytest.mark.process
-def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
+def test_applying_a_fixed_command_restarts_a_crashed_node_without_waiting_for_its_retry_delay(user):
     file = user.folder / "cluster.toml"
     text = "[retry]\ninitial_delay = '1h'\nmax_delay = '1h'\n[groups.w]\ncommand = '{}'"
     file.write_text(text.format("exit 3"))
@@ -106,7 +106,9 @@ def test_a_corrected_command_does_not_wait_for_the_old_backoff(user):
 
 
 @pytest.mark.process
-def test_up_command_reports_but_keeps_another_hosts_node_found_in_a_shared_state_directory(user):
+def test_up_command_reports_a_node_of_another_host_in_a_shared_state_directory_and_leaves_it_alone(
+    user,
+):
     user.write(count=1)
     user("up -d --unattended 0")
     user.kill()

@@ -75,7 +75,7 @@ def test_a_previously_succeeded_task_reruns_if_its_code_changed_or_its_outputs_a
 
 
 @pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
-def test_resuming_ignores_a_tasks_old_success_if_a_later_run_of_the_task_failed_or_saved_files(
+def test_resuming_reruns_a_task_that_once_succeeded_if_a_later_run_of_it_failed_or_saved_files(
     shape, left
 ):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
@@ -83,7 +83,7 @@ def test_resuming_ignores_a_tasks_old_success_if_a_later_run_of_the_task_failed_
     assert spared(shape, first, begun(**left), begun()) == ["t-1"]
 
 
-def test_resuming_an_aborted_rerun_ignores_the_results_of_the_fully_successful_run_before_it(
+def test_resuming_a_deliberate_repeat_of_a_successful_run_does_not_reuse_the_first_runs_results(
     shape,
 ):
     first = [success(shape, one.node, one.values.get("x")) for one in begun()]
@@ -91,7 +91,7 @@ def test_resuming_an_aborted_rerun_ignores_the_results_of_the_fully_successful_r
     assert spared(shape, first, begun()) == []
 
 
-def test_resuming_a_run_that_was_itself_resumed_ignores_the_job_results_of_older_runs(
+def test_a_tasks_success_in_an_older_run_is_ignored_if_a_later_resumed_run_did_not_carry_it_over(
     shape,
 ):
     assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
@@ -120,7 +120,7 @@ def test_a_gang_that_succeeded_earlier_reruns_if_only_some_members_succeeded_in_
     assert spared(shape, first, [success(shape, "t-0"), job("t-1"), job("u-0")]) == []
 
 
-def test_resuming_ignores_a_success_from_before_the_latest_run_for_a_job_with_the_workdir_setting(
+def test_resuming_reruns_a_job_with_a_fixed_workdir_if_it_only_succeeded_before_the_latest_run(
     shape,
 ):
     shape = shape_with("[groups.t]\nJOB\nworkdir = 'code'\ncount = 2")

@@ -65,7 +65,7 @@ def test_plan_command_shows_a_node_starting_after_the_node_whose_address_it_uses
     assert made == [["scheduler-0"], ["worker-0", "worker-1"]]
 
 
-def test_plan_command_lists_kept_nodes_that_restart_if_an_address_changes():
+def test_plan_command_warns_that_unchanged_nodes_may_restart_if_they_use_a_replaced_nodes_address():
     old = FILE + '[groups.c]\ncount = 1\ncommand = "ask"\nenv.W = "address:worker-1"\n'
     assert "restarts" not in str([*node_lines(plan_report(read(old), read(old)))])
     assert [*node_lines(plan_report(read(old), read(old.replace("serve", "serve 2"))))][2:] == [
@@ -123,7 +123,7 @@ def test_validation_suggests_the_closest_node_name_for_a_misspelled_address_refe
 
 
 @pytest.mark.process
-def test_a_node_receives_address_references_resolved_for_known_groups_and_unchanged_for_unknown_groups(
+def test_node_address_placeholders_in_env_variables_are_filled_in_only_for_groups_that_exist(
     tmp_path, up
 ):
     text = FILE.replace('"serve"', '"exec sleep 600"').replace(" }", ', A = "address:db-0:1" }')

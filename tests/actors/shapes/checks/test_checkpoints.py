@@ -33,7 +33,9 @@ def test_checkpoint_paths_are_added_to_a_groups_outputs(tmp_path):
     ("keys", "shares"),
     [({}, True), ({"restart_on": "same-machine"}, False), ({"workdir": "."}, False)],
 )
-def test_checkpoint_sharing_in_a_gang_depends_on_its_workdir_and_restart_settings(keys, shares):
+def test_the_workdir_and_restart_settings_decide_whether_the_nodes_of_a_job_share_their_checkpoints(
+    keys, shares
+):
     group = Group("w", command="go", count=2, together=True, checkpoints="ckpt", **keys)
 
     assert group.boot.lifecycle.shares_checkpoints == shares
@@ -70,7 +72,9 @@ def test_checkpoint_copies_are_excluded_from_the_copied_code(outputs_to):
 
 
 @pytest.mark.parametrize(("keys", "is_told"), [("", True), ("checkpoints = []", False)])
-def test_a_spot_job_without_checkpoints_gets_a_notice(keys, is_told):
+def test_loading_a_cluster_file_warns_about_a_job_on_a_spot_machine_without_checkpoints(
+    keys, is_told
+):
     job = 'provider = "vast"\nimage = "a"\ngpu = "RTX 4090:1"\nspot = true\nrestart = "never"'
     Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{job}\n{keys}\n')
 

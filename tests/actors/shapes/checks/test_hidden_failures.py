@@ -125,5 +125,7 @@ def test_validation_reports_ignored_exit_codes_in_a_services_setup_but_not_in_it
 
 
 @pytest.mark.parametrize("shell", ["bash -leo pipefail", "fish", "python3"])
-def test_a_command_run_by_a_strict_or_unknown_shell_gets_no_notice_about_ignored_exit_codes(shell):
+def test_the_warning_about_ignored_exit_codes_is_skipped_for_shells_that_stop_on_errors_or_are_unknown(
+    shell,
+):
     assert notices(command="a | b; c", shell=shell) == []

@@ -30,7 +30,7 @@ def notices(project, providers=(), **keys):
 
 
 @pytest.mark.parametrize("line", ["{}/src", "import finder; finder.install()"])
-def test_an_editable_install_of_the_project_gets_a_notice_unless_pythonpath_points_to_the_copied_code(
+def test_validation_suggests_setting_pythonpath_when_the_project_is_installed_in_editable_mode(
     project, line
 ):
     (project / SITE / "__editable__.mine-1.pth").write_text(line.format(project))
@@ -54,13 +54,17 @@ def test_the_editable_install_check_uses_only_the_nodes_python_environment(proje
     assert len(notices(project, command=f"{project}/venv/bin/python train.py")) == 1
 
 
-def test_the_editable_install_check_ignores_other_projects_and_site_packages(project):
+def test_pth_entries_outside_the_project_or_inside_site_packages_cause_no_editable_install_warning(
+    project,
+):
     (project / SITE / "other.pth").write_text(f"{project}-other\n{project}/{SITE}/inner\n")
 
     assert notices(project) == []
 
 
-def test_pythonpath_into_the_project_gets_a_notice_only_if_nodes_inherit_it(project, monkeypatch):
+def test_validation_warns_when_nodes_inherit_a_pythonpath_that_contains_the_project_folder(
+    project, monkeypatch
+):
     monkeypatch.setenv("PYTHONPATH", f"/lib:{project}")
     assert notices(project) == []
 

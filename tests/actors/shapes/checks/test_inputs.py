@@ -118,7 +118,9 @@ def test_symlinks_that_point_outside_an_input_get_a_notice_for_remote_hosts():
     assert 'without their targets: "weights"' in notice.text
 
 
-def test_groups_share_a_single_time_limited_symlink_search_of_an_input(monkeypatch):
+def test_an_input_folder_used_by_two_groups_is_scanned_for_symlinks_only_once_and_with_a_timeout(
+    monkeypatch,
+):
     searches = []
 
     def endless(source, stop):
@@ -143,7 +145,7 @@ def test_groups_share_a_single_time_limited_symlink_search_of_an_input(monkeypat
         ("", 'setup_time = "3h"', "kept, changed in place", 'setup_time: nothing -> "3h"'),
     ],
 )
-def test_plan_command_shows_how_editing_an_input_or_setup_related_setting_affects_the_node(
+def test_plan_command_says_what_happens_to_a_node_and_why_when_its_inputs_or_setup_settings_change(
     old, new, effect, reason
 ):
     report = plan_report(*(loading(f'setup = "go"\n{keys}') for keys in (old, new)))
@@ -157,7 +159,7 @@ def test_plan_command_shows_how_editing_an_input_or_setup_related_setting_affect
     ("keys", "version"),
     [({}, 2), ({"inputs": {"d": "set"}}, 5), ({"env_file": ".env"}, 5), ({"setup_time": 9}, 5)],
 )
-def test_the_state_file_uses_format_version_5_only_when_a_group_has_a_setting_that_needs_it(
+def test_the_state_file_keeps_an_older_format_unless_a_group_setting_requires_version_5(
     keys, version
 ):
     shape = ClusterShape(groups=[Group("w", command="go", setup="go", **keys)])
@@ -165,7 +167,7 @@ def test_the_state_file_uses_format_version_5_only_when_a_group_has_a_setting_th
     assert version_of(Stored(shape)) == version
 
 
-def test_a_provider_that_would_ignore_inputs_is_refused():
+def test_a_group_with_input_files_is_rejected_if_its_provider_does_not_support_them():
     provider = MemoryProvider()
     provider.boot_options = ()
     group = Group("w", command="go", provider=provider.kind, inputs={"d": "set"})
@@ -183,6 +185,8 @@ def test_a_provider_that_would_ignore_inputs_is_refused():
         BootSpec(env_file=(".env",)),
     ],
 )
-def test_a_boot_spec_with_an_invalid_input_or_setup_related_setting_raises_shape_error(boot):
+def test_a_cluster_definition_is_rejected_for_invalid_inputs_or_an_invalid_setup_timeout_or_env_file(
+    boot,
+):
     with pytest.raises(ShapeError, match=r"input|setup_time|env_file"):
         ClusterShape(groups=[replace(Group("w", command="go"), boot=boot)]).expand()

@@ -50,7 +50,7 @@ def test_a_group_with_explicit_default_job_settings_equals_a_group_that_omits_th
     assert written.boot.lifecycle is None
 
 
-def test_a_group_with_a_setting_such_as_setup_or_outputs_defaults_to_restarting_on_the_same_machine():
+def test_nodes_restart_on_the_same_machine_by_default_if_their_group_sets_keys_like_setup_or_outputs():
     each = dict(restart="never", setup="a", time_limit=9, together=True, outputs="a", after="b")  # noqa: C408
 
     for key, value in each.items():
@@ -60,7 +60,7 @@ def test_a_group_with_a_setting_such_as_setup_or_outputs_defaults_to_restarting_
     assert Group("w", restart_on="same-machine").boot.lifecycle == Lifecycle()
 
 
-def test_short_and_long_forms_of_job_keys_give_the_same_group(tmp_path):
+def test_job_settings_give_the_same_group_as_keyword_arguments_or_as_a_lifecycle_object(tmp_path):
     short = Group("w", outputs=Path("a"), outputs_to=tmp_path, time_limit="1m", after="b")
     long = Lifecycle(outputs=("a",), outputs_to=str(tmp_path), time_limit=timedelta(minutes=1))
 

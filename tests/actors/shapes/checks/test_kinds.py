@@ -60,7 +60,7 @@ def test_a_docker_group_overrides_the_ports_of_its_provider(own, ports):
     assert group.shape.options.get("ports") == ports
 
 
-def test_a_changed_provider_default_replaces_nodes_without_a_reconciler_restart():
+def test_editing_a_providers_default_image_plans_to_replace_nodes_but_not_to_restart_the_reconciler():
     plan = plan_report(docker('image = "a"\ncpus = 1'), docker('image = "b"'))
     assert (plan.counts.replaced, plan.settings) == (1, ())
 
@@ -78,7 +78,7 @@ def test_local_paths_are_made_absolute_and_remote_paths_are_unchanged():
     assert loading.loaded.shape.groups[0].shape.options == {"copy": str(Path(loading.file).parent)}
 
 
-def test_a_provider_named_docker_may_be_configured_with_the_process_kind():
+def test_a_providers_explicit_kind_setting_overrides_the_kind_that_its_name_implies():
     assert docker('kind = "process"').loaded.providers["docker"].kind == "process"
 
 

@@ -46,7 +46,7 @@ def test_validation_suggests_a_fix_when_a_training_launcher_is_not_set_up_for_mu
     assert notices(command, count=1) == notices(command, together=False) == []
 
 
-def test_the_flags_suggested_for_accelerate_launch_match_the_example_cluster_file():
+def test_the_warning_about_hugging_face_accelerate_suggests_the_same_flags_as_the_example_file():
     recipe = tomllib.loads((HERE / "examples/recipes/accelerate/cluster.toml").read_text())
 
     [notice] = notices("accelerate", args=["launch", "x.py"])
@@ -75,7 +75,7 @@ def test_the_flags_suggested_for_accelerate_launch_match_the_example_cluster_fil
         "python x.py --note 'accelerate launch'",
     ],
 )
-def test_a_distributed_training_launcher_command_that_may_be_correct_gets_no_validation_notice(
+def test_validation_does_not_warn_about_a_distributed_training_command_unless_it_is_clearly_wrong(
     command,
 ):
     assert notices(command) == []

@@ -118,7 +118,9 @@ def test_the_timeout_of_up_with_the_once_flag_is_longer_for_groups_with_startup_
     assert once_timeout(read(HEAD + text).loaded.shape) == timedelta(minutes=minutes)
 
 
-def test_the_schema_describes_ready_stop_time_and_verify_time(capsys):
+def test_the_json_schema_has_a_distinct_description_for_each_readiness_and_stop_timeout_setting(
+    capsys,
+):
     main(["schema"])
 
     tables = json.loads(capsys.readouterr().out)["$defs"]

@@ -26,14 +26,16 @@ def write(tmp_path, keys):
         (f"{REUSED}\nsetup = 'get ${{b}}'\nmatrix = [{{ a = 1 }}, {{ b = 3 }}]", "gets no $b from"),
     ],
 )
-def test_reuse_and_idle_timeout_are_refused_where_machines_cannot_be_shared(tmp_path, keys, cause):
+def test_machine_reuse_settings_are_rejected_for_groups_whose_tasks_cannot_share_a_machine(
+    tmp_path, keys, cause
+):
     with pytest.raises(ShapeFileError) as refusal:
         load_shape(write(tmp_path, keys))
 
     assert cause in str(refusal.value)
 
 
-def test_validation_does_not_mistake_a_setup_variable_for_a_matrix_key_that_is_a_prefix_of_its_name(
+def test_setup_on_a_reused_machine_may_use_a_variable_whose_name_merely_starts_with_a_matrix_key(
     tmp_path,
 ):
     keys = f"{REUSED}\nsetup = 'get $all'\nmatrix = {{ a = [1, 2] }}"

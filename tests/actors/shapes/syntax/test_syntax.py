@@ -132,7 +132,9 @@ def test_validation_continues_after_a_recoverable_syntax_error(suffix, old, new,
         ("json", "3,", "3,}", 5),
     ],
 )
-def test_validation_stops_at_an_ambiguous_syntax_error(suffix, old, new, line):
+def test_validation_reports_no_further_errors_after_a_syntax_error_that_it_cannot_recover_from(
+    suffix, old, new, line
+):
     [place] = places(changed(suffix, (old, new), (JITTER, "2")), suffix)
     assert place.startswith(f"{line}: ")
 
@@ -169,7 +171,7 @@ def test_a_syntax_error_is_reported_with_its_cause_and_column(suffix, old, new, 
     assert re.match(fault, line)
 
 
-def test_a_trailing_json_comma_is_reported_after_an_invalid_value():
+def test_an_invalid_json_value_and_the_trailing_comma_after_it_are_both_reported():
     text = changed("json", (PORT, "'80',"))
     assert [each.split(":")[:2] for each in told(text, "json")] == [["10", "9"], ["10", "13"]]
 

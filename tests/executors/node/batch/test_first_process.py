@@ -60,7 +60,7 @@ def as_nobody():
 
 
 @pytest.mark.process
-def test_a_command_sent_to_the_batch_entrypoint_gets_the_entrypoints_env_and_the_senders_stdio(
+def test_a_batch_jobs_entrypoint_runs_a_clients_command_in_its_own_env_but_with_the_clients_stdio(
     stack, name
 ):
     first = first_process(stack, name)
@@ -124,7 +124,7 @@ def test_an_idle_batch_entrypoint_exits_after_the_timeout_set_by_the_last_reconc
 
 
 @pytest.mark.process
-def test_batch_entrypoint_exits_soon_after_the_node_supervisor_reports_the_machine_as_unneeded(
+def test_a_batch_jobs_entrypoint_exits_early_after_being_told_that_its_machine_is_no_longer_needed(
     stack, name
 ):
     first, address = first_process(stack, name), address_of(name)
@@ -150,7 +150,9 @@ def test_batch_entrypoint_exits_soon_after_the_node_supervisor_reports_the_machi
         ([b"r259200", b"k", b"i60", b"k"], 72 * 60),
     ],
 )
-def test_clients_of_the_batch_entrypoint_can_change_its_idle_timeout(stack, packets, minutes):
+def test_the_idle_timeout_of_a_batch_jobs_entrypoint_can_be_changed_through_its_socket(
+    stack, packets, minutes
+):
     first = program.FirstProcess("waits", 900)
     stack.callback(first.listener.close)
 
@@ -166,7 +168,7 @@ def test_clients_of_the_batch_entrypoint_can_change_its_idle_timeout(stack, pack
 
 
 @pytest.mark.process
-def test_batch_entrypoint_restarted_after_a_kill_keeps_its_stored_idle_timeout(
+def test_a_batch_jobs_entrypoint_remembers_its_idle_timeout_after_being_killed_and_restarted(
     stack, name, tmp_path
 ):
     command = [*words.first_command(PYTHON, name, 900), str(tmp_path / "wait")]
@@ -182,7 +184,7 @@ def test_batch_entrypoint_restarted_after_a_kill_keeps_its_stored_idle_timeout(
 
 
 @pytest.mark.process
-def test_batch_entrypoint_tells_its_clients_of_sigterm_and_keeps_serving_until_they_disconnect(
+def test_on_sigterm_a_batch_jobs_entrypoint_notifies_its_clients_and_exits_once_they_disconnect(
     stack, name
 ):
     first, address = first_process(stack, name), address_of(name)

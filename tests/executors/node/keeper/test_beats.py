@@ -22,7 +22,7 @@ def beating(loop):
     connection.close()
 
 
-def test_keeper_heartbeats_never_interrupt_a_partly_sent_report(beating):
+def test_a_heartbeat_is_never_written_into_the_middle_of_a_partly_sent_message(beating):
     loop, connection, theirs = beating
     report, heard = b"x" * 2_000_000, bytearray()
     connection.send(report)
@@ -34,7 +34,9 @@ def test_keeper_heartbeats_never_interrupt_a_partly_sent_report(beating):
     assert heard.rstrip(b"\n") == report
 
 
-def test_keepers_started_at_different_times_align_their_heartbeats(loop, monkeypatch):
+def test_node_keepers_started_moments_apart_schedule_their_heartbeats_for_the_same_instant(
+    loop, monkeypatch
+):
     ours, theirs = socket.socketpair()
     beats = {now: loops.Beat(ours.fileno(), b"\n", 2.0, Mock()) for now in (100.0, 100.1, 100.4)}
     loop.watch(theirs.fileno(), lambda: theirs.recv(1))
@@ -48,7 +50,7 @@ def test_keepers_started_at_different_times_align_their_heartbeats(loop, monkeyp
     assert {beat.at for beat in beats.values()} == {102.0}
 
 
-def test_keeper_closes_the_connection_when_a_heartbeat_cannot_be_written(beating):
+def test_the_nodes_supervising_keeper_closes_its_connection_when_sending_a_heartbeat_fails(beating):
     loop, connection, theirs = beating
 
     theirs.shutdown(socket.SHUT_RD)

@@ -110,7 +110,9 @@ def host(request, tmp_path):
     kill_lease(str(folder), 1)
 
 
-def test_keeper_reports_a_nodes_stages_and_output_in_order_with_secrets_masked(host):
+def test_the_nodes_supervising_keeper_reports_state_changes_and_output_in_order_with_secrets_redacted(
+    host,
+):
     command, ready = f"echo ü $KEY; {SLEEP}", READY | {"command": f"test -e '{host.folder}/up'"}
     node = host.start(command, verify=["true"], ready=ready, env={"KEY": "k3y!"}, secrets=["k3y!"])
     node.until(text="ü ***")
@@ -134,7 +136,9 @@ def test_agent_starts_without_importing_the_typing_module(host):
     assert agent.until(id=1) == {"id": 1}
 
 
-def test_keeper_does_not_run_the_command_if_the_start_and_stop_requests_arrive_together(host):
+def test_a_command_never_runs_if_its_supervising_keeper_gets_the_start_and_stop_requests_together(
+    host,
+):
     host.start("touch started", then=STOP).until(stage="ended")
     assert not (host.folder / "work" / "started").exists()
 
@@ -148,19 +152,23 @@ def test_keeper_starts_nothing_if_its_input_is_truncated(host, length):
 
 
 @pytest.mark.parametrize("before", ["", "import sys; sys.modules['_ctypes'] = None;"])
-def test_keeper_ends_all_processes_on_disconnect_with_or_without_ctypes(host, before):
+def test_the_nodes_supervising_keeper_ends_all_its_processes_when_its_stdin_closes_even_without_ctypes(
+    host, before
+):
     node = host.start(STUBBORN + SLEEP, before, stop_time=1000)
     node.until(text="stubborn")
     node.writes.close()
     assert host.last_state()["clean"]
 
 
-def test_a_second_keeper_for_a_running_node_is_refused(host):
+def test_starting_a_second_supervising_keeper_for_a_node_that_is_already_running_is_refused(host):
     host.start().until(stage="ready")
     assert host.start().until(t="refused")["reason"].endswith("runs already")
 
 
-def test_keeper_survives_a_disconnect_and_resumes_output_from_the_requested_position(host):
+def test_a_client_that_reconnects_to_a_nodes_supervising_keeper_gets_the_output_that_it_missed(
+    host,
+):
     command = f"echo one; until [ -e go ]; do sleep 0.01; done; echo two; {SLEEP}"
     first = host.start(command, orphan_after=1000)
     first.until(text="one")
@@ -175,7 +183,9 @@ def test_keeper_survives_a_disconnect_and_resumes_output_from_the_requested_posi
     assert host.last_state()["reason"] is None
 
 
-def test_a_connected_node_can_be_taken_over_only_by_a_newer_reconciler_of_the_same_owner(host):
+def test_a_node_connected_to_a_reconciler_refuses_another_unless_it_is_newer_and_has_the_same_owner(
+    host,
+):
     first = host.start(orphan_after=1000)
     first.until(stage="ready")
 
@@ -191,7 +201,7 @@ def test_a_node_whose_reconciler_falls_silent_is_stopped(host):
     assert host.last_state()["reason"] == "no reconciler was attached for 0.1 s"
 
 
-def test_keeper_does_not_block_on_a_stalled_reader_and_reports_the_dropped_line_count(host):
+def test_output_that_nobody_reads_is_dropped_and_counted_instead_of_blocking_the_command(host):
     node = host.start(f"seq 3000000; touch printed; {SLEEP}")  # 23 MB
     keeper = node.until(stage="running")["pids"]["keeper"]
 
@@ -232,7 +242,7 @@ def printed(reports):
     return [line for r in reports if r["t"] == "output" for line in r["text"].split("\n")]
 
 
-def test_keeper_buffers_all_job_output_for_a_slow_reader_without_blocking_the_job(host):
+def test_a_job_neither_blocks_nor_loses_output_when_its_output_is_read_slowly(host):
     node = host.start("seq -f %099g 20000; touch printed", life=JOB)
 
     until((host.folder / "work" / "printed").exists, "the end of the output")
@@ -242,7 +252,9 @@ def test_keeper_buffers_all_job_output_for_a_slow_reader_without_blocking_the_jo
     assert [*map(int, printed(node.reports))] == [*range(1, 20001)]
 
 
-def test_keeper_keeps_the_start_and_end_of_huge_job_output_in_bounded_memory_and_disk(host):
+def test_huge_job_output_keeps_its_first_and_last_lines_while_memory_and_disk_use_stay_bounded(
+    host,
+):
     command = f"echo error >&2; seq -f %0999g 60000; touch printed; {SLEEP}"
     node = host.start(command, life=JOB)
     keeper = node.until(stage="running")["pids"]["keeper"]
@@ -260,7 +272,7 @@ def test_keeper_keeps_the_start_and_end_of_huge_job_output_in_bounded_memory_and
     assert sum(part.stat().st_size for part in host.folder.glob("spool.*")) < 40 * 2**20
 
 
-def test_keeper_waits_for_a_jobs_background_process_before_reporting_the_end(host):
+def test_a_job_is_reported_as_finished_only_after_its_background_process_has_exited(host):
     node = host.start("(while [ -e /proc/$$ ]; do sleep 0.01; done; echo whole >file) &", life=JOB)
 
     end = node.until(stage="ended")["end"]
@@ -269,7 +281,7 @@ def test_keeper_waits_for_a_jobs_background_process_before_reporting_the_end(hos
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-def test_keeper_kills_and_names_background_processes_that_outlast_a_jobs_grace_period(
+def test_background_processes_still_running_5_seconds_after_a_job_exits_are_killed_with_a_warning(
     host, tmp_path
 ):
     clock = GraceClock(tmp_path)
@@ -298,7 +310,7 @@ def test_a_job_that_exited_with_0_succeeds_even_if_stopped_while_its_background_
     assert node.until(stage="ended")["end"].items() >= {"cause": "exit", "code": 0}.items()
 
 
-def test_keeper_does_not_start_the_command_after_a_preemption_notice(host, tmp_path):
+def test_a_command_is_not_started_on_a_machine_that_already_has_a_preemption_notice(host, tmp_path):
     before = (
         "import os; exists = os.path.exists;"
         f"os.path.exists = lambda path: path == {NOTICE!r} or exists(path);"
@@ -311,7 +323,9 @@ def test_keeper_does_not_start_the_command_after_a_preemption_notice(host, tmp_p
     assert not (tmp_path / "ran").exists()
 
 
-def test_keeper_kills_the_command_60_seconds_after_a_preemption_notice(host, tmp_path):
+def test_a_command_that_ignores_sigterm_is_killed_60_seconds_after_a_preemption_notice(
+    host, tmp_path
+):
     # given a keeper whose clock is ahead by the size of a file, and a command that ignores TERM
     notice, ahead = tmp_path / "notice", tmp_path / "ahead"
     ahead.touch()
@@ -370,9 +384,7 @@ def test_job_failure_reason_skips_separator_lines_and_progress_bars(host, script
 
 
 @pytest.mark.parametrize("spec", [{}, {"life": JOB, "is_setup": True}])
-def test_keeper_does_not_warn_when_a_service_or_setup_command_leaves_a_background_process(
-    host, spec
-):
+def test_a_background_process_left_by_a_service_or_by_a_setup_command_causes_no_warning(host, spec):
     node = host.start("sleep 99 &", **spec)
 
     node.until(stage="ended")
@@ -380,7 +392,7 @@ def test_keeper_does_not_warn_when_a_service_or_setup_command_leaves_a_backgroun
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-def test_a_paused_keeper_still_stops_its_node_when_the_connection_closes(host):
+def test_a_supervising_keeper_suspended_by_sigstop_still_stops_its_node_when_its_stdin_closes(host):
     node = host.start()
     for pid in (node.until(stage="ready")["pids"]["keeper"], host.process.pid):
         os.kill(pid, signal.SIGSTOP)
@@ -388,10 +400,12 @@ def test_a_paused_keeper_still_stops_its_node_when_the_connection_closes(host):
     assert host.last_state()["clean"]
 
 
-def test_keeper_warns_immediately_if_the_ready_command_is_not_found(host):
+def test_a_readiness_check_whose_program_is_not_found_causes_an_immediate_warning(host):
     warning = host.start(ready=READY | {"command": "crul x"}).until(t="warning")["text"]
     assert warning.startswith("not ready yet: `ready.command` exited with code 127: ")
 
 
-def test_a_node_gets_no_descriptor_that_its_keeper_has_inherited(host):
+def test_file_descriptors_inherited_by_the_nodes_supervising_keeper_do_not_leak_to_the_command(
+    host,
+):
     host.start("test -e /dev/fd/77; echo $?", "import os; os.dup2(1, 77);").until(text="1")

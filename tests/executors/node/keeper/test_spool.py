@@ -22,7 +22,9 @@ def lines(reports):
     ]
 
 
-def test_spooled_job_output_is_read_in_pages_from_a_given_position(tmp_path, monkeypatch):
+def test_job_output_buffered_on_disk_can_be_read_page_by_page_from_a_given_line(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(shared_directories, "ANSWER_SIZE", 200)
     directories = SharedDirectories(str(tmp_path))
     os.makedirs(directories.folder("cr-w"))
@@ -39,7 +41,7 @@ def test_spooled_job_output_is_read_in_pages_from_a_given_position(tmp_path, mon
     assert [line for one in answers for line in lines(one["reports"])] == printed[3:]
 
 
-def test_output_spool_on_a_full_disk_drops_a_line_without_corrupting_later_lines(
+def test_an_output_line_partly_written_to_a_full_disk_is_dropped_and_later_lines_stay_readable(
     tmp_path, monkeypatch
 ):
     write, pwrite = printer(tmp_path), os.pwrite
@@ -52,14 +54,14 @@ def test_output_spool_on_a_full_disk_drops_a_line_without_corrupting_later_lines
     assert lines(unread_output(str(tmp_path))) == [("stdout", 1, "a"), ("stdout", 3, "c")]
 
 
-def test_unread_output_stored_by_an_older_keeper_release_is_still_readable(tmp_path):
+def test_node_output_that_an_older_release_buffered_on_disk_can_still_be_read(tmp_path):
     report = {"t": "output", "position": 7, "stream": "stdout", "number": 8, "text": "a\nb"}
     (tmp_path / UNREAD_FILE).write_bytes(encoded(report))
 
     assert lines(unread_output(str(tmp_path), 8)) == [("stdout", 9, "b")]
 
 
-def test_output_spool_is_cleared_when_the_command_starts_again(tmp_path):
+def test_unread_output_buffered_on_disk_is_discarded_when_the_command_starts_again(tmp_path):
     printer(tmp_path)("stdout", "old")
 
     begin(

@@ -48,7 +48,7 @@ def test_a_full_upload_cache_evicts_earlier_uploads_to_make_room_for_a_new_uploa
     assert held(tmp_path) == [250_000]
 
 
-def test_a_tree_larger_than_the_upload_cache_is_delivered_without_being_cached(
+def test_an_upload_too_large_for_the_cache_succeeds_and_leaves_the_cache_unchanged(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(cache, "BYTES_MAX", 300_000)

@@ -28,7 +28,9 @@ def test_delivering_a_file_tree_replaces_the_previous_tree(tmp_path, seed):
         assert delivered(str(tmp_path)) == name
 
 
-def test_delivery_skips_unchanged_files_and_restores_files_modified_by_the_node(tmp_path):
+def test_copying_code_to_a_node_again_skips_unchanged_files_and_restores_those_the_node_modified(
+    tmp_path,
+):
     (tmp_path / "from").mkdir()
     for name in "ab":
         (tmp_path / "from" / name).write_text("code")

@@ -37,7 +37,7 @@ def send(tree, to, cut=None):
     return receiver, len(sent)
 
 
-def test_a_folder_transfer_does_not_go_silent_while_skipping_a_long_stretch_of_zero_bytes(
+def test_transferring_a_large_file_of_zeros_sends_an_occasional_block_instead_of_skipping_them_all(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
@@ -83,7 +83,9 @@ def test_a_folder_transfer_sends_few_bytes_for_zero_filled_files_and_repetitive_
     assert (tmp_path / "to/zeros").read_bytes() == bytes(4 * listing.PIECE_BYTES)
 
 
-def test_tree_transfer_reports_a_modified_file_and_delivers_the_other_files(tmp_path):
+def test_a_file_modified_during_a_folder_transfer_is_reported_and_the_other_files_still_arrive(
+    tmp_path,
+):
     tree = source(tmp_path, a=b"old", b=b"other")
     (tmp_path / "from/a").write_bytes(b"newer")
 
@@ -93,7 +95,9 @@ def test_tree_transfer_reports_a_modified_file_and_delivers_the_other_files(tmp_
     assert [(tmp_path / "to" / name).read_bytes() for name in "ab"] == [b"", b"other"]
 
 
-def test_tree_receiver_rejects_files_too_large_for_the_disk_before_the_transfer(tmp_path):
+def test_a_folder_transfer_fails_before_any_data_is_sent_if_the_files_would_not_fit_on_the_disk(
+    tmp_path,
+):
     receiver = Receiver(str(tmp_path), [Entry("a", FILE, 2**50, key="k")], Progress())
 
     with pytest.raises(OSError, match="MB are needed") as raised:

@@ -59,7 +59,7 @@ def test_fetching_a_random_output_tree_from_a_local_node_matches_rsync(tmp_path,
     assert described(tmp_path / "out/n-0") == as_rsync_brings(tmp_path / "work", tmp_path / "rsync")
 
 
-def test_fetch_makes_internal_symlinks_relative_and_warns_of_large_external_targets(
+def test_fetch_keeps_symlinks_within_the_outputs_and_warns_when_it_follows_one_out_to_large_files(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(files, "LARGE_BYTES", 5)
@@ -79,7 +79,7 @@ def test_fetch_makes_internal_symlinks_relative_and_warns_of_large_external_targ
     assert ["leads out of the outputs" in line for line in lines] == [True, True]
 
 
-def test_a_fetch_that_fails_on_a_too_deep_path_saves_the_other_files_in_the_incomplete_folder(
+def test_if_one_output_is_nested_too_deeply_the_fetch_fails_but_saves_the_rest_in_a_separate_folder(
     tmp_path,
 ):
     write(tmp_path, {"work/good": "1", "work/" + "d/" * 128 + "x": "", "out/n-0/good": "whole"})
@@ -202,7 +202,9 @@ def test_the_match_outputs_function_lists_hard_linked_files_as_separate_regular_
     assert found.size == 6 and read(tmp_path / "n-0") == {"b": "123"}
 
 
-def test_match_outputs_raises_on_a_too_deep_path_instead_of_returning_partial_entries(tmp_path):
+def test_listing_output_files_raises_if_folders_nest_too_deeply_instead_of_returning_a_partial_list(
+    tmp_path,
+):
     write(tmp_path, {"good": "1", "d/" * 128 + "x": ""})
 
     with pytest.raises(OSError, match="folders deep"):
@@ -223,7 +225,9 @@ def test_files_written_to_the_staging_folder_by_a_plug_in_are_included_in_the_fe
     assert outputs.FLUSH_BYTES == 16 * 1024 * 1024
 
 
-def test_a_tar_fetch_fails_if_its_staged_files_are_removed(tmp_path):
+def test_fetching_outputs_as_a_tar_fails_if_the_unpacked_files_are_deleted_before_it_finishes(
+    tmp_path,
+):
     def bring(transfer):
         transfer.receive([archive([("d/a", stat.S_IFREG, ""), ("b", stat.S_IFREG, "")])])
         shutil.rmtree(f"{transfer.staged}/d")
@@ -246,7 +250,7 @@ def fetch_as(run, lease, unreadable=()):
 
 @pytest.mark.parametrize("has_attributes", [True, False])
 @pytest.mark.parametrize("log", ["first", "second try"])
-def test_files_from_a_partial_fetch_are_archived_only_if_they_differ_from_the_complete_fetch(
+def test_a_complete_fetch_deletes_the_files_of_an_earlier_partial_fetch_but_archives_any_that_differ(
     tmp_path, monkeypatch, log, has_attributes
 ):
     if not has_attributes:
@@ -396,7 +400,7 @@ def assert_stays_inside(bring):
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(MEMBERS, DAMAGE, st.booleans())
-def test_fuzzed_tree_streams_never_escape_the_output_folder_or_crash_the_receiver(
+def test_receiving_a_randomly_corrupted_folder_transfer_never_crashes_or_writes_outside_the_target(
     members, damage, is_list_damaged
 ):
     entries = [

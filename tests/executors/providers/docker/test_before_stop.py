@@ -67,7 +67,7 @@ def test_a_hanging_docker_before_stop_hook_is_killed_in_time_to_send_sigterm(
     assert "TERM" in node.lines
 
 
-def test_before_stop_hook_in_a_container_from_an_older_release_warns_of_being_unsupported(
+def test_a_warning_says_the_before_stop_hook_will_not_run_in_a_container_made_by_an_older_release(
     make, monkeypatch
 ):
     earlier = lives.FIRST_PROCESS.replace("cr_start_before_stop", "cr_other_name")

@@ -114,7 +114,7 @@ def test_a_docker_node_survives_an_engine_disconnect_without_losing_output(
 
 @pytest.mark.server
 @pytest.mark.usefixtures("fast_heartbeats")
-def test_a_disconnected_container_stops_after_the_lost_after_timeout_and_reports_why_on_reconnect(
+def test_a_container_cut_off_from_the_reconciler_for_too_long_stops_and_later_reports_why(
     relay, make, engine
 ):
     Node(make(unattended=2 * NEVER)).start().ready().provider.close()
@@ -182,7 +182,7 @@ def test_a_container_started_by_an_earlier_reconciler_gets_its_grace_period_when
 
 @pytest.mark.server
 @pytest.mark.parametrize("last", ["made", "started", "verifying"])
-def test_a_new_docker_provider_finishes_an_interrupted_startup_without_repeating_the_verify_command(
+def test_a_containers_verify_command_runs_only_once_if_the_provider_is_restarted_during_startup(
     make, tmp_path, monkeypatch, last
 ):
     first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"
@@ -283,7 +283,7 @@ def test_the_docker_example_runs_and_ctrl_c_removes_its_containers(
 
 
 @pytest.mark.server
-def test_a_docker_engine_shutting_down_is_reported_with_a_consistent_warning(relay):
+def test_every_call_to_a_docker_engine_that_is_shutting_down_fails_with_the_same_warning(relay):
     heard = []
     with closing(Engine(Location(relay.host), heard.append)) as engine:
         with engine.connection(reuse=True):

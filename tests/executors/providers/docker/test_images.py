@@ -104,7 +104,7 @@ def test_a_gang_retry_uses_the_original_image_even_after_the_tag_is_rebuilt(user
     user("down")
 
 
-def test_updating_code_restarts_all_nodes_except_succeeded_tasks_on_the_rebuilt_image(
+def test_update_code_moves_nodes_to_a_rebuilt_docker_image_but_does_not_rerun_succeeded_tasks(
     make, engine, tmp_path, monkeypatch
 ):
     # given a service, and a job that has succeeded, one that has failed and one that runs

@@ -91,7 +91,7 @@ def test_unusual_variable_names_and_proxy_settings_reach_the_container_command(
 
 
 @pytest.mark.parametrize("shell", ["busybox", *proofs("sh", "bash")])
-def test_container_log_shows_what_a_command_writes_to_the_streams_of_pid_1_without_shell_noise(
+def test_text_written_to_stdout_or_stderr_of_pid_1_appears_in_the_docker_log_with_no_stray_lines(
     make, engine, shell
 ):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))

@@ -18,7 +18,9 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = pytest.mark.server
 
 
-def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine):
+def test_a_cluster_replaces_a_deleted_container_and_removes_all_containers_on_shutdown(
+    make, engine
+):
     with Cluster.start(shape(count=2), providers=[make()]) as cluster:
         cluster.wait_converged(DEADLINE_S)
         engine.api.remove_container(engine.containers()[0], force=True)
@@ -202,7 +204,7 @@ def test_a_container_command_failure_is_reported_before_its_background_processes
     )
 
 
-def test_lines_of_a_stderr_sources_file_appear_in_the_container_nodes_output(make):
+def test_a_log_file_listed_in_the_stderr_sources_setting_appears_in_a_docker_nodes_output(make):
     Node(make(), verify_commands=("echo a >log",), stderr_sources=("log",)).start().prints("a")
 
 

@@ -192,7 +192,9 @@ def test_a_new_reconciler_can_rent_under_the_name_of_a_terminated_ec2_instance(c
     assert rent(new()) == cloud.billing()[0].id
 
 
-def test_each_ec2_launch_error_code_maps_to_the_right_error_type_and_disposition(cloud, ec2):
+def test_ec2_launch_errors_are_classified_as_sold_out_ambiguous_fatal_or_needing_user_action(
+    cloud, ec2
+):
     for refusal, kind, disposition, needs_user in (
         (Refusal("InsufficientInstanceCapacity", status=500), OfferGone, "definite", False),
         (Refusal("Unsupported"), OfferGone, "definite", False),
@@ -324,7 +326,7 @@ def test_ec2_without_instance_type_offers_the_cheapest_types_meeting_the_require
     assert cloud.instances[rent(ec2, shape_of("", gpu="L4"))].type == "g6.xlarge"
 
 
-def test_a_spec_from_an_older_release_selects_the_same_ec2_type_as_before(ec2):
+def test_machine_options_written_for_an_older_release_still_select_the_same_ec2_instance_type(ec2):
     def first(types, **options):
         return ec2.offers(shape_of(types, **options))[0].id.partition("@")[0]
 
@@ -346,7 +348,9 @@ def test_ec2_offers_are_refused_if_the_region_or_zone_is_outside_the_location(cl
     assert "us-east-1-bue-1a may lie in another country" in need(ec2.offers, far)
 
 
-def test_ec2_offers_explains_an_unusable_instance_type_image_or_subnet(cloud, ec2):
+def test_listing_ec2_offers_fails_with_the_reason_if_the_instance_type_or_image_or_subnet_is_unusable(
+    cloud, ec2
+):
     for shape, text in (
         (shape_of("m5.lrage"), "EC2 has no instance_type m5.lrage in us-east-1a"),
         (shape_of("p3dn.24xlarge"), "the default has no driver"),
@@ -382,7 +386,7 @@ def test_ec2_offers_come_without_prices_after_three_pricing_api_failures(cloud, 
 # -- spot, listings and the end -------------------------------------------------------------------
 
 
-def test_a_spot_instance_has_a_max_price_and_is_listed_as_preempted_until_destroyed(cloud, new):
+def test_a_preempted_spot_instance_stays_listed_as_preempted_until_it_is_destroyed(cloud, new):
     cloud.spot_prices["m5.large", "us-east-1d"] = 0.03
     one = cloud.instances[running(cloud, new(), shape_of(spot=True))]
     ec2 = new()

@@ -66,7 +66,7 @@ def test_tar_based_cp_of_a_random_folder_matches_rsync(tmp_path):
 
 
 @pytest.mark.process
-def test_the_tar_program_extracts_the_cp_stream_to_the_same_tree(tmp_path):
+def test_a_folder_packed_by_the_cp_command_can_be_unpacked_by_standard_tar(tmp_path):
     folder = random_tree(tmp_path / "from/tree", random.Random(6), 15)
 
     subprocess.run(

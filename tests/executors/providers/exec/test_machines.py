@@ -182,7 +182,7 @@ def test_node_stop_kills_detached_exec_processes_after_their_supervisor_was_kill
         assert not sleepers()
 
 
-def test_an_exec_session_interrupted_by_sigterm_just_after_sending_data_can_still_send_an_error(
+def test_an_exec_client_gets_both_the_data_and_the_error_if_sigterm_arrives_right_after_a_send(
     monkeypatch,
 ):
     class Interrupted(socket.socket):

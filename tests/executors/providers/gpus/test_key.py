@@ -81,7 +81,9 @@ def test_a_gpu_model_matches_the_same_cards_in_nvidia_smi_vast_and_ec2_names():
         ("'A100 x2'", 'found "A100 x2"'), ("'0,1'", 'CUDA_VISIBLE_DEVICES in env), found "0,1"'),
     ],
 )  # fmt: skip
-def test_invalid_gpu_values_are_rejected_without_misleading_hints(loaded, value, end):
+def test_the_error_for_an_invalid_gpu_setting_ends_with_a_hint_only_if_one_applies(
+    loaded, value, end
+):
     with pytest.raises(ShapeFileError) as refused:
         loaded(f"gpu = {value}")
 
@@ -97,7 +99,7 @@ def test_each_provider_kind_accepts_the_gpu_setting_per_group_and_as_a_default(l
         loaded("gpu = 'A100:'", kind)
 
 
-def test_python_group_accepts_gpu_without_naming_a_provider():
+def test_the_group_class_accepts_a_gpu_argument_even_if_no_provider_is_given():
     assert Group("w", command="true", gpu=2).shape.options == {"gpu": "2", "enable": "gpu"}
 
 
@@ -105,7 +107,9 @@ def test_python_group_accepts_gpu_without_naming_a_provider():
     ("group", "provider", "hint"),
     [("gpu = 1\ngpus = 'all'", "", "remove one"), ("gpu = 1", "gpus = 2", 'with gpus = ""')],
 )
-def test_docker_rejects_the_gpu_key_combined_with_gpus(loaded, group, provider, hint):
+def test_a_docker_group_cannot_use_the_gpu_setting_and_the_gpus_setting_at_the_same_time(
+    loaded, group, provider, hint
+):
     with pytest.raises(ShapeFileError, match=hint):
         loaded(group, "docker", provider)
     assert loaded("gpu = 1\ngpus = ''", "docker", provider) == "1"

@@ -26,7 +26,9 @@ def holders():
 
 
 @pytest.mark.process
-def test_gpu_discovery_detects_outside_use_from_processes_or_used_memory(machine):
+def test_a_gpu_counts_as_used_by_someone_else_if_it_has_a_foreign_process_or_allocated_memory(
+    machine,
+):
     machine.set(0, processes=[{"pid": 7, "process_name": "/opt/a, b/python"}])
     machine.set(1, **{"memory.used": 3000})
     machine.set(2, **{"memory.used": 3000, "display_active": "Enabled"})
@@ -156,7 +158,7 @@ def test_a_failure_to_list_a_hosts_gpus_counts_as_temporary_only_if_listing_them
 
 @pytest.mark.usefixtures("bench")
 @pytest.mark.parametrize(("failing", "is_there"), [("write_file", False), ("lock_within", True)])
-def test_a_node_gets_its_own_gpus_back_even_when_the_disk_that_stores_gpu_reservations_is_full(
+def test_on_a_full_disk_a_node_can_renew_its_gpu_reservation_but_a_new_reservation_fails(
     tmp_path, monkeypatch, failing, is_there
 ):
     ledger, own = Ledger(), claim(tmp_path / "node")
@@ -197,7 +199,7 @@ def test_a_containers_gpu_stays_reserved_while_the_docker_engine_is_unreachable(
         ("success", "exit", 0, False), ("success", "exit", 1, True), (None, "exit", 0, True),
     ],
 )  # fmt: skip
-def test_a_node_whose_command_ended_unattended_keeps_its_gpus_only_if_it_may_be_restarted(
+def test_without_a_reconciler_an_exited_node_keeps_its_gpus_reserved_only_if_it_may_be_restarted(
     tmp_path, last, cause, code, holds
 ):
     ledger, own = Ledger(), {**claim(tmp_path / "node"), "run": "a b"}

@@ -57,7 +57,7 @@ def test_a_service_keeps_its_gpus_across_restarts_until_its_group_is_scaled_to_z
 
 
 @pytest.mark.process
-def test_two_competing_gangs_never_each_hold_a_part_of_the_gpus(run):
+def test_two_gang_scheduled_jobs_competing_for_gpus_each_get_either_all_they_need_or_none(run):
     one, two = (run(name, gpu=1, count=3, together=True, restart="never") for name in "ab")
 
     early = [gang.ask(index) for index in (0, 1) for gang in (one, two)]
@@ -70,7 +70,9 @@ def test_two_competing_gangs_never_each_hold_a_part_of_the_gpus(run):
 
 
 @pytest.mark.process
-def test_a_stopped_gang_waiting_for_more_gpus_lends_its_gpus_to_other_runs(run, monkeypatch):
+def test_other_runs_may_use_a_gang_scheduled_jobs_gpus_while_it_is_stopped_and_waiting_for_more(
+    run, monkeypatch
+):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = run("gang", gpu=2, count=1, together=True)
     other = run("other", gpu=1, count=2)

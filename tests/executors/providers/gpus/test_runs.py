@@ -221,7 +221,9 @@ def test_a_job_that_ends_unattended_frees_its_gpus_and_keeps_its_result(bench):
 
 
 @pytest.mark.proof
-def test_many_small_gpu_jobs_do_not_starve_a_large_node_of_the_same_run(bench, monkeypatch):
+def test_a_job_that_needs_four_gpus_is_not_starved_by_many_single_gpu_jobs_of_the_same_run(
+    bench, monkeypatch
+):
     monkeypatch.setattr(waiting_line, "RESERVE_AFTER_S", 0)
     provider, done = on_hosts(bench), bench.shared / "done"
     job = {"provider": provider.kind, "restart": "never"}

@@ -42,7 +42,9 @@ def finish(run, index):
 
 
 @pytest.mark.parametrize("keys", [{"gpu": 3, "count": 1}, {"count": 3, "together": True}])
-def test_freed_gpus_are_reserved_for_a_large_node_or_gang_ahead_of_later_jobs(run, keys):
+def test_freed_gpus_are_held_for_a_waiting_multi_gpu_request_instead_of_going_to_later_small_jobs(
+    run, keys
+):
     small, large = run("small"), run("large", **keys)
     members = range(keys["count"])
     assert [small.ask(0), small.ask(1), small.ask(2)] == ["0", "1", "2"]
@@ -68,7 +70,7 @@ def test_a_node_waiting_for_gpus_that_may_never_be_freed_does_not_block_smaller_
     assert run("small").ask() == "2"
 
 
-def test_a_node_skips_the_gpu_queue_if_other_nodes_need_its_address(run):
+def test_a_node_whose_address_other_nodes_need_gets_a_gpu_ahead_of_earlier_requests(run):
     assert run("holder").ask() == "0"
     assert "4 free GPUs" in run("large", gpu=4).ask()
     named = run("named")
@@ -89,7 +91,9 @@ def test_of_two_large_gpu_requests_the_earlier_is_served_first(run):
     assert early.ask() == "0,1,2,3"
 
 
-def test_the_ignore_gpu_use_setting_assigns_a_busy_gpu_only_after_the_free_gpus(run, programs):
+def test_a_group_that_may_share_gpus_with_other_programs_gets_a_busy_gpu_only_when_none_is_free(
+    run, programs
+):
     programs.append("GPU-0, 7, 9000, python")
     assert run("other", gpu=2).ask() == "1,2"
     sharing = run("sharing", ignore_gpu_use=True)

@@ -86,7 +86,7 @@ def machines(server):
     return made
 
 
-def test_kubectl_calls_keep_the_kuberc_credential_policy_and_drop_its_default_flags(
+def test_kubectl_is_run_with_the_credential_policy_from_the_users_kuberc_file_but_not_its_defaults(
     server, machines
 ):
     policy = {"kind": "Preference", "credentialPluginPolicy": "DenyAll"}
@@ -125,7 +125,9 @@ def test_a_kubectl_usage_error_is_reported_as_needing_user_action(server, machin
     assert raised.value.error.needs_user
 
 
-def test_the_path_prefix_of_a_kubernetes_server_url_moves_into_the_raw_request_path(server):
+def test_if_the_server_url_has_a_path_kubectl_gets_that_path_in_its_raw_flag_not_its_server_flag(
+    server,
+):
     server.moves_to("https://one.invalid/k8s/c-1/")
 
     server.machines().list(TAGS)
@@ -266,7 +268,9 @@ def test_a_pod_stripped_of_its_labels_is_still_listed_but_its_clone_is_not(serve
 
 
 @pytest.mark.parametrize(("outputs", "seconds"), [((), 60), (("model.pt",), 170)])
-def test_pod_grace_period_adds_time_to_fetch_outputs_to_the_stop_time(server, outputs, seconds):
+def test_a_pods_termination_grace_period_covers_both_stopping_the_command_and_fetching_outputs(
+    server, outputs, seconds
+):
     lifecycle = Lifecycle(outputs=outputs, outputs_to="/outputs")
     server.boot = BootSpec(stop_time=timedelta(seconds=50), lifecycle=lifecycle)
 
@@ -316,7 +320,9 @@ def test_a_stuck_pod_whose_job_may_still_run_is_force_deleted_only_after_the_job
     assert not server.pods
 
 
-def test_a_stuck_pod_is_force_deleted_if_its_job_is_not_set_to_finish_without_a_reconciler(server):
+def test_a_pod_stuck_in_terminating_is_force_deleted_if_its_job_may_not_outlive_the_reconciler(
+    server,
+):
     machines, pod = job_pod(server, finishes=False)
 
     machines._force_if_due(stuck_terminating(pod, hours=1))

@@ -15,7 +15,7 @@ def project(kubernetes, tmp_path):
 
 
 @pytest.mark.proof
-def test_restart_command_creates_a_new_pod_for_a_job_after_its_start_timeout(project):
+def test_restart_command_gives_a_job_a_new_pod_after_its_first_pod_failed_to_start_in_time(project):
     template = project.template(
         containers=[{"name": "node", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         volumes=[{"name": "v", "configMap": {"name": "late"}}],

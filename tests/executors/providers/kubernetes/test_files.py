@@ -59,7 +59,7 @@ def test_kubernetes_docs_show_the_example_role_and_valid_pod_templates(tmp_path)
         ("unattended = '9h'", "spec: {}", None),
     ],
 )
-def test_a_shape_file_whose_jobs_outlive_the_reconciler_warns_how_long_pods_keep_outputs(
+def test_a_config_that_lets_jobs_outlive_the_reconciler_gets_a_warning_about_how_long_pods_keep_outputs(
     tmp_path, top, template, limit
 ):
     loading(tmp_path, template)
@@ -72,7 +72,9 @@ def test_a_shape_file_whose_jobs_outlive_the_reconciler_warns_how_long_pods_keep
     assert all("outputs of w wait in their pods" in one and limit in one for one in notices)
 
 
-def test_reformatting_a_pod_template_does_not_change_the_group_but_editing_a_value_does(tmp_path):
+def test_editing_a_value_in_a_pod_template_counts_as_a_config_change_but_reformatting_does_not(
+    tmp_path,
+):
     texts = "spec: {hostIPC: true}", "# Why.\nspec:\n  hostIPC: true", "spec: {hostIPC: false}"
 
     first, same, other = (loading(tmp_path, text).loaded.shape.groups for text in texts)
@@ -80,7 +82,7 @@ def test_reformatting_a_pod_template_does_not_change_the_group_but_editing_a_val
     assert first == same != other
 
 
-def test_a_plan_names_the_fields_of_a_template_that_have_changed(tmp_path):
+def test_plan_output_shows_the_old_and_new_value_of_a_changed_pod_template_field(tmp_path):
     old = loading(tmp_path, "spec: {hostIPC: true, volumes: [{name: b, nfs: {path: /x}}]}")
     new = loading(tmp_path, "spec: {hostIPC: true, volumes: [{name: b, nfs: {path: /y}}]}")
 
@@ -192,7 +194,7 @@ def test_kubernetes_provider_rejects_a_missing_or_incomplete_kubeconfig(
     assert "s3cret" not in str(raised.value)
 
 
-def test_a_stored_run_keeps_its_kubernetes_context_unless_the_shape_file_names_another(
+def test_an_existing_run_ignores_a_kubectl_context_switch_but_follows_an_explicit_context_setting(
     tmp_path, monkeypatch
 ):
     monkeypatch.setenv("KUBECONFIG", kubeconfig(tmp_path / "config", a="one", b="two"))

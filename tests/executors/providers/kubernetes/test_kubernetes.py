@@ -89,7 +89,9 @@ def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(pr
     assert not project.cluster.pods()
 
 
-def test_pods_reach_each_other_and_get_secrets_that_their_specs_do_not_show(project):
+def test_pods_can_connect_to_each_other_and_receive_secrets_that_are_absent_from_the_pod_manifests(
+    project,
+):
     secret = project.env["TOKEN"] = "s3cret-" + os.urandom(8).hex()
     project.write(
         server="command = 'echo $TOKEN >index.html; exec httpd -f -p 8000'\n"
@@ -181,7 +183,7 @@ def test_a_kubernetes_job_resumes_from_its_checkpoint_after_an_oom_kill(project)
     assert not project.cluster.pods()
 
 
-def test_a_new_reconciler_resumes_a_job_from_its_checkpoint_after_its_container_was_killed_unattended(
+def test_a_job_whose_container_was_killed_while_no_reconciler_ran_resumes_from_its_checkpoint(
     project,
 ):
     project.write("unattended = '5m'", w=HUNGRY + "env = { STEP = 'second' }")
@@ -198,7 +200,9 @@ def test_a_new_reconciler_resumes_a_job_from_its_checkpoint_after_its_container_
     assert (project.folder / "outputs/w-0/steps").read_text() == "saved\nsecond\n"
 
 
-def test_a_pod_whose_container_was_killed_still_ends_without_a_reconciler(project):
+def test_a_pod_left_without_a_reconciler_times_out_even_if_its_container_was_killed_and_restarted(
+    project,
+):
     clock, keys = project.stepped_clock()
     project.write("unattended = '1h'", keys, w=HUNGRY + "fetch_timeout = '2h'")
     project.up()
@@ -285,7 +289,7 @@ def test_kubernetes_provider_passes_the_conformance_laws(kubernetes, laws):
 
 
 @proof
-def test_pods_wait_for_a_full_quota_without_blocking_other_groups(project):
+def test_pods_waiting_because_the_gpu_quota_is_used_up_do_not_block_pods_of_other_groups(project):
     project.cluster.admin("create", "quota", "gpus", "--hard=requests.nvidia.com/gpu=1")
     wait = "command = 'echo started; until test -e go; do sleep 0.1; done'"
     project.write(trial=f"{JOB}\ncount = 2\ngpu = 1\n{wait}", web=SERVICE)

@@ -42,7 +42,7 @@ def write_gang(project, keys):
     project.write(w=f"count = 2\ntogether = true\npod_template = 'pod.yaml'\n{keys}")
 
 
-def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
+def test_a_gang_scheduled_job_scheduled_by_kueue_succeeds_and_leaves_no_pods(project):
     write_gang(project, f"{JOB}\ncommand = 'true'")
 
     with kueue(project.cluster, 2):
@@ -53,7 +53,9 @@ def test_a_gang_in_a_pod_group_of_kueue_ends_and_frees_its_quota(project):
 
 
 @proof
-def test_a_deleted_pod_of_a_kueue_pod_group_is_replaced_and_the_gang_succeeds(project):
+def test_a_gang_scheduled_job_scheduled_by_kueue_still_succeeds_after_one_of_its_pods_is_deleted(
+    project,
+):
     command = f"test -e out && exit; touch out; {UNTIL_GO}"
     write_gang(project, f"restart = 'on-failure'\noutputs = ['out']\ncommand = '{command}'")
     with kueue(project.cluster, 2) as excess:
@@ -216,7 +218,7 @@ def test_a_new_reconciler_does_not_adopt_a_replacement_pod_created_by_a_kubernet
 
 @proof
 @pytest.mark.usefixtures("owners_only")
-def test_a_pods_kubernetes_job_is_still_cleaned_up_after_the_wrap_in_job_setting_is_removed(
+def test_the_kubernetes_job_that_owns_a_pod_is_deleted_even_if_wrap_in_job_was_turned_off_mid_run(
     project,
 ):
     job = f"{JOB}\ncommand = '{UNTIL_GO}'"

@@ -76,7 +76,7 @@ def test_the_before_stop_hooks_timeout_leaves_part_of_the_grace_period_for_the_m
     assert time_before_stop(boot) == timedelta(seconds=limit)
 
 
-def test_before_stop_hook_is_rejected_when_stop_time_is_zero():
+def test_a_before_stop_hook_is_rejected_if_the_grace_period_for_stopping_is_zero():
     with pytest.raises(ShapeError, match="before_stop runs within stop_time, which is 0"):
         ClusterShape(groups=[Group("g", command=SLEEP, before_stop="true", stop_time=0)]).expand()
 
@@ -120,7 +120,9 @@ def test_a_forced_stop_kills_a_running_before_stop_hook(new):
 
 
 @pytest.mark.process
-def test_the_before_stop_hook_runs_when_the_keeper_process_receives_sigterm(new):
+def test_sigterm_to_a_nodes_supervising_keeper_runs_the_before_stop_hook_and_then_signals_the_command(
+    new,
+):
     node = started(new(), "echo before")
 
     os.kill(node.pids()["keeper"], signal.SIGTERM)

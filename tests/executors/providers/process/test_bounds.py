@@ -210,7 +210,9 @@ def test_invalid_utf8_output_is_replaced_and_long_lines_are_split(ground):
 
 @pytest.mark.process
 @ANY_CONTAINMENT
-def test_stdout_sources_are_read_including_a_last_line_without_newline(ground):
+def test_log_files_listed_in_stdout_sources_appear_in_the_node_output_even_without_a_final_newline(
+    ground,
+):
     command = "echo one >app.log; sleep 0.4; printf 'two\nthree' >>app.log; printf 'no end'; exit 3"
     node = ground.start(command, stdout_sources=("app.log", "never.log"))
     assert node.wait_lost().endswith("its last output: no end")

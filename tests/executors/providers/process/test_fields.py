@@ -88,7 +88,7 @@ def test_a_nodes_last_exit_code_is_still_reported_after_its_restart(start, on_cu
     [(None, 7), (lambda _: 1 / 0, None), (str, None)],
     ids=["known", "raises", "text"],
 )
-def test_the_provider_is_asked_for_the_exit_code_if_a_node_leaves_before_its_exit_is_reported(
+def test_a_nodes_exit_code_is_queried_from_the_provider_if_it_disconnects_before_its_exit_is_reported(
     start, on_cue, monkeypatch, answer, code
 ):
     provider, (command, end) = ProcessProvider(), on_cue
@@ -103,7 +103,7 @@ def test_the_provider_is_asked_for_the_exit_code_if_a_node_leaves_before_its_exi
 
 
 @pytest.mark.parametrize("reason", [None, "its check failed: `ready.command` exited with code 1"])
-def test_a_command_stopped_by_its_keeper_process_reports_no_exit_code(reason):
+def test_no_exit_code_is_reported_for_a_command_that_its_supervising_keeper_stopped(reason):
     assert end_in({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
 
 

@@ -59,7 +59,7 @@ def files_of(pid):
 
 
 @ANY_CONTAINMENT
-def test_a_nodes_processes_include_its_forked_keeper_process_but_not_the_fork_server(
+def test_a_nodes_process_list_includes_its_supervising_keeper_but_not_the_shared_process_that_forked_it(
     ground, servers
 ):
     node = joined(ground, "a")
@@ -73,7 +73,7 @@ def test_a_nodes_processes_include_its_forked_keeper_process_but_not_the_fork_se
 
 
 @ANY_CONTAINMENT
-def test_a_nodes_secrets_and_descriptors_reach_neither_the_fork_server_nor_later_nodes(
+def test_a_nodes_secrets_and_open_files_leak_neither_to_the_process_that_forked_it_nor_to_later_nodes(
     ground, servers
 ):
     secret = os.urandom(12).hex()
@@ -89,7 +89,7 @@ def test_a_nodes_secrets_and_descriptors_reach_neither_the_fork_server_nor_later
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_nodes_keep_running_and_starting_after_the_fork_server_is_killed_or_paused(
+def test_killing_or_pausing_the_process_that_forks_local_nodes_harms_neither_old_nor_new_nodes(
     ground, servers, number
 ):
     first = joined(ground, "a", STUBBORN + SLEEP)
@@ -106,7 +106,7 @@ def test_nodes_keep_running_and_starting_after_the_fork_server_is_killed_or_paus
 
 
 @ANY_CONTAINMENT
-def test_a_keeper_process_is_spawned_directly_if_the_fork_server_exits_during_the_request(
+def test_a_local_node_is_spawned_from_scratch_if_the_helper_that_should_fork_it_exits(
     ground, monkeypatch
 ):
     with monkeypatch.context() as patch:
@@ -116,7 +116,7 @@ def test_a_keeper_process_is_spawned_directly_if_the_fork_server_exits_during_th
     assert [is_fork(first), is_fork(joined(ground, "b"))] == [False, True]
 
 
-def test_keeper_processs_start_without_a_fork_server_when_ctypes_is_missing(
+def test_without_ctypes_local_nodes_are_spawned_directly_instead_of_forked_from_a_helper_process(
     ground, servers, monkeypatch
 ):
     *options, code, name = spawning.ARGUMENTS
@@ -185,7 +185,7 @@ ground.close()
 """
 
 
-def test_keeper_processs_forked_for_a_non_root_user_have_no_linux_capabilities(
+def test_a_nodes_supervising_keeper_forked_for_a_non_root_user_has_no_linux_capabilities(
     containment, repository
 ):
     if os.geteuid() != 0:

@@ -84,7 +84,7 @@ def folders(home):
 
 
 @pytest.mark.parametrize("kills", [2, pytest.param(50, marks=pytest.mark.proof)])
-def test_random_reconciler_kills_never_duplicate_restart_or_leak_an_unattended_node(
+def test_killing_the_reconciler_at_random_times_leaves_no_node_duplicated_restarted_or_leaked(
     tmp_path, start, kills
 ):
     for number in range(kills):

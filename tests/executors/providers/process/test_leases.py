@@ -116,7 +116,7 @@ def test_destroying_a_node_with_a_corrupted_folder_leaves_other_nodes_intact(gro
 
 
 @pytest.mark.process
-def test_taking_the_run_lock_archives_a_corrupted_node_folder(ground, ruined):
+def test_a_corrupted_node_folder_is_moved_aside_when_the_provider_locks_the_run(ground, ruined):
     ground.provider.lock_run(7).close()
     [aside] = ground.kept()
     assert aside.name.startswith(f"run-7-{ruined[0].directory.name}-")
@@ -133,7 +133,7 @@ def test_taking_the_run_lock_archives_a_regular_file_found_where_the_run_folder_
     ground.create()
 
 
-def test_a_nodes_description_omits_unknown_entries_of_its_processes_json_file(ground):
+def test_describe_node_ignores_unknown_keys_in_the_json_file_that_lists_the_nodes_processes(ground):
     node = ground.create()
     told = '{"command": [4, 5], "directory": [1, 2], "\\u001b[31m": [6, 7]}'
     (node.directory / "processes.json").write_text(told)
@@ -150,7 +150,7 @@ def test_creating_a_local_node_on_a_full_disk_fails_and_leaves_no_folder(ground,
     assert list(ground.state_dir.glob("run-7/*")) == []
 
 
-def test_kept_logs_are_removed_after_a_week(ground, monkeypatch):
+def test_the_logs_of_ended_local_nodes_are_deleted_after_a_week(ground, monkeypatch):
     monkeypatch.setattr(ended, "AGES_EVERY_S", 0)
     for attempt, days in ((1, 8), (2, 6)):
         end_with_log(ground, attempt)
@@ -183,7 +183,7 @@ def test_pruning_the_archived_logs_of_a_crash_looping_node_keeps_the_logs_of_oth
 
 
 @pytest.mark.parametrize(("machine", "state"), [("lab2", "live"), (None, "dead"), ("", "dead")])
-def test_a_node_with_a_different_boot_id_is_listed_as_dead_only_if_it_ran_on_this_host(
+def test_a_node_from_an_earlier_boot_is_listed_as_dead_but_a_node_from_another_host_is_not(
     ground, machine, state
 ):
     node = ground.create()
@@ -202,7 +202,9 @@ def test_a_node_with_a_different_boot_id_is_listed_as_dead_only_if_it_ran_on_thi
         assert file.exists()
 
 
-def test_a_reused_attempt_number_does_not_overwrite_kept_logs(ground, monkeypatch):
+def test_logs_of_two_ended_nodes_are_both_kept_even_if_the_nodes_had_the_same_attempt_number(
+    ground, monkeypatch
+):
     seconds = count(1)
     monkeypatch.setattr(ended, "_ended_at", lambda: f"20260101T00000{next(seconds)}")
     for word in ("first", "second"):
@@ -224,7 +226,9 @@ def test_a_node_name_with_slashes_or_special_characters_gets_a_folder_directly_i
 
 
 @pytest.mark.process
-def test_an_unwritable_state_dir_gives_clear_errors_for_create_and_lock(tmp_path, containment):
+def test_creating_a_node_and_locking_the_run_each_fail_with_a_clear_error_if_state_dir_is_a_file(
+    tmp_path, containment
+):
     (tmp_path / "file").touch()
     ground = Ground(tmp_path / "file", containment)
     with pytest.raises(ProviderError, match="the node's folder cannot be made"):
@@ -347,7 +351,7 @@ def test_remove_tree_returns_false_if_the_folder_could_not_be_removed(tmp_path, 
     assert not remove_tree(tmp_path / "kept")
 
 
-def test_node_startup_fails_if_the_keeper_processs_log_file_is_a_named_pipe(ground):
+def test_a_local_node_fails_to_start_if_its_supervising_keeper_log_file_is_a_named_pipe(ground):
     node = ground.create()
     os.mkfifo(node.directory / "keeper.log")
     with pytest.raises(ProviderError, match="the node's processes cannot be started"):

@@ -53,7 +53,7 @@ def test_destroying_a_local_node_after_a_normal_run_removes_its_folder_and_keeps
     assert "one\n" in (kept / "stdout.log").read_text()
 
 
-def test_a_local_node_is_described_by_its_folders_and_processes(ground):
+def test_describe_node_returns_the_folders_and_process_ids_of_a_local_node(ground):
     node, provider = ground.create(), ground.provider
     ground.bootstrap(node, SLEEP)
     node.wait_joined()
@@ -68,7 +68,7 @@ def test_a_local_node_is_described_by_its_folders_and_processes(ground):
     }
 
 
-def test_a_node_with_an_empty_command_joins_the_cluster_with_only_its_helper_processes(ground):
+def test_a_node_with_an_empty_command_runs_no_user_process_but_still_joins_the_cluster(ground):
     node = ground.start("", args=("not", "a", "command"))
     node.wait_joined()
     assert sorted(node.pids()) == ["agent", "keeper", "shim"]
@@ -87,7 +87,9 @@ def test_a_command_gets_its_arguments_environment_and_directory(ground):
     assert node.said == [*own, "n", "0", "7", "a b", "$HOME", "it's"]
 
 
-def test_a_running_node_is_unaffected_by_a_duplicate_start_or_by_cancelling_another_session(ground):
+def test_a_running_node_is_unaffected_by_a_second_start_call_or_a_cancel_call_with_the_wrong_id(
+    ground,
+):
     node = ground.start()
     node.wait_joined()
     before = node.pids()
@@ -98,7 +100,7 @@ def test_a_running_node_is_unaffected_by_a_duplicate_start_or_by_cancelling_anot
     assert all(identify(pid) for pid in before.values())
 
 
-def test_process_provider_repeats_the_failure_report_when_a_failed_node_startup_is_looked_up(
+def test_looking_up_the_startup_of_a_failed_local_node_reports_the_failure_again(
     ground,
 ):
     node = ground.start("exit 3")
@@ -250,7 +252,9 @@ def test_destroying_a_local_node_kills_its_processes_even_if_they_ignore_sigterm
     assert (node.processes(), node.directory.exists(), node.losses) == ([], False, [])
 
 
-def test_a_paused_wrapper_process_of_a_node_does_not_delay_closing_the_provider(ground):
+def test_closing_the_provider_ends_a_node_even_if_its_wrapper_process_is_suspended_by_sigstop(
+    ground,
+):
     node = ground.start(stop_time=NEVER)
     node.wait_joined()
     os.kill(node.pids()["shim"], signal.SIGSTOP)

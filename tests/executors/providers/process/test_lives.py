@@ -127,7 +127,9 @@ def test_a_command_that_exits_just_before_a_stop_request_keeps_its_exit_code(new
 
 
 @pytest.mark.process
-def test_a_command_whose_keeper_process_is_killed_is_reported_as_lost_and_can_be_restarted(ground):
+def test_killing_a_commands_supervising_keeper_marks_the_command_as_lost_but_it_can_be_restarted(
+    ground,
+):
     node = live(ground, 1, GATED)
     node.wait_said("up")
     node.wait_joined()
@@ -231,7 +233,7 @@ def test_the_result_file_of_a_job_with_many_outputs_fits_its_preallocated_size(t
     assert record.read_life(str(tmp_path))["results"][0] == "é0"
 
 
-def test_the_node_supervisor_refuses_a_start_request_whose_sequence_number_was_cancelled_or_used(
+def test_a_request_to_start_a_command_is_refused_if_it_was_already_cancelled_or_carried_out(
     tmp_path,
 ):
     life = {"number": 2, "digest": "d", "may_end": True, "results": [], "in_gang": False}
@@ -242,7 +244,7 @@ def test_the_node_supervisor_refuses_a_start_request_whose_sequence_number_was_c
 
 
 @pytest.mark.process
-def test_a_local_command_gets_the_callers_environment_and_the_variables_of_its_gang(
+def test_a_local_command_inherits_the_callers_environment_plus_variables_such_as_world_size(
     new, monkeypatch, tmp_path
 ):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
@@ -364,7 +366,7 @@ def test_a_missing_workdir_is_refused(new, tmp_path):
     ("command", "lifecycle", "needs_stop"),
     [("exit 3", Lifecycle("never"), False), (f"{STRAY} exit 3", Lifecycle("always"), True)],
 )
-def test_an_exited_command_needs_a_stop_call_only_if_child_processes_remain(
+def test_the_report_of_a_commands_exit_asks_for_cleanup_only_if_child_processes_remain(
     new, command, lifecycle, needs_stop
 ):
     ground = new()

@@ -22,7 +22,7 @@ SERVE = serve("$CLUSTER_RECONCILER_PORT")
         ("https://me:8000@[::1]", "https://me:8000@[::1]:463"),
     ],
 )
-def test_port_step_changes_only_the_port_of_the_ready_url(written, own):
+def test_a_per_replica_port_offset_changes_only_the_port_in_the_readiness_check_url(written, own):
     assert ready_of(ReadyCheck(http=written, port_step=10), "a-b-2") == ReadyCheck(http=own)
 
 

@@ -117,7 +117,7 @@ def test_a_hanging_ready_check_counts_as_failed(keeper_clock, ground):
 
 
 @ANY_CONTAINMENT
-def test_a_verify_command_fails_after_verify_time(ground):
+def test_a_node_fails_when_its_verify_command_exceeds_the_configured_timeout(ground):
     reason = ground.start(verify_commands=(SLEEP,), verify_time=SHORT).wait_lost()
     assert reason.startswith("`verify` did not end within 0.3 s")
 

@@ -106,7 +106,9 @@ def test_http_readiness_check_accepts_any_certificate_and_suggests_http_for_a_se
 
 
 @pytest.mark.process
-def test_http_readiness_check_admits_a_healthy_node_and_fails_the_node_once_unhealthy(ground, port):
+def test_a_node_joins_once_its_http_check_passes_and_is_reported_lost_when_the_check_keeps_failing(
+    ground, port
+):
     # Given a server that is still loading
     ready = ReadyCheck(http=f"http://localhost:{port}/file", every=SHORT, failures=2)
     node = ground.start(serve(port), ready=ready)
@@ -144,7 +146,9 @@ def test_http_readiness_check_reports_connection_refused_and_masks_the_url_passw
 @pytest.mark.process
 @one_containment
 @pytest.mark.parametrize("path", ["silent", "trickle"])
-def test_http_readiness_check_retries_an_unanswered_request_after_check_time(ground, port, path):
+def test_http_readiness_check_sends_another_request_when_the_first_request_times_out(
+    ground, port, path
+):
     url = f"http://localhost:{port}/{path}"
 
     node = ground.start(serve(port), ready=ReadyCheck(http=url, check_time=6 * SHORT))

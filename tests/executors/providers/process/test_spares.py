@@ -42,7 +42,7 @@ def ran(ground, name, command="true", **boot):
     return keeper
 
 
-def test_a_task_under_a_reused_keeper_process_gets_a_fresh_folder_environment_and_log(ground):
+def test_a_task_that_reuses_a_supervising_keeper_gets_its_own_work_folder_env_vars_and_log(ground):
     first = ran(ground, "n-0", "echo one; exit 3", env={"ONLY_FIRST": "1"})
     files = {os.readlink(one.path) for one in os.scandir(f"/proc/{first.pid}/fd")}
     assert not any(str(ground.state_dir) in name for name in files)
@@ -57,7 +57,7 @@ def test_a_task_under_a_reused_keeper_process_gets_a_fresh_folder_environment_an
     assert not node.processes() and identify(first.pid) is None
 
 
-def test_a_keeper_process_is_not_reused_until_its_previous_task_is_destroyed(ground):
+def test_a_finished_tasks_supervising_keeper_is_not_reused_while_its_node_still_exists(ground):
     first = live(ground, 1, "true")
     first.wait_end()
     assert stop(ground, first, 1).is_success and not first.processes()
@@ -78,7 +78,7 @@ def test_a_supervisor_process_is_reused_only_for_a_task_of_the_same_group_with_t
 @pytest.mark.parametrize(
     "change", ["renice -n 19 -p 1", "prlimit -p 1 --cpu=999", "mount -t tmpfs none $EMPTY"]
 )
-def test_a_keeper_process_is_not_reused_after_a_task_changes_priority_resource_limits_or_mounts(
+def test_a_supervising_keeper_is_not_reused_if_a_task_changed_its_niceness_or_rlimits_or_mounts(
     ground, tmp_path, change
 ):
     if "mount" in change and os.geteuid():
@@ -90,7 +90,9 @@ def test_a_keeper_process_is_not_reused_after_a_task_changes_priority_resource_l
     assert identify(first.pid) is None
 
 
-def test_a_keeper_process_is_not_reused_if_its_task_had_an_exec_session(ground):
+def test_a_tasks_supervising_keeper_exits_instead_of_being_reused_if_exec_was_run_in_the_task(
+    ground,
+):
     node = live(ground, 1, "until [ -e go ]; do sleep 0.01; done")
     node.wait_joined()
     ground.provider._sessions.get(node.identity).visit()
@@ -101,7 +103,9 @@ def test_a_keeper_process_is_not_reused_if_its_task_had_an_exec_session(ground):
     assert identify(keeper_of(node).pid) is None
 
 
-def test_the_next_task_succeeds_after_an_idle_keeper_process_is_killed(ground):
+def test_a_task_still_succeeds_if_the_idle_supervising_keeper_it_would_have_reused_was_killed(
+    ground,
+):
     first = ran(ground, "n-0")
     os.kill(first.pid, signal.SIGKILL)
     os.waitid(os.P_PID, first.pid, os.WEXITED | os.WNOWAIT)
@@ -111,7 +115,7 @@ def test_the_next_task_succeeds_after_an_idle_keeper_process_is_killed(ground):
 
 
 @pytest.mark.parametrize("by", ["waiting", "a close"])
-def test_an_idle_keeper_process_ends_after_a_timeout_or_when_the_provider_closes(
+def test_a_supervising_keeper_kept_for_reuse_exits_after_a_timeout_or_when_the_provider_closes(
     ground, monkeypatch, by
 ):
     first = ran(ground, "n-0")
@@ -121,7 +125,7 @@ def test_an_idle_keeper_process_ends_after_a_timeout_or_when_the_provider_closes
     until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
 
 
-def test_an_idle_keeper_process_exits_with_the_reconciler_even_if_nodes_may_keep_running(
+def test_an_idle_supervising_keeper_exits_when_the_reconciler_is_killed_even_if_nodes_are_set_to_outlive_it(
     containment, tmp_path
 ):
     program = (
@@ -136,7 +140,7 @@ def test_an_idle_keeper_process_exits_with_the_reconciler_even_if_nodes_may_keep
     until(lambda: identify(pid) is None, "the end of the spare")
 
 
-def test_a_task_under_a_reused_keeper_process_keeps_running_across_a_provider_restart(
+def test_a_task_that_reuses_an_earlier_tasks_supervising_keeper_survives_a_provider_restart(
     containment, tmp_path
 ):
     grounds = [Ground(tmp_path, containment, 1000) for _ in range(2)]

@@ -45,7 +45,7 @@ def once(up, tmp_path):  # noqa: F811
     return start
 
 
-def test_cutting_the_stop_time_to_zero_during_a_stop_still_leaves_a_minimum_grace_period(
+def test_a_stopping_command_gets_a_minimum_time_to_exit_even_if_its_grace_period_is_cut_to_zero(
     ground, monkeypatch
 ):
     monkeypatch.setattr(stop_limits, "DEFAULT_STOP_TIME", NEVER)
@@ -75,7 +75,7 @@ def test_cutting_the_stop_time_to_zero_during_a_stop_still_leaves_a_minimum_grac
     ],
     ids=["drain", "rounds", "operation"],
 )
-def test_the_default_stop_time_is_shortened_to_fit_the_drain_or_operation_timeout(
+def test_a_nodes_default_grace_period_is_shortened_to_fit_the_shutdown_or_operation_timeout(
     once, more, words, setting
 ):
     run = once(more, *words)
@@ -85,7 +85,9 @@ def test_the_default_stop_time_is_shortened_to_fit_the_drain_or_operation_timeou
     assert "the provider" not in run.errors
 
 
-def test_a_stop_time_beyond_the_drain_timeout_ends_in_a_reported_kill_and_exit_code_1(once):
+def test_a_node_whose_grace_period_exceeds_the_shutdown_timeout_is_killed_and_the_run_exits_with_1(
+    once,
+):
     run = once("stop_time = 3600", "--drain-timeout", "2s")
 
     assert run.wait() == 1

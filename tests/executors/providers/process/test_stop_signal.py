@@ -96,7 +96,9 @@ def test_without_a_stop_signal_every_process_of_the_node_gets_sigterm(ground, tm
 
 @pytest.mark.process
 @one_containment
-def test_a_main_process_that_ignores_the_signal_is_killed_after_the_stop_time(ground, tmp_path):
+def test_a_main_process_that_ignores_its_stop_signal_is_killed_when_the_grace_period_ends(
+    ground, tmp_path
+):
     boot = {"stop_signal": "WINCH", "stop_time": timedelta(seconds=0.1)}
     node = started(ground, tmp_path, "$MASTER; true", **boot)
 
@@ -107,7 +109,9 @@ def test_a_main_process_that_ignores_the_signal_is_killed_after_the_stop_time(gr
 
 
 @pytest.mark.process
-def test_a_node_that_times_out_without_a_reconciler_gets_its_configured_stop_signal(tmp_path):
+def test_a_node_that_shuts_down_because_its_reconciler_is_gone_uses_the_configured_stop_signal(
+    tmp_path,
+):
     ground = Ground(tmp_path / "state", Containment.SUBREAPER, unattended=0.2)
     try:
         started(ground, tmp_path, "$MASTER; true", stop_signal="USR1")

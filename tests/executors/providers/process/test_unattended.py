@@ -105,7 +105,7 @@ def test_a_node_left_without_a_reconciler_stops_after_the_most_recently_configur
     assert "saved" in (node.directory / "stdout.log").read_text()
 
 
-def test_closing_a_provider_ends_an_adopted_node_if_running_unattended_is_now_disabled(
+def test_a_provider_with_unattended_mode_off_also_ends_its_predecessors_nodes_when_it_closes(
     new,
 ):
     polite(new())
@@ -142,7 +142,7 @@ def test_a_local_node_started_before_a_reboot_is_listed_as_dead(new):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_killed_or_hung_keeper_process_is_detected_after_a_reconciler_restart(
+def test_a_restarted_provider_reports_a_node_as_lost_when_its_supervising_keeper_is_killed_or_hangs(
     new, monkeypatch, number
 ):
     polite(new()).touch("go")
@@ -184,7 +184,9 @@ def test_a_command_whose_start_was_interrupted_runs_exactly_once_after_a_provide
     assert (node.directory / "stdout.log").read_text() == "up\n"
 
 
-def test_node_startup_fails_if_its_start_record_cannot_be_written(new, monkeypatch):
+def test_a_local_node_fails_to_start_if_the_disk_is_too_full_to_record_that_it_started(
+    new, monkeypatch
+):
     monkeypatch.setattr(kept, "write_file", Mock(side_effect=OSError(28, "No space left")))
     node = (ground := new()).create()
     with pytest.raises(ProviderError, match="No space left"):

@@ -66,7 +66,9 @@ def test_cpu_usage_is_unknown_if_a_process_ignores_sigchld(start, tmp_path):
     assert (found["cpu_seconds"], found["memory"] > 0) == (None, True)
 
 
-def test_usage_measurement_flags_a_process_that_is_currently_computing(start, tmp_path):
+def test_resource_usage_reports_a_node_as_computing_while_its_process_is_in_a_busy_loop(
+    start, tmp_path
+):
     keeper = start(KEEPER, "import os; os.write(1, b'\\n')\nwhile True: pass")
 
     until(lambda: measured(tmp_path, keeper)["computes"])
@@ -81,7 +83,7 @@ def test_memory_shared_by_forked_workers_is_counted_once(start, tmp_path, monkey
     assert 60 * MB < measured(tmp_path, keeper)["memory"] < 128 * MB
 
 
-def test_resource_usage_counts_processes_with_the_nodes_env_marker_except_the_keeper_process(
+def test_a_nodes_resource_usage_includes_processes_tagged_by_its_env_var_but_not_its_supervising_keeper(
     start, tmp_path
 ):
     env = {LEASE_VARIABLE: str(tmp_path)}
@@ -93,7 +95,7 @@ def test_resource_usage_counts_processes_with_the_nodes_env_marker_except_the_ke
     assert measured(tmp_path, keeper)["cpu_seconds"] >= 0.18
 
 
-def test_resource_usage_ignores_an_unrelated_process_that_reuses_the_keeper_processs_pid(
+def test_no_resource_usage_is_reported_for_a_node_whose_pid_now_belongs_to_an_unrelated_process(
     start, tmp_path
 ):
     other = start(KEEPER, WAIT, cwd="/")

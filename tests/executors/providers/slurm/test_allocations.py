@@ -30,7 +30,7 @@ def submitted(attempts, hosts="host|n1\nhost|n2\nhost|n3\n"):
     return made, blank._replace(id="7", state="RUNNING", host="n1", restarts="0", tags=tags)
 
 
-def test_a_slurm_gang_listing_gives_each_member_its_attempt_and_host():
+def test_a_multi_node_slurm_job_is_listed_as_one_machine_per_node_with_its_own_tags_and_host():
     made, job = submitted([23, 20, 4])
     assert [
         (one.id, one.tags[NODE], one.tags[ATTEMPT], one.tags.get(DIGEST), one.address.peer_host)
@@ -54,7 +54,7 @@ def test_gang_members_get_no_address_while_the_slurm_host_list_is_incomplete():
 
 
 @pytest.mark.parametrize(("first_exits", "is_cancelled"), [(False, True), (True, False)])
-def test_a_gangs_slurm_job_is_cancelled_only_if_a_member_does_not_exit_by_itself(
+def test_ending_a_multi_node_slurm_job_needs_scancel_only_if_some_node_will_not_exit_on_its_own(
     first_exits, is_cancelled
 ):
     records = LeaseRecords(QueueRecord, None, None)
@@ -72,7 +72,7 @@ def test_a_gangs_slurm_job_is_cancelled_only_if_a_member_does_not_exit_by_itself
     assert answers == [False, is_cancelled]
 
 
-def test_a_slurm_job_comment_fits_a_hundred_gang_members_but_not_a_thousand():
+def test_the_comment_field_of_a_slurm_job_has_room_to_list_100_nodes_but_not_1000():
     submitted(range(20, 120))
     with pytest.raises(TooLarge):
         submitted(range(20, 1020))

@@ -28,7 +28,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("leaving", "other", "is_spared"), CASES.values(), ids=CASES)
-def test_a_gangs_slurm_job_is_cancelled_unless_it_is_still_in_use_or_about_to_exit(
+def test_removing_a_node_cancels_its_shared_slurm_job_unless_the_job_is_still_in_use_or_about_to_exit(
     leaving, other, is_spared
 ):
     leases = Mock()

@@ -130,7 +130,9 @@ def test_a_slurm_gang_resumes_from_its_outputs_after_a_host_failure(
 
 
 @proof
-def test_a_gang_gets_a_new_slurm_job_when_a_members_entrypoint_is_killed(project, slurm, submitted):
+def test_nodes_that_share_a_slurm_job_are_resubmitted_together_if_one_node_is_killed(
+    project, slurm, submitted
+):
     project.write(gang(f"{WAITS}; {FACTS} > result").replace('"never"', '"on-failure"'))
     up = project.start("up")
     until_started(slurm)
@@ -240,7 +242,7 @@ def test_a_gang_exceeding_per_job_limits_falls_back_to_a_slurm_job_per_member(
 @pytest.mark.parametrize(
     ("srun", "key"), [("srun", 'sbatch = "--ntasks=2"'), ("srun -n2 -c1", "cpus = 2")]
 )
-def test_gang_members_that_run_several_srun_tasks_get_separate_slurm_jobs(
+def test_each_node_gets_its_own_slurm_job_if_its_command_line_starts_several_tasks_with_srun(
     project, submitted, srun, key
 ):
     project.write(gang(f"{srun} echo task > result", more=key))
@@ -249,7 +251,7 @@ def test_gang_members_that_run_several_srun_tasks_get_separate_slurm_jobs(
 
 
 @proof
-def test_gang_members_whose_script_runs_several_srun_tasks_get_separate_slurm_jobs(
+def test_each_node_gets_its_own_slurm_job_if_its_script_file_starts_several_tasks_with_srun(
     project, submitted
 ):
     (project.folder / "code").mkdir()
@@ -260,7 +262,9 @@ def test_gang_members_whose_script_runs_several_srun_tasks_get_separate_slurm_jo
 
 
 @proof
-def test_a_gang_waiting_for_a_down_host_suggests_separate_slurm_jobs(project, slurm):
+def test_status_suggests_one_slurm_job_per_node_when_a_gang_scheduled_job_waits_for_a_host_that_is_down(
+    project, slurm
+):
     slurm.fail_host("n3")
     project.write(gang(count=3))
     project.start("up")
@@ -268,7 +272,9 @@ def test_a_gang_waiting_for_a_down_host_suggests_separate_slurm_jobs(project, sl
 
 
 @proof
-def test_up_command_fails_without_fallback_when_slurm_refuses_a_gangs_account(project, slurm):
+def test_up_command_fails_and_queues_nothing_if_a_gang_scheduled_job_names_an_invalid_slurm_account(
+    project, slurm
+):
     project.write(gang(more='account = "nobody"'))
     assert "check `account`" in project.run("up", code=2)
     assert slurm.jobs() == {}
@@ -391,7 +397,7 @@ def with_one_member_done(project, slurm, provider=""):
 
 
 @proof
-def test_a_partly_finished_gangs_slurm_job_still_ends_as_completed_after_a_reconciler_restart(
+def test_a_slurm_job_ends_as_completed_if_the_reconciler_restarts_after_one_of_its_nodes_finished(
     project, slurm
 ):
     job = with_one_member_done(project, slurm)
@@ -404,7 +410,7 @@ def test_a_partly_finished_gangs_slurm_job_still_ends_as_completed_after_a_recon
     assert (up.wait(), slurm.record(job)) == (0, ("COMPLETED", "0:0"))
 
 
-def test_down_command_cancels_a_partly_finished_slurm_gang_under_a_long_poll_interval(
+def test_down_command_cancels_a_partly_finished_gang_scheduled_job_even_if_slurm_is_polled_rarely(
     project, slurm
 ):
     job = with_one_member_done(project, slurm, 'poll_interval = "11s"')

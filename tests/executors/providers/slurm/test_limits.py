@@ -82,7 +82,9 @@ def test_a_slurm_job_within_a_qos_limit_waits_and_a_job_above_the_limit_never_st
 
 
 @pytest.mark.parametrize("whose", ["user alice", "account lab"])
-def test_a_slurm_job_above_an_association_limit_reports_that_limit_and_never_starts(slurm, whose):
+def test_a_job_that_exceeds_its_slurm_accounts_cpu_limit_is_reported_as_unable_to_ever_start(
+    slurm, whose
+):
     limit = f"sacctmgr -i modify {whose} set GrpTRES=cpu="
     with changed(slurm, f"{limit}2", f"{limit}-1"):
         slurm.until(lambda: "GrpTRES=cpu=2" in slurm.admin("scontrol", "show", "assoc"))
@@ -92,7 +94,9 @@ def test_a_slurm_job_above_an_association_limit_reports_that_limit_and_never_sta
 
 
 @pytest.mark.parametrize("room", ["LimitFactor=2", "GrpTRES=cpu=4"])
-def test_a_slurm_job_keeps_waiting_if_its_qos_overrides_the_association_limit(slurm, room):
+def test_a_queued_slurm_job_over_the_users_cpu_limit_is_still_expected_to_start_if_its_qos_allows_more(
+    slurm, room
+):
     slurm.limit(room)
     limit = "sacctmgr -i modify user alice set GrpJobs={} GrpTRES=cpu={}"
     with changed(slurm, limit.format(1, 2), limit.format(-1, -1)):
@@ -111,7 +115,7 @@ def test_up_command_fails_if_the_slurm_partition_excludes_the_users_groups(proje
     assert "`partition`" in said
 
 
-def test_a_slurm_partitions_qos_limit_overrides_the_jobs_own_when_judging_if_the_job_can_ever_start(
+def test_a_queued_slurm_job_is_checked_against_its_partitions_qos_limit_instead_of_its_own_qos_limit(
     slurm,
 ):
     slurm.limit("MaxTRESPerUser=cpu=1")
@@ -177,7 +181,9 @@ def closed_partitions(slurm):
 
 
 @pytest.mark.usefixtures("closed_partitions")
-def test_doctor_command_finds_a_partition_that_forbids_the_account_qos_or_group(project):
+def test_doctor_command_reports_a_slurm_partition_that_denies_the_users_account_or_qos_or_unix_group(
+    project,
+):
     groups = {
         "a": ("labs", "guest", ""), "b": ("staff", "guest", ""), "c": ("fast", "", "free"),
         "d": ("paid", "", "free"), "e": ("admins", "", ""), "f": ("labs", "", ""),

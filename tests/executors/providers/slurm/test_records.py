@@ -93,7 +93,9 @@ def test_an_unrelated_slurm_job_that_reuses_the_job_id_is_not_cancelled(controll
     assert (machines.destroy("7"), controller.cancelled) == (True, [])
 
 
-def test_a_renamed_slurm_job_is_recognized_despite_controller_clock_skew(controller):
+def test_a_renamed_slurm_job_is_still_recognized_when_slurms_clock_is_ten_minutes_behind(
+    controller,
+):
     machines = submitted()
     controller.job["at"] -= 600
     machines.list(TAGS)

@@ -85,7 +85,7 @@ def test_a_multi_host_slurm_node_fails_if_state_dir_is_not_shared(project):
 
 
 @proof
-def test_exec_on_a_multi_host_slurm_node_runs_on_the_batch_host_after_a_reconciler_restart(
+def test_exec_runs_on_the_first_host_of_a_multi_host_slurm_job_even_after_a_reconciler_restart(
     project, slurm
 ):
     # Slurm would put a step on the host without one.

@@ -31,7 +31,9 @@ def site(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("where", ["on a login node", *proofs("through ssh")])
-def test_nodes_wait_at_slurm_max_job_count_while_running_jobs_stay_monitored(site, where):
+def test_when_slurms_job_limit_is_reached_extra_nodes_wait_and_running_jobs_are_still_monitored(
+    site, where
+):
     project = site("MaxJobCount=2")
     login = project.through_login() if where == "through ssh" else ""
     project.write(f"count = 8\n{SERVICE}", login)

@@ -377,7 +377,9 @@ def test_up_command_run_inside_a_slurm_job_submits_a_job_that_does_not_inherit_t
 
 
 @proof
-def test_slurm_works_on_a_login_host_with_a_minimal_path_and_interfering_variables(project, slurm):
+def test_a_job_runs_even_if_the_login_host_lacks_slurm_on_its_path_and_sets_slurm_env_vars(
+    project, slurm
+):
     slurm.run("sh", "-c", "mkdir few; cd few; ln -s /usr/bin/env /bin/bash /bin/sh .", user=True)
     own = "PATH=$HOME/few SQUEUE_STATES=PD SLURM_LABELIO=1 SBATCH_WAIT=1"
     project.write(JOB, f'{project.through_login()}python = "env {own} /usr/bin/python3"')
@@ -425,7 +427,9 @@ def test_a_slurm_job_that_finishes_while_no_reconciler_is_running_is_not_rerun(p
 
 
 @proof
-def test_a_queued_slurm_job_survives_the_endpoint_timeout_and_a_reconciler_restart(project, slurm):
+def test_a_job_waiting_in_the_slurm_queue_does_not_time_out_even_after_a_reconciler_restart(
+    project, slurm
+):
     project.write(f"{SERVICE}\nsbatch = '--hold'", top='retry.endpoint_timeout = "15s"')
     project.start("up", "-d")
     job = project.until_waiting("JobHeldUser")[0]["machine"]
@@ -445,7 +449,7 @@ def test_slurm_doctor_reports_an_unwritable_state_dir(project):
 
 @pytest.mark.server
 @pytest.mark.parametrize("changer", ["the user", "a submit filter"])
-def test_slurm_jobs_with_edited_names_and_comments_are_taken_over_and_cancelled(
+def test_a_new_reconciler_still_manages_slurm_jobs_whose_names_and_comments_were_changed(
     project, slurm, changer
 ):
     if changer == "a submit filter":
@@ -468,7 +472,9 @@ def test_slurm_jobs_with_edited_names_and_comments_are_taken_over_and_cancelled(
 
 
 @pytest.mark.server
-def test_a_slurm_job_runs_on_an_avoided_host_if_no_other_host_exists(project, monkeypatch):
+def test_a_slurm_job_is_resubmitted_without_exclude_if_the_only_host_is_on_the_avoid_list(
+    project, monkeypatch
+):
     asked, submit = [], Clients.submit
     monkeypatch.setattr(Clients, "submit", lambda *given: asked.append(given[1]) or submit(*given))
 

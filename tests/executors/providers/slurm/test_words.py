@@ -39,7 +39,7 @@ def test_a_slurm_group_can_override_its_providers_defaults_and_unset_them_with_a
     ]  # fmt: skip
 
 
-def test_extra_sbatch_options_pass_unchanged_and_gres_is_merged_with_gpu():
+def test_the_users_sbatch_flags_are_passed_through_and_the_gpu_count_is_added_to_their_gres_flag():
     given = """["--gres=scratch:9", "--nodes=2", "--exclusive", "--wckey='a $b'", "--time-min=5"]"""
     assert options(f"gpu = 2\nsbatch = {given}") == [
         "--gres=gpu:2,scratch:9", "--nodes=2", "--exclusive", "--wckey=a $b", "--time-min=5",
@@ -83,7 +83,9 @@ def test_slurm_login_rejects_a_value_that_looks_like_an_ssh_option():
 
 
 @pytest.mark.parametrize(("keys", "warnings"), [("", 1), ('sbatch = "--exclusive"', 0)])
-def test_slurm_replicas_with_the_same_port_get_a_warning_unless_exclusive(keys, warnings):
+def test_slurm_replicas_that_use_the_same_port_cause_a_warning_unless_each_gets_a_host_to_itself(
+    keys, warnings
+):
     loading = read(FILE.format("", f"count = 2\nready.port = 8000\n{keys}"))
     assert ["same host" in str(one) for one in loading.cautions] == [True] * warnings
 
@@ -166,13 +168,15 @@ def test_a_queued_slurm_job_whose_reservation_is_gone_is_reported_as_unable_to_e
 
 
 @pytest.mark.parametrize(("flags", "is_misfit"), [("", True), ("DenyOnLimit,Relative", False)])
-def test_a_relative_qos_limit_is_not_treated_as_a_cpu_count(flags, is_misfit):
+def test_a_slurm_qos_limit_given_as_a_percentage_is_not_mistaken_for_a_number_of_cpus(
+    flags, is_misfit
+):
     line = "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|p|5|u|q|a|cpu=32|QOSMaxCpuPerUserLimit|cr|{}|"
     limits = Limits(lambda *_: f"q|{flags}|cpu=20", list)
     assert bool(limits.misfit(Job.read(line))) == is_misfit
 
 
-def test_a_partition_limit_is_not_fatal_for_a_slurm_job_with_several_partitions():
+def test_a_slurm_job_over_one_partitions_time_limit_keeps_waiting_if_it_may_also_use_another():
     job = Job.read(
         "7|PENDING|n/a|1:00|1:00|N/A|N/A|N/A|0|0|a,b|5|u|q|a|node=1|PartitionTimeLimit|cr|{}|"
     )
@@ -258,7 +262,7 @@ def test_an_sbatch_refusal_names_the_shape_file_key_to_check(error, advice):
     assert str(failure).endswith(f"; check {advice}")
 
 
-def test_a_disconnect_after_sbatch_prints_a_harmless_message_leaves_the_outcome_unknown():
+def test_whether_a_job_was_submitted_is_unknown_if_ssh_drops_after_sbatch_printed_only_a_notice():
     failure = failure_of_sbatch(Finished(255, "", "sbatch: using your default account\n"))
     assert failure.error.disposition is Disposition.AMBIGUOUS
 

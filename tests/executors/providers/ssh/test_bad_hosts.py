@@ -64,7 +64,9 @@ def test_an_avoided_host_stays_avoided_after_a_reconciler_restart_until_the_host
     user("down")
 
 
-def test_an_avoided_ssh_host_is_used_only_when_no_other_host_is_in_service(lab):
+def test_an_ssh_host_on_the_avoid_list_is_used_if_the_other_hosts_are_disabled_but_not_if_just_full(
+    lab,
+):
     names = [lab.host().name, lab.host().name]
     specs = workers(2).expand()
     first, second = (AttemptIdentity(1, name, n) for n, name in enumerate(specs, 1))

@@ -99,7 +99,7 @@ def test_the_trust_first_key_setting_refuses_a_later_change_of_the_host_key(lab,
     assert "is not the expected one" in first(cluster, EventKind.WARNING, "host key")
 
 
-def test_a_plug_in_address_of_the_wrong_type_is_reported(cloud, start):
+def test_an_error_is_reported_if_a_plug_ins_address_method_returns_a_plain_string(cloud, start):
     cloud.address = lambda machine: "10.0.0.7"
 
     with start(workers(1), provider=MachinesProvider(cloud)) as cluster:
@@ -107,7 +107,7 @@ def test_a_plug_in_address_of_the_wrong_type_is_reported(cloud, start):
 
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_a_slow_plug_in_address_call_is_awaited_but_does_not_block_drain(
+def test_a_cluster_keeps_waiting_for_a_slow_machine_address_lookup_but_can_shut_down_meanwhile(
     cloud, start, monkeypatch, returns
 ):
     monkeypatch.setattr(addresses, "ADDRESS_S", 0.05)
@@ -127,7 +127,9 @@ def test_a_slow_plug_in_address_call_is_awaited_but_does_not_block_drain(
     answers.release()
 
 
-def test_a_failing_login_is_printed_without_secrets(cloud, start, monkeypatch):
+def test_secrets_are_redacted_from_the_progress_message_about_a_failed_login_to_a_machine(
+    cloud, start, monkeypatch
+):
     monkeypatch.setattr(links, "BOOT_S", 0)
     cloud.address = lambda machine: CommandAddress(("sh", "-c", "echo bad open-sesame >&2"))
 

@@ -18,7 +18,9 @@ def test_an_ended_ssh_node_reports_its_exit_code_and_host(lab, start, command, b
     assert_end(cluster, code, words, "h0")
 
 
-def test_status_shows_the_same_ssh_node_address_that_an_address_reference_resolves_to(lab, start):
+def test_the_address_that_status_shows_for_an_ssh_node_matches_the_address_put_into_env_vars(
+    lab, start
+):
     lab.host()
 
     cluster = start(workers(1, "echo $PEER; sleep 99", env={"PEER": "address:w-0"}))

@@ -28,7 +28,7 @@ LOCAL = 'name = "lab"\n[groups.w]\ncommand = "echo up; exec sleep 1000"\nready.o
     ],
     ids=["same", "renamed", "namesake", "another machine", "never seen", "another state_dir"],
 )
-def test_a_record_of_abandoned_nodes_applies_only_to_the_machine_that_they_ran_on(
+def test_the_list_of_nodes_left_behind_on_a_host_is_loaded_only_when_connecting_to_that_same_host(
     root, login, said, is_there
 ):
     Abandoned(GPU1).store("place", {}, root)
@@ -51,7 +51,7 @@ def give_up(user, lab):
 
 
 @pytest.mark.server
-def test_nodes_left_on_an_unreachable_host_are_cleaned_up_later_even_if_its_provider_is_removed(
+def test_nodes_abandoned_on_an_offline_host_are_removed_on_its_return_even_if_it_left_the_config(
     user, lab
 ):
     host, mend = give_up(user, lab)
@@ -103,7 +103,9 @@ def test_gc_command_with_the_forget_flag_deletes_the_record_of_an_abandoned_host
 
 
 @pytest.mark.server
-def test_down_command_lists_the_outputs_left_on_a_host_that_is_reachable_again(user, lab):
+def test_down_command_reports_outputs_that_remain_on_a_host_that_was_abandoned_and_has_come_back(
+    user, lab
+):
     host, mend = give_up(user, lab)
     mend()
     user("up -d")

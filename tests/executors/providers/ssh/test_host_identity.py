@@ -44,7 +44,7 @@ def folder_of(tmp_path, monkeypatch):
         ({"boot": "2", "name": "login2", "hardware": "bb"}, "host-login2"),  # One alias for two.
     ],
 )
-def test_a_host_keeps_its_state_folder_across_renames_and_a_clone_gets_its_own(
+def test_a_renamed_host_keeps_its_state_folder_but_a_cloned_host_gets_a_new_folder(
     folder_of, later, folder
 ):
     assert folder_of() == "host-gpu"
@@ -52,7 +52,7 @@ def test_a_host_keeps_its_state_folder_across_renames_and_a_clone_gets_its_own(
     assert [folder_of(**later), folder_of(**later), folder_of()] == [folder, folder, "host-gpu"]
 
 
-def test_a_host_reuses_an_older_releases_state_folder_only_if_hostname_node_or_boot_id_match(
+def test_a_host_recognizes_its_pre_upgrade_state_folder_by_hostname_by_boot_id_or_by_a_node_in_it(
     folder_of, tmp_path
 ):
     for name, boot in ("a", "0"), ("b", "0"), ("c", "1"), ("d", "0"):

@@ -49,7 +49,7 @@ def test_a_host_range_expands_to_individual_hosts(read, text, names):
     assert hosts_of(read(f"hosts = ['{text}']")) == names.split()
 
 
-def test_host_table_settings_apply_to_each_host_of_a_range_and_survive_storage(read):
+def test_settings_given_for_a_range_of_hosts_apply_to_each_host_and_can_be_saved_and_reloaded(read):
     entry = "{ host = 'n[1-2]', slots = 4, address = '10.1.0.[5-6]', labels = ['ib'] }"
 
     loading = read(f"hosts = [{{ host = 'login' }}, {entry}]")
@@ -149,7 +149,7 @@ def test_hosts_are_chosen_by_label_pattern_range_or_name(words, chosen):
     assert len(chosen_by(words.split(), hosts)) == chosen
 
 
-def test_the_hosts_option_is_stored_only_for_a_group_that_selects_hosts(read):
+def test_a_groups_provider_options_stay_empty_unless_the_group_is_restricted_to_certain_hosts(read):
     loading = read(LAB, group("any", 1) + group("some", 1, "hosts = 'a100'"))
 
     chosen = {"hosts": "a100", "enable": "hosts"}
@@ -191,7 +191,7 @@ def test_plan_command_lists_each_changed_host_and_ignores_host_order(read):
     }
 
 
-def test_json_schema_describes_host_tables_hosts_file_and_the_group_hosts_key(capsys):
+def test_the_json_schema_covers_each_way_of_specifying_ssh_hosts(capsys):
     assert main(["schema"]) == 0
 
     tables = json.loads(capsys.readouterr().out)["$defs"]

@@ -66,7 +66,7 @@ def test_hosts_table_shows_the_slots_gpus_and_nodes_of_each_host():
     ]
 
 
-def test_hosts_table_counts_gpu_nodes_separately_from_slots():
+def test_hosts_table_shows_nodes_that_use_gpus_as_an_extra_count_and_not_as_used_slots():
     gpus = HostGpu(0, "A100", "w-0"), HostGpu(1, "A100", "w-1")
 
     _, row = host_lines([HostView("a", "ssh", "up", slots=1, nodes=("w-0", "w-1"), gpus=gpus)])
@@ -166,7 +166,9 @@ def test_only_a_group_with_the_replace_after_setting_is_moved_off_an_unreachable
 
 
 @pytest.mark.server
-def test_draining_a_host_moves_services_with_their_outputs_and_waits_for_jobs(user, lab):
+def test_taking_a_host_out_of_use_moves_its_services_with_their_outputs_and_lets_its_jobs_finish(
+    user, lab
+):
     # given a service and a job on the only host in use
     hosts = [lab.host(), lab.host()]
     command = "echo more >> state; echo up; exec sleep 1000"
@@ -198,7 +200,7 @@ def test_draining_a_host_moves_services_with_their_outputs_and_waits_for_jobs(us
 
 
 @pytest.mark.server
-def test_draining_a_host_keeps_a_service_running_when_no_other_host_has_room(
+def test_a_service_stays_on_a_host_being_taken_out_of_use_if_no_other_host_has_room(
     user, lab, monkeypatch
 ):
     monkeypatch.setattr(control, "NO_ROOM_S", 0.2)

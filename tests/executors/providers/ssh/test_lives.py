@@ -120,7 +120,9 @@ def test_consecutive_ssh_tasks_reuse_one_worker_process_until_it_is_killed(lab, 
     assert host.logins() == 1 and seen[0] == seen[1] != seen[2]
 
 
-def test_fetched_outputs_are_restored_only_for_the_first_start_on_a_machine(provider, tmp_path):
+def test_saved_outputs_are_restored_onto_a_new_machine_but_not_again_when_the_command_restarts_there(
+    provider, tmp_path
+):
     fetched = str(write(tmp_path / "w-0", {"saved/step": "6\n"}))
     job = Job(provider(Here()), ("saved",))
 
@@ -157,7 +159,9 @@ def test_a_fetch_to_an_unwritable_folder_leaks_no_pipe_and_can_be_retried(provid
     gc.collect()  # A pipe that is left open fails the test.
 
 
-def test_an_ssh_command_never_runs_twice_across_takeovers_disconnects_and_reboots(lab, provider):
+def test_a_command_on_an_ssh_host_is_not_rerun_after_a_provider_restart_a_disconnect_or_a_reboot(
+    lab, provider
+):
     host, line = lab.host(), f"echo >> ~/starts; {SLEEP}"
     job = Job(provider())
     job.start(1, line).wait_joined()

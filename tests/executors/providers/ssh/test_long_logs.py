@@ -34,7 +34,7 @@ def await_log_progress(run):
 
 
 @pytest.mark.parametrize("is_away", [pytest.param(False, marks=pytest.mark.proof), True])
-def test_a_long_log_on_a_slow_connection_shows_in_status_and_arrives_complete(
+def test_downloading_a_long_log_over_a_slow_connection_shows_progress_and_loses_no_lines(
     user, lab, is_away, monkeypatch
 ):
     # given a log that takes longer to arrive than a node may take to connect

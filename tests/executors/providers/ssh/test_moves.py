@@ -44,7 +44,7 @@ def starts(host):
     ("gpu", "slots", "fit"),
     [("", 1, 1), ("", 0, 0), ("A100", None, 2), ("A100", 1, 1), ("2", None, 1), ("L4", None, 0)],
 )
-def test_nodes_fit_on_another_host_only_up_to_its_free_slots_and_gpus(
+def test_the_number_of_nodes_that_can_move_to_a_host_is_limited_by_its_free_slots_and_gpus(
     monkeypatch, tmp_path, gpu, slots, fit
 ):
     rows = [f"GPU-{n}, {n}, 81920, 4, Disabled, Default, [N/A], NVIDIA A100" for n in range(2)]
@@ -63,7 +63,7 @@ def test_nodes_fit_on_another_host_only_up_to_its_free_slots_and_gpus(
 
 
 @pytest.mark.server
-def test_removing_one_gang_members_host_restarts_the_other_member_in_place_with_its_files(
+def test_when_a_two_node_job_loses_a_host_the_other_node_restarts_on_its_own_host_and_keeps_its_files(
     user, lab
 ):
     hosts = [lab.host() for _ in range(3)]

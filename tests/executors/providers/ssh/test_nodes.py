@@ -132,7 +132,9 @@ def test_two_reconcilers_share_the_slots_of_a_host(lab, start, tmp_path, monkeyp
     await_commands([host], [3])
 
 
-def test_concurrent_claims_on_a_host_never_share_a_slot(tmp_path, monkeypatch):
+def test_nodes_that_reserve_slots_on_a_host_concurrently_never_get_the_same_slot(
+    tmp_path, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     agents = {f"n{number}": NodeDirectories(str(tmp_path)) for number in range(40)}
 

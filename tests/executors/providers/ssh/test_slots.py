@@ -75,7 +75,9 @@ def test_a_restarting_node_keeps_its_host_slot_so_that_another_run_cannot_claim_
     assert "next-b" not in ours.listing()
 
 
-def test_a_host_slot_stays_reserved_for_a_limited_time_after_the_reconciler_disconnects(tmp_path):
+def test_a_nodes_slot_on_an_ssh_host_is_freed_only_after_a_timeout_once_the_reconciler_disconnects(
+    tmp_path,
+):
     for name, seconds in ("cr-short", 1e-9), ("cr-long", 600):
         agent = NodeDirectories(str(tmp_path))
         agent.claim(name, {}, 2)
@@ -87,7 +89,9 @@ def test_a_host_slot_stays_reserved_for_a_limited_time_after_the_reconciler_disc
     assert found == {"cr-short": (False, False), "cr-long": (False, True)}
 
 
-def test_a_node_placed_without_a_slot_limit_does_not_count_against_the_hosts_slot_limit(tmp_path):
+def test_nodes_started_with_no_slot_limit_do_not_use_up_host_slots_for_nodes_that_have_a_limit(
+    tmp_path,
+):
     agent = NodeDirectories(str(tmp_path))
 
     slots = [agent.claim(f"cr-{n}", {}, limit) for n, limit in enumerate((None, None, 1, 1))]
@@ -107,7 +111,9 @@ def test_a_group_that_can_run_on_any_host_avoids_the_hosts_that_another_group_re
 
 
 @pytest.mark.server
-def test_restarting_nodes_keep_their_slots_while_another_run_waits(lab, start):
+def test_a_crashed_nodes_ssh_host_slot_stays_reserved_for_its_restart_even_if_another_run_is_waiting(
+    lab, start
+):
     hosts = [lab.host(), lab.host()]
     ours = start(shape(group("w", 4)), slots=2)
     before = places(ours, lab)

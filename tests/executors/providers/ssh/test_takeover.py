@@ -63,7 +63,7 @@ def test_a_new_reconciler_moves_a_node_whose_host_was_removed_from_the_host_list
     assert_clean(hosts[:1])
 
 
-def test_a_new_reconciler_honours_the_timeouts_that_an_unreachable_node_was_started_with(
+def test_an_unreachable_node_keeps_its_original_timeouts_when_a_new_reconciler_has_shorter_ones(
     lab, resume
 ):
     lab.host(), lab.host()

@@ -121,7 +121,7 @@ def test_a_slow_upload_completes_despite_exceeding_the_join_timeout_and_being_di
     assert line.sent < len(NOISE) + 4 * MB
 
 
-def test_a_log_that_keeps_growing_in_the_folder_does_not_stop_the_copy(
+def test_uploading_a_code_folder_succeeds_even_if_a_log_file_in_it_keeps_growing(
     lab, job, tmp_path, monkeypatch
 ):
     def read_and_log(*given):

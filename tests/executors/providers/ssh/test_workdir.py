@@ -24,7 +24,7 @@ def folder(user, monkeypatch):
     return made
 
 
-def test_dependent_ssh_jobs_run_in_the_project_workdir_on_repeated_runs(user, lab, folder):
+def test_a_pipeline_of_ssh_jobs_can_be_run_twice_directly_in_the_project_folder(user, lab, folder):
     hosts, before = [lab.host(), lab.host()], write_steps(folder)
     table = f"kind = 'ssh'\nhosts = ['h0', 'h1']\nssh_config = '{lab.config}'"
     (folder / "cluster.toml").write_text(f"{STEPS}[providers.cluster]\n{table}")
@@ -75,7 +75,7 @@ def test_a_job_moves_to_the_host_that_has_its_workdir_and_a_missing_workdir_is_n
     assert not [*lacking.home.glob("t*"), *having.home.glob("typo")]
 
 
-def test_a_relative_workdir_is_refused_if_the_host_has_a_different_folder_at_that_path(
+def test_a_relative_workdir_is_refused_unless_the_ssh_host_shares_the_local_project_folder(
     user, lab, monkeypatch
 ):
     host = lab.small_host(10)  # It has a disk of its own in the place of its home.

@@ -83,7 +83,7 @@ def test_a_saved_vast_api_key_takes_precedence_over_a_two_factor_session(monkeyp
     assert account_key(None) == KEY
 
 
-def test_a_vast_two_factor_session_of_a_different_api_key_is_not_used(fake, save):
+def test_a_saved_vast_two_factor_login_is_ignored_if_it_belongs_to_another_api_key(fake, save):
     save("api", KEY)
     vast, fake.sessions = machines_of(fake), [SESSION]
 
@@ -187,7 +187,7 @@ def test_attaching_the_ssh_key_is_retried_after_each_unexpected_vast_response(fa
         ((503, {"msg": "The server is already busy"}), 2),
     ],
 )
-def test_an_already_attached_reply_stops_ssh_key_retries_but_a_server_error_does_not(
+def test_adding_the_ssh_key_to_a_vast_machine_is_retried_on_a_server_error_but_not_if_already_added(
     fake, vast, reply, tries
 ):
     vast.let_in(str(running(fake, vast).id))
@@ -200,7 +200,7 @@ def test_an_already_attached_reply_stops_ssh_key_retries_but_a_server_error_does
 
 
 @pytest.mark.process
-def test_a_refused_ssh_key_attachment_shows_a_warning_until_a_retry_succeeds(fake):
+def test_a_warning_is_shown_for_as_long_as_vast_refuses_to_add_the_ssh_key_to_a_machine(fake):
     with closing(VastProvider(**fake.settings())) as provider:
         provider.send_notices_to(heard := Told())
         lease = provider.create_lease(attempt(0), replace(spec(), shape=ANY)).lease
@@ -224,7 +224,9 @@ def test_a_vast_rate_limit_error_quotes_the_server_message_without_secrets(fake,
 @pytest.mark.process
 @pytest.mark.parametrize("relabel", [lambda _: None, lambda _: "best", lambda old: f"{old} keep"])
 @pytest.mark.parametrize("is_takeover", [False, True])
-def test_a_relabelled_vast_machine_is_still_listed_for_its_node(fake, relabel, is_takeover):
+def test_a_vast_machine_is_still_matched_to_its_node_after_someone_changes_its_label(
+    fake, relabel, is_takeover
+):
     node = replace(spec(), shape=ANY)
     with closing(VastProvider(**fake.settings())) as first:
         lease = first.create_lease(attempt(0), node).lease

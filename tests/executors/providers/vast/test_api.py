@@ -119,7 +119,7 @@ def test_vast_offers_are_limited_to_nvidia_gpus_on_x86_unless_a_gpu_model_is_req
         ({"inet_up_cost": 0.04}, {"max_traffic_price": 0.05}),
     ],
 )
-def test_a_vast_offer_below_a_default_minimum_is_excluded_until_the_minimum_is_lowered(
+def test_a_vast_offer_that_misses_a_built_in_quality_threshold_is_used_only_if_the_user_lowers_it(
     fake, vast, lack, keys
 ):
     plain, lowered = (Group("w", provider="vast", image="a", command="a", **k) for k in ({}, keys))
@@ -136,7 +136,7 @@ def test_a_vast_offer_below_a_default_minimum_is_excluded_until_the_minimum_is_l
     ("lack", "said"),
     [({"inet_up": 9}, "the default floor min_up_mbps"), ({"dph_base": 9}, "can be met from $9")],
 )
-def test_an_empty_vast_search_names_the_limit_that_excludes_the_only_offer_with_enough_gpus(
+def test_when_no_vast_offer_matches_the_error_says_why_the_offer_with_enough_gpus_was_rejected(
     fake, vast, lack, said
 ):
     fake.offers = [*(offer(n) for n in range(150)), offer(150, num_gpus=2, **lack)]
@@ -153,7 +153,7 @@ def test_cpus_and_memory_are_minimums_for_vast_offers(fake, vast):
     ]
 
 
-def test_min_cuda_does_not_exclude_newer_gpus_from_vast_offers(fake, vast):
+def test_requiring_a_minimum_cuda_version_does_not_filter_out_a_vast_offer_for_an_h100(fake, vast):
     fake.offers = [offer(0, gpu_name="H100 SXM", compute_cap=900)]
 
     assert [one.id for one in vast.offers(shape(gpu="H100", min_cuda="12.4"))] == ["1000"]
@@ -193,7 +193,7 @@ def test_retrying_a_vast_rental_after_a_lost_reply_fails_because_the_offer_is_ta
 
 
 @pytest.mark.parametrize(("offers", "needs_user"), [(9, [False, False, True]), (2, [False, True])])
-def test_refused_vast_offers_are_skipped_until_repeated_refusals_need_user_action(
+def test_a_refused_vast_rental_only_skips_that_offer_but_repeated_refusals_ask_the_user_to_act(
     fake, vast, offers, needs_user
 ):
     del fake.offers[offers:]
@@ -257,7 +257,7 @@ def test_a_vast_rate_limit_raises_throttled_with_the_retry_delay(fake):
     assert all(getattr(vast.traits.pace, name) > s for name, s in fake_vast.INTERVALS.items())
 
 
-def test_vast_searches_are_throttled_locally_to_ten_per_minute(fake):
+def test_the_eleventh_offer_search_in_a_minute_is_throttled_before_it_reaches_the_vast_api(fake):
     fake.speed, fake.offers = 1, [offer(0)]
     vast = machines_of(fake)
     for _ in range(10):
@@ -356,7 +356,9 @@ def test_vast_instance_status_maps_to_a_failure_cause_and_current_price(
         ("Unable to find image 'a:latest' locally", False),
     ],
 )
-def test_host_errors_fail_a_loading_vast_machine_but_progress_messages_do_not(message, is_fault):
+def test_a_booting_vast_machine_counts_as_dead_only_if_its_status_message_reports_a_host_error(
+    message, is_fault
+):
     machine = machine_of(instances.Instances("key", 600, 60), "loading", message)
 
     assert (machine.alive, machine.can_resume) == (not is_fault, False)
@@ -483,7 +485,7 @@ def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, cou
     ("finishes", "options", "days"),
     [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
 )
-def test_vast_offers_must_last_a_week_by_default_if_jobs_may_outlive_the_reconciler(
+def test_jobs_that_may_outlive_the_reconciler_default_to_vast_machines_rentable_for_at_least_a_week(
     fake, finishes, options, days
 ):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]
@@ -523,7 +525,7 @@ def test_validate_command_rejects_invalid_or_unsupported_vast_settings(text, fau
     ("reference", "warning"),
     [("w-0", "address:w-0:PORT"), ("w-0:81", "add 81 to the ports"), ("w-0:80", None)],
 )
-def test_validation_warns_when_an_address_reference_to_a_vast_node_lacks_a_published_port(
+def test_validation_warns_if_an_env_var_asks_for_a_vast_nodes_address_without_naming_a_published_port(
     reference, warning
 ):
     text = file(f'ports = [80]\n[groups.local]\ncommand = "a"\nenv.AT = "address:{reference}"')
@@ -544,7 +546,7 @@ def test_cluster_start_rejects_a_multi_node_gang_on_vast(fake):
 
 
 @pytest.mark.process
-def test_an_exhausted_vast_search_quota_reports_its_reset_time_and_stops_searches(fake):
+def test_once_the_daily_vast_quota_is_used_up_searches_fail_locally_and_say_when_it_resets(fake):
     fake.quota, provider = 0, VastProvider(**fake.settings())
 
     errors = [error_of(provider.list_offers, ANY) for _ in range(2)]
@@ -554,7 +556,7 @@ def test_an_exhausted_vast_search_quota_reports_its_reset_time_and_stops_searche
     assert len(fake.calls("search")) == 1
 
 
-def test_vast_retry_after_delays_only_the_affected_api_endpoint(fake, vast):
+def test_a_retry_after_header_from_vast_delays_calls_only_to_the_endpoint_that_sent_it(fake, vast):
     fake.retry_after = {"destroy": 40}
 
     errors = [error_of(vast.destroy, machine) for machine in "12"]

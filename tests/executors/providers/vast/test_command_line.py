@@ -80,7 +80,9 @@ def test_a_single_node_vast_gang_uses_loopback_as_its_master_address(project):
     assert "| at 127.0.0.1" in project.said()
 
 
-def test_an_outbid_machine_is_destroyed_and_replaced_on_another_host(project):
+def test_a_vast_spot_machine_lost_to_a_higher_bid_is_destroyed_and_replaced_on_another_host(
+    project,
+):
     project.write(f"{SERVICE}\nspot = true")
     project.up()
     project.until(lambda: "started" in project.said(), "the node runs")
@@ -192,7 +194,7 @@ def test_a_job_continues_from_its_checkpoint_when_its_offline_vast_host_returns(
     assert not fake.existing()
 
 
-def test_shortening_the_fetch_timeout_replaces_an_offline_vast_machine_kept_for_its_outputs(
+def test_lowering_the_fetch_timeout_makes_a_run_stop_waiting_for_an_offline_machine_and_replace_it(
     project,
 ):
     rental = kept_offline_rental(project)

@@ -79,13 +79,15 @@ def test_vast_offers_are_filtered_by_each_machine_requirement_of_the_group(fake,
 @pytest.mark.parametrize(
     ("gpu", "smaller", "enough"), [("12GB", 11264, 11441), ("24GB", 22528, 22888)]
 )
-def test_a_gpu_memory_requirement_excludes_the_next_smaller_card_size(fake, gpu, smaller, enough):
+def test_vast_offers_with_less_gpu_memory_than_requested_are_filtered_out(
+    fake, gpu, smaller, enough
+):
     fake.offers = [offer(0, gpu_ram=smaller), offer(1, gpu_ram=enough)]
 
     assert [one.host for one in machines_of(fake).offers(group(gpu=gpu).shape)] == ["501"]
 
 
-def test_a_vast_search_for_two_gpu_models_is_throttled_if_the_rate_limit_allows_one_request(
+def test_a_vast_search_that_needs_two_requests_is_throttled_if_the_rate_limit_has_only_one_left(
     fake,
 ):
     vast, listed = machines_of(fake, 1), group(gpu=["4090", "L40S:2"])
@@ -131,14 +133,14 @@ def test_a_malformed_gpu_list_error_shows_the_expected_format(gpu, said):
     assert said in str(fault) and "put it in" not in str(fault)
 
 
-def test_scheduler_resource_options_reject_a_list_of_gpu_models():
+def test_a_list_of_alternative_gpu_models_is_rejected_for_a_batch_scheduler():
     options = ResourceOptions.of(group("mine", gpu=["A100", "H100"]).shape.options)
 
     with pytest.raises(ValueError, match="only a cloud"):
         _ = options.resources
 
 
-def test_requested_gpu_memory_is_a_minimum_without_a_gpu_model_and_an_exact_size_with_a_model():
+def test_a_request_for_24gb_accepts_larger_gpus_but_a_request_for_a100_40gb_does_not():
     assert [is_model("24GB", "A", mib) for mib in (16384, 23034, 81920)] == [False, True, True]
     assert not is_model("A100 40GB", "A100", 81920)
 
@@ -152,7 +154,7 @@ def test_changing_max_traffic_price_or_exclude_hosts_restarts_no_node(keys):
 
 
 @pytest.mark.parametrize(("enable", "hosts"), [("", "500 501 502 503"), ("memory", "500 501 502")])
-def test_cpus_and_memory_options_filter_vast_offers_only_if_the_enable_option_turns_them_on(
+def test_vast_offer_search_ignores_the_cpus_and_memory_options_unless_the_user_opts_in(
     fake, enable, hosts
 ):
     options = {"cpus": "64", "memory": "48g", "enable": enable}

@@ -69,7 +69,9 @@ def test_podman_refuses_a_mount_until_its_source_exists(make, engine, tmp_path):
 
 @pytest.mark.server
 @with_podman
-def test_podman_warns_of_ports_on_the_host_network(make, told):
+def test_podman_provider_warns_that_the_ports_setting_has_no_effect_with_host_networking(
+    make, told
+):
     Node(make(ports=["8080:80"])).start().ready()
 
     assert [*told.warnings.values()] == ['web: ports has no effect with network = "host"']

@@ -58,5 +58,7 @@ def test_a_dotted_environment_variable_does_not_change_how_a_shell_command_behav
 @pytest.mark.parametrize(
     "line", ["env", "exec './a b/env'", "env | sort; exit 3", 'cd "$DIR" && A=1 B="a b" exec env']
 )
-def test_a_dotted_environment_variable_reaches_the_first_program_of_a_shell_command(run, line):
+def test_an_env_var_with_a_dot_in_its_name_is_passed_to_the_first_program_of_a_shell_command(
+    run, line
+):
     assert "a.b=it's $x" in run(line, {"a.b": "it's $x"})[1]

@@ -106,7 +106,7 @@ def test_each_kind_of_command_failure_reports_its_cause_and_the_container_keeps_
 
 
 @pytest.mark.usefixtures("fast_heartbeats")
-def test_a_job_that_ends_unattended_is_reported_and_fetched_from_its_stopped_container(
+def test_a_restarted_provider_gets_a_finished_jobs_result_and_outputs_from_its_stopped_container(
     make, engine, tmp_path
 ):
     job = "echo >>runs.txt; until [ -e /t/go ]; do sleep 0.02; done; echo done"
@@ -187,7 +187,7 @@ def test_the_container_of_a_job_with_no_declared_outputs_is_kept_only_if_the_job
         ("echo >model", "", True, 0),
     ],
 )
-def test_a_container_with_unfetched_files_is_kept_when_its_jobs_only_output_is_a_summary_file(
+def test_a_container_with_unfetched_files_is_kept_if_its_job_declared_no_outputs_except_a_summary(
     make, engine, tmp_path, line, summary, is_fetched, kept
 ):
     node, job = Lives(make()), {"outputs": ("m",), "summary": summary}
@@ -329,7 +329,7 @@ def test_a_code_update_skips_files_that_are_unchanged_in_the_container(make, tmp
     assert {*sent} == {*names, "second name"} - {"kept"}
 
 
-def test_a_slow_docker_copy_with_a_growing_file_does_not_trigger_the_join_timeout(
+def test_a_docker_node_does_not_time_out_if_copying_its_code_is_slow_and_a_file_grows_meanwhile(
     make, tmp_path, monkeypatch
 ):
     def slowly(*given, stop):
@@ -403,7 +403,7 @@ def test_copying_code_into_a_container_is_refused_when_its_working_folder_is_mou
     assert tree(mounted) == {"a": "old"}
 
 
-def test_a_new_docker_provider_recovers_the_code_version_and_exit_reason_of_an_existing_service(
+def test_a_restarted_docker_provider_knows_which_code_a_service_was_given_and_why_it_exited(
     make, engine, tmp_path
 ):
     app = write(tmp_path / "app", {"a": "hello\n"})

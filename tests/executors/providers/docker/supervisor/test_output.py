@@ -9,7 +9,9 @@ from tests.kits.waiting import until
 pytestmark = pytest.mark.server
 
 
-def test_docker_log_rotation_is_reported_while_streaming_and_after_a_reconciler_restart(make):
+def test_output_lost_to_docker_log_rotation_is_reported_both_live_and_after_a_provider_restart(
+    make,
+):
     command = "yes $(printf %09999d 0)"
     first = Node(make(unattended=600), command).start().ready()
     until(lambda: any("[output that was not kept: " in line[:99] for line in first.lines))

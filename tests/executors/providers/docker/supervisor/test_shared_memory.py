@@ -38,7 +38,9 @@ def test_a_bus_error_in_a_container_suggests_raising_shm_size(make):
     "shared",
     [{"mounts": ["segments:/dev/shm"]}, pytest.param({"ipc": "host"}, marks=pytest.mark.proof)],
 )
-def test_mounted_or_host_shared_memory_is_not_cleared_between_container_commands(make, shared):
+def test_dev_shm_is_not_cleared_on_a_command_restart_if_the_container_shares_it_with_the_host(
+    make, shared
+):
     node = Lives(make(**shared))
 
     first = node.live(1, "echo theirs >/dev/shm/other; echo Bus error; exit 1").end()

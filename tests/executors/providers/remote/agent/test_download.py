@@ -99,7 +99,7 @@ def forge(path, text):
         ({f"d/{n}": "" for n in range(send.SMALL_PATHS_MAX)}, 1),
     ],
 )
-def test_a_fetch_opens_a_separate_ssh_connection_unless_the_outputs_are_small(
+def test_small_outputs_are_fetched_over_the_existing_ssh_connection_and_large_ones_over_a_new_one(
     machine, tmp_path, made, logins
 ):
     write(machine.work, made)
@@ -110,7 +110,9 @@ def test_a_fetch_opens_a_separate_ssh_connection_unless_the_outputs_are_small(
     assert machine.logins == logins
 
 
-def test_an_interrupted_small_fetch_resumes_with_the_missing_files(machine, tmp_path, monkeypatch):
+def test_retrying_an_interrupted_fetch_of_small_outputs_transfers_only_the_missing_files(
+    machine, tmp_path, monkeypatch
+):
     def first_file_only(receiver, _descriptor, index, *rest):
         if index:
             raise ProviderError("it broke")
@@ -128,7 +130,9 @@ def test_an_interrupted_small_fetch_resumes_with_the_missing_files(machine, tmp_
     assert (machine.sent, machine.logins) == ([2], 1)
 
 
-def test_an_agent_connection_downloads_only_one_set_of_small_outputs_at_a_time(monkeypatch):
+def test_no_second_download_of_small_output_files_is_requested_while_the_first_is_pending(
+    monkeypatch,
+):
     async def ask(what, **_request):
         asked.append(what)
         await arrives.wait()
@@ -212,7 +216,7 @@ def test_a_repeated_fetch_hard_links_unchanged_files_without_sending_or_hashing_
     assert (machine.sent, machine.hashed) == ([], [])
 
 
-def test_incremental_fetch_hashes_a_file_modified_shortly_before_the_previous_fetch(
+def test_a_second_fetch_compares_a_file_by_hash_if_its_timestamp_was_too_recent_to_trust(
     machine, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(send, "COARSE_NS", 3600 * 10**9)
@@ -225,7 +229,7 @@ def test_incremental_fetch_hashes_a_file_modified_shortly_before_the_previous_fe
     assert (tmp_path / "out/2/model").samefile(tmp_path / "out/1/model")
 
 
-def test_incremental_fetch_does_not_hard_link_files_that_changed_mode_or_are_no_longer_linked(
+def test_a_second_fetch_makes_a_separate_local_copy_of_a_file_whose_permissions_or_hard_links_changed(
     machine, tmp_path
 ):
     write(machine.work, {"a": "1", "mode": "22"}).joinpath("mode").chmod(0o600)

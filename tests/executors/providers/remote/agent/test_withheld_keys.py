@@ -33,7 +33,7 @@ def test_upload_masks_the_account_key_in_every_file_and_keeps_other_content(
 
 
 @pytest.mark.parametrize("change", [Path.unlink, lambda file: file.write_text("none")])
-def test_an_api_key_is_masked_in_the_next_upload_even_if_its_file_changed_during_the_previous_scan(
+def test_an_api_key_is_redacted_from_a_file_even_if_an_earlier_scan_for_keys_raced_with_an_edit(
     tmp_path, change
 ):
     (file := tmp_path / "key").write_text(KEY)

@@ -116,7 +116,7 @@ def test_changing_the_fetch_timeout_takes_effect_on_a_pod_that_is_already_runnin
     assert pods.starts() == ["x"]
 
 
-def test_undeclared_files_are_saved_after_a_running_jobs_outputs_are_reduced_to_its_summary(
+def test_a_running_job_edited_to_declare_only_its_summary_as_output_still_has_its_other_files_saved(
     pods,
 ):
     command = f"touch state m model; {WAITS}"

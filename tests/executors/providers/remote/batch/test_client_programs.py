@@ -51,7 +51,7 @@ def programs(request, monkeypatch):
 
 
 @pytest.mark.server
-def test_client_programs_get_literal_arguments_and_no_excluded_environment_variables(programs):
+def test_scheduler_commands_get_their_arguments_verbatim_and_a_filtered_environment(programs):
     text, script = "a 'b' \"c\"\n$(d) ü", 'cat; printf %s "$0 $BAD_ONE$GOOD" >&2; exit 3'
 
     done = programs.run(["sh", "-c", script, text], input="é" * 1_000_000)
@@ -108,7 +108,9 @@ def test_the_number_of_scheduler_commands_running_at_once_is_limited(programs, t
 
 
 @pytest.mark.server
-def test_client_programs_share_an_ssh_login_and_reconnect_after_a_disconnect(lab, remote, tmp_path):
+def test_scheduler_commands_share_one_ssh_connection_and_reopen_it_after_a_disconnect(
+    lab, remote, tmp_path
+):
     host = lab.hosts[0]
     remote.run(["true"])
     logins = host.logins()

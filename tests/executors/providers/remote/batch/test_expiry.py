@@ -48,7 +48,7 @@ def test_a_job_is_stopped_early_enough_before_its_wall_time_to_exit_and_have_its
     assert Allocation(0, limit, stop_time).last_stop == limit - early
 
 
-def test_a_keeper_process_resumed_from_suspension_waits_briefly_before_enforcing_the_wall_time(
+def test_a_job_resumed_after_being_suspended_past_its_wall_time_is_stopped_only_after_a_short_delay(
     tmp_path,
 ):
     wall_time, thawed = WallTime(str(tmp_path)), time.monotonic() + HOUR
@@ -121,7 +121,9 @@ def test_a_resumed_job_fails_if_it_reaches_its_wall_time_again_without_writing_n
 
 
 @pytest.mark.process
-def test_at_the_wall_time_a_whole_gang_resumes_if_any_member_saved_outputs(site):
+def test_a_gang_scheduled_job_that_hits_its_wall_time_resumes_even_if_only_one_node_saved_outputs(
+    site,
+):
     command = f"""test -f state && touch "$GO"
         test $CLUSTER_RECONCILER_ATTEMPT -gt 2 && exit 0; test $RANK = 0 && {SAVES}; {WAITS}"""
     site.batch.time_left = HOUR

@@ -154,7 +154,9 @@ def test_a_new_reconciler_does_not_rerun_a_succeeded_job_whose_pod_has_ended(pod
 
 
 @pytest.mark.process
-def test_a_pod_keeps_the_checkpoint_of_a_command_stopped_by_the_unattended_timeout(pods):
+def test_a_job_stopped_because_no_reconciler_was_running_later_resumes_in_the_same_pod_with_its_files(
+    pods,
+):
     command = f"test -f state && exit 0; echo 7 > state; {WAITS}"
     pods.leave(command, fetch_timeout=HOUR)
 

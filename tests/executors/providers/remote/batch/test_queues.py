@@ -232,7 +232,9 @@ def test_whether_a_crashed_job_submission_succeeded_stays_unknown_until_the_sche
             provider.find_lease(attempt(0))
 
 
-def test_a_finished_scheduler_job_is_neither_listed_nor_destroyed_as_a_duplicate(tmp_path, hasty):
+def test_a_restarted_provider_ignores_a_nodes_ended_batch_job_and_submits_a_new_job(
+    tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path, is_full=True)
     with providing(scheduler) as earlier:
         earlier.create_lease(attempt(0), spec())
@@ -335,7 +337,7 @@ def test_a_node_fails_when_the_scheduler_lists_its_still_reachable_machine_as_ev
 
 
 @pytest.mark.process
-def test_a_gang_members_cancelled_machine_is_reported_while_another_member_is_still_queued(
+def test_a_gang_scheduled_job_reports_a_cancelled_machine_without_waiting_for_its_other_queued_machine(
     tmp_path, hasty
 ):
     scheduler = Scheduler(tmp_path, is_full=True)
@@ -376,7 +378,9 @@ def test_a_scheduler_outage_gives_a_single_warning_and_replaces_no_machine(tmp_p
 
 
 @pytest.mark.process
-def test_a_suspended_machine_is_kept_beyond_the_lost_after_timeout(clock, tmp_path, hasty):
+def test_a_node_suspended_by_the_scheduler_is_not_declared_lost_however_long_it_is_unreachable(
+    clock, tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)

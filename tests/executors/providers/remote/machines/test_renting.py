@@ -88,7 +88,7 @@ def test_startup_is_aborted_only_when_none_of_the_rented_machines_can_start(monk
         assert "its machine cannot start: no such image" in str(refusal_after("m1", 2))
 
 
-def test_a_drain_cancels_rental_requests_that_are_still_waiting_for_the_rate_limit():
+def test_shutting_a_cluster_down_cancels_machine_rentals_still_queued_behind_the_rate_limit():
     cloud = Seller(create=NEVER_S)
     cloud.boots = True
 
@@ -100,7 +100,7 @@ def test_a_drain_cancels_rental_requests_that_are_still_waiting_for_the_rate_lim
 
 
 @pytest.mark.slow
-def test_a_rate_limited_drain_continues_past_its_timeout_while_making_progress(monkeypatch):
+def test_cluster_shutdown_does_not_time_out_as_long_as_machines_keep_being_destroyed(monkeypatch):
     def recorded_left(deadline, left=drain_time.DrainDeadline.left):
         now, seconds = clock.monotonic(), left(deadline)
         checked_at.add(now)
@@ -160,7 +160,7 @@ def test_deleted_nodes_give_up_their_turns_in_the_rate_limited_rental_queue(
     assert questions < 20 * 7
 
 
-def test_an_offer_that_one_node_cannot_afford_is_immediately_available_to_the_next_node(
+def test_a_rental_offer_above_one_nodes_price_limit_is_not_reserved_so_the_next_node_can_take_it(
     paused_clock,
 ):
     cloud = Seller(create=30)
@@ -239,7 +239,7 @@ def test_a_rental_request_with_an_unknown_outcome_is_not_repeated_and_its_offer_
 
 
 @pytest.mark.parametrize("is_ending", [False, True])
-def test_a_duplicate_machine_for_the_same_attempt_is_destroyed(is_ending):
+def test_a_second_cloud_machine_with_the_same_tags_as_a_nodes_machine_is_destroyed(is_ending):
     cloud = Cloud()
     cloud.boots = True
     with providing(cloud) as provider:
@@ -266,7 +266,7 @@ def test_a_duplicate_machine_for_the_same_attempt_is_destroyed(is_ending):
     ],
 )
 @pytest.mark.parametrize("is_new", [True, False])
-def test_the_next_rental_avoids_a_failed_host_except_after_a_normal_spot_preemption(
+def test_a_host_whose_machine_failed_is_not_rented_next_unless_the_cause_was_a_normal_spot_preemption(
     dies, is_spot, was_used, following, is_new
 ):
     cloud = Seller()
@@ -346,7 +346,7 @@ def test_a_budget_tracker_that_implements_the_older_interface_is_still_notified_
     assert rates == [0.12]
 
 
-def test_an_older_plug_in_still_works_if_its_own_attributes_are_named_like_newer_optional_features():
+def test_an_old_plug_in_still_works_if_its_attribute_names_clash_with_later_additions_to_the_api():
     class Released(Cloud):
         traits, pace, offers = {"sells": True}, 3, property(lambda self: 1 / 0)
 
@@ -357,7 +357,7 @@ def test_an_older_plug_in_still_works_if_its_own_attributes_are_named_like_newer
     provider.close()
 
 
-def test_plug_in_proxy_masks_secrets_in_the_doctor_findings_and_errors_of_a_plug_in(paused_clock):
+def test_secrets_are_redacted_from_the_diagnostics_and_errors_of_a_provider_plug_in(paused_clock):
     cloud = Seller()
     cloud.diagnose = lambda groups: [Finding("key", "error", "sesame is wrong", "get another")]
 
@@ -400,7 +400,7 @@ def test_a_provider_with_the_owner_setting_finds_its_machines_even_from_a_new_st
     assert found == [0, 1, 0]
 
 
-def test_a_known_bad_host_is_rented_only_if_the_group_has_no_machine_and_no_other_offer(
+def test_a_bad_host_is_rented_as_a_last_resort_when_nothing_else_is_on_offer_or_already_rented(
     paused_clock,
 ):
     cloud, told = Seller(stock=2), Told()

@@ -58,9 +58,7 @@ def test_timer_script_accepts_a_long_self_destruct_command_and_rejects_an_oversi
         script("x" * 2000)
 
 
-def test_the_node_supervisor_postpones_a_machines_shutdown_only_up_to_the_latest_allowed_time(
-    tmp_path, monkeypatch
-):
+def test_a_machines_shutdown_timer_cannot_be_extended_past_its_hard_deadline(tmp_path, monkeypatch):
     orders = tmp_path / "orders"
     orders.touch()
     monkeypatch.setattr(timer, "ORDERS", str(orders))
@@ -98,7 +96,7 @@ def test_a_finished_jobs_machine_shuts_down_early_only_if_its_outputs_survive_th
     assert (end_after(300), end_after(None)) == (300, HOUR)
 
 
-def test_the_shutdown_timer_ignores_an_extension_that_requires_an_upper_limit_if_none_is_set(
+def test_a_request_to_postpone_shutdown_only_under_a_hard_deadline_is_ignored_if_there_is_none(
     tmp_path, monkeypatch
 ):
     (orders := tmp_path / "orders").touch()
@@ -190,7 +188,7 @@ def test_shutdown_timer_restores_a_corrupt_or_deleted_control_file(rack):
 
 
 @pytest.mark.server
-def test_the_shutdown_timer_retries_destroying_its_machine_in_every_shell_even_on_a_full_disk(rack):
+def test_a_failed_self_destruct_command_is_retried_on_a_full_disk_under_dash_bash_and_busybox(rack):
     # The command fails, has quotes, and needs the script's environment.
     command = """[ "$KEY" = 'a b' ] && echo >>/run/tries; false"""
     start = f"cat /dev/zero >~/all; {script(command, most=1, least=1)}"

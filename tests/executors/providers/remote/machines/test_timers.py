@@ -107,7 +107,7 @@ class Stopping(Cloud):
     ],
     ids=["a time limit", "only a budget", "spot", "no self_stop"],
 )
-def test_a_disk_is_preserved_after_an_unattended_job_only_if_the_machine_can_power_itself_off(
+def test_a_provider_promises_to_keep_a_finished_jobs_disk_only_if_the_machine_can_power_itself_off(
     machines, keys, lasts, keeps_disk, after
 ):
     spec = shape(restart="never", time_limit=keys.get("time_limit")).expand()["w-0"]
@@ -147,7 +147,7 @@ def test_a_newly_rented_machine_is_set_to_shut_down_before_the_budget_runs_out(
 
 
 @pytest.mark.server
-def test_a_machine_with_a_full_disk_destroys_itself_only_after_its_reconciler_is_killed(
+def test_a_machines_self_destruct_timer_can_be_renewed_and_still_fires_when_its_disk_is_full(
     cloud, start, tmp_path
 ):
     cluster = start(shape(), unattended=HOUR)
@@ -236,7 +236,7 @@ def test_at_the_budget_limit_outputs_are_fetched_before_the_shutdown_timer_fires
 
 
 @pytest.mark.server
-def test_an_unattended_job_with_a_time_limit_keeps_its_machine_until_after_the_job_ends(
+def test_without_a_reconciler_a_time_limited_job_postpones_its_machines_shutdown_until_it_has_ended(
     cloud, start
 ):
     cluster = start(shape(restart="never", time_limit=HOUR), unattended=2)
@@ -272,7 +272,9 @@ def test_a_job_on_an_unreachable_machine_reruns_only_after_that_machine_is_destr
 
 
 @pytest.mark.server
-def test_large_outputs_make_the_budget_stop_the_run_sooner(cloud, start, tmp_path, monkeypatch):
+def test_a_run_with_a_budget_plans_to_stop_earlier_to_leave_time_for_fetching_large_outputs(
+    cloud, start, tmp_path, monkeypatch
+):
     monkeypatch.setattr(timers, "MEASURE_S", 0.2)
     monkeypatch.setattr(timers, "FETCH_BYTES_PER_S", 1000)
     keys = {"restart": "never", "outputs": ["model"], "outputs_to": str(tmp_path / "out")}

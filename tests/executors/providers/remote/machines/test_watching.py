@@ -127,7 +127,9 @@ def test_repeated_lookups_of_booting_machines_make_a_bounded_number_of_api_calls
 
 
 @pytest.mark.process
-def test_machines_that_boot_together_get_their_addresses_together(paused_clock):
+def test_the_addresses_of_20_machines_that_finish_booting_together_are_all_fetched_in_one_poll(
+    paused_clock,
+):
     cloud = Cloud()
     cloud.boots = True
     with providing(cloud) as provider:
@@ -224,7 +226,9 @@ def test_an_address_lookup_failure_after_login_does_not_replace_the_machine(answ
 
 @pytest.mark.process
 @pytest.mark.parametrize("said", ["Permission denied (publickey)", "sh: python3: not found"])
-def test_a_persistently_refused_login_fails_the_attempt_with_its_cause(clock, said):
+def test_a_node_fails_with_the_ssh_error_message_if_its_machine_refuses_logins_for_too_long(
+    clock, said
+):
     cloud = Cloud()
     cloud.reach = lambda machine: CommandAddress(("sh", "-c", f"echo '{said}' >&2"))
 
@@ -420,7 +424,7 @@ def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_sti
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
-def test_a_suddenly_empty_machine_list_marks_only_one_of_several_booting_machines_as_gone(
+def test_if_the_cloud_suddenly_lists_no_machines_only_one_booting_machine_is_presumed_gone(
     paused_clock, monkeypatch
 ):
     monkeypatch.setattr(listing, "AGE_S", 0)
@@ -445,7 +449,7 @@ def test_a_suddenly_empty_machine_list_marks_only_one_of_several_booting_machine
 
 
 @pytest.mark.process
-def test_a_new_reconciler_replaces_all_vanished_machines_after_a_single_shared_grace_period(
+def test_a_new_reconciler_waits_only_once_for_missing_machines_to_reappear_and_then_replaces_them_all(
     clock, monkeypatch, tmp_path
 ):
     cloud, store = Cuttable(tmp_path), tmp_path / "store.json"
@@ -513,7 +517,7 @@ def test_a_service_keeps_its_rented_machine_when_it_is_restarted_or_its_environm
 
 
 @pytest.mark.process
-def test_replacing_a_machine_because_its_command_exited_warns_and_suggests_the_restart_on_setting():
+def test_a_warning_suggests_restarting_on_the_same_machine_when_a_crash_causes_a_machine_replacement():
     with running(Cloud(), workers(1, "exit 1")) as cluster:
         assert 'restart_on = "same-machine"' in first(cluster, EventKind.WARNING)
 
@@ -539,7 +543,7 @@ def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
 
 @pytest.mark.process
 @pytest.mark.parametrize(("seconds", "found"), [(60, ["weights\n"]), (-1, [])])
-def test_files_of_a_job_that_declares_no_outputs_are_fetched_anyway_if_time_allows(
+def test_a_job_without_declared_outputs_still_has_its_files_fetched_unless_that_takes_too_long(
     monkeypatch, seconds, found
 ):
     monkeypatch.setattr(download, "UNDECLARED_S", seconds)
@@ -572,7 +576,7 @@ def test_a_job_whose_only_output_is_its_summary_file_has_its_other_files_saved_t
 
 @pytest.mark.process
 @pytest.mark.parametrize("abandons", [False, True])
-def test_draining_cancels_a_stalled_fetch_of_undeclared_files_but_keeps_those_already_fetched(
+def test_shutdown_aborts_a_stalled_fetch_of_a_jobs_leftover_files_and_keeps_those_that_arrived(
     monkeypatch, abandons
 ):
     is_stalled, write = threading.Event(), Receiver._write

@@ -82,7 +82,7 @@ def test_a_background_run_whose_ssh_agent_died_uses_the_agent_of_the_next_cli_co
     assert_clean([host])
 
 
-def test_a_newly_offered_ssh_agent_triggers_an_immediate_login_retry(
+def test_a_failed_login_is_retried_immediately_when_the_run_is_given_a_new_ssh_agent(
     lab, key, start, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(link, "FIRST_PAUSE_S", 600)

@@ -84,7 +84,9 @@ def test_asyncssh_fallback_supports_common_settings_and_enforces_host_key_restri
 
 
 @pytest.mark.server
-def test_asyncssh_fallback_refuses_an_unsupported_restriction_in_an_included_config(lab, no_ssh):
+def test_without_openssh_connecting_is_refused_if_an_included_ssh_config_sets_revoked_host_keys(
+    lab, no_ssh
+):
     (lab.folder / "more.conf").write_text("RevokedHostKeys /list\n")
     lab.configure(f"Include {lab.folder}/*.conf\nHostName 127.0.0.1")
 

@@ -113,14 +113,16 @@ def test_host_keys_are_accepted_or_refused_exactly_as_by_openssh(
 
 
 @pytest.mark.parametrize("setting", ["RevokedHostKeys {}/list", "HostKeyAlgorithms rsa-*"])
-def test_ssh_config_restrictions_also_apply_to_host_keys_trusted_by_a_plug_in(site, setting):
+def test_a_host_key_that_ssh_config_forbids_is_refused_even_if_pinned_or_trusted_on_first_use(
+    site, setting
+):
     config = configured(site, setting, "")
 
     for trust in ({"host_key": site.host_key}, {"trust_first_key": True}):
         assert setting.split()[0] in refusal(SshAddress("h0", **trust), config)
 
 
-def test_known_hosts_revocation_also_applies_to_host_keys_trusted_by_a_plug_in(site):
+def test_a_host_key_revoked_in_known_hosts_is_refused_even_if_pinned_or_trusted_on_first_use(site):
     config = configured(site, "", "@revoked * {host_key}")
 
     for trust in ({"host_key": site.host_key}, {"trust_first_key": True}):
@@ -142,7 +144,7 @@ def test_a_pinned_host_key_works_on_a_server_with_several_keys(site):
     assert refusal(address, configured(site, "", "")) == ""
 
 
-def test_the_trust_first_key_setting_returns_the_host_key_without_changing_known_hosts(site):
+def test_a_host_key_trusted_on_first_use_is_remembered_but_not_written_to_known_hosts(site):
     dialer = Dialer(SshAddress("h2", trust_first_key=True), configured(site, "", ""), lambda: None)
 
     assert (said_by(dialer), said_by(dialer)) == ("", "")

@@ -44,7 +44,7 @@ def own_key(lab):
     ],
     ids=["0644", "no newline", "CRLF", "PKCS#8"],
 )
-def test_a_provider_key_file_in_an_unusual_format_logs_in_and_is_not_modified(
+def test_ssh_login_works_with_an_unusually_formatted_key_file_and_leaves_the_file_unchanged(
     lab, own_key, change, tmp_path, monkeypatch
 ):
     change(own_key)
@@ -67,7 +67,7 @@ def test_a_provider_key_file_in_an_unusual_format_logs_in_and_is_not_modified(
     ],
     ids=["missing", "damaged", "locked"],
 )
-def test_a_missing_damaged_or_locked_provider_key_is_named_in_the_login_error(
+def test_a_login_error_gives_the_path_of_an_ssh_key_that_is_missing_damaged_or_passphrase_protected(
     lab, own_key, change, cause
 ):
     change(own_key)

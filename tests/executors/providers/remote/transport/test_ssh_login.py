@@ -143,7 +143,7 @@ def test_an_unresolvable_host_name_fails_with_advice_to_check_the_spelling(start
 
 
 @pytest.mark.server
-def test_refusing_silent_or_stalling_ssh_hosts_do_not_block_a_working_host(
+def test_a_node_starts_on_a_working_ssh_host_although_other_hosts_refuse_connections_or_hang(
     clock, lab, start, monkeypatch
 ):
     monkeypatch.setattr(ssh_target, "LOGIN_S", 200)

@@ -86,7 +86,7 @@ def test_a_run_reuses_the_users_control_master_and_leaves_the_master_running(lab
     assert (master.poll(), lab.hosts[0].logins()) == (None, 1)
 
 
-def test_nodes_survive_the_loss_of_a_control_master_when_a_new_master_is_opened(
+def test_no_node_restarts_when_the_shared_ssh_master_connection_dies_and_the_user_reopens_it(
     lab, start, monkeypatch
 ):
     monkeypatch.setattr(link, "PAUSE_MAX_S", 0.2)
@@ -102,7 +102,7 @@ def test_nodes_survive_the_loss_of_a_control_master_when_a_new_master_is_opened(
 
 
 @pytest.mark.parametrize("has_own_login", [True, False])
-def test_a_hung_ssh_control_master_is_bypassed_by_a_direct_login_or_else_reported(
+def test_if_the_ssh_master_connection_hangs_a_direct_login_is_tried_and_a_warning_follows_if_it_fails(
     lab, start, monkeypatch, has_own_login
 ):
     monkeypatch.setattr(ssh_program, "MASTER_S", 0.5)
