@@ -84,12 +84,12 @@ class Bill(Struct, frozen=True, gc=False, omit_defaults=True):
     def after_absence(
         self, now: datetime, lasts: timedelta | None, then: float = 0.0, *, keeps_rate: bool = False
     ) -> "Bill":
-        """Return this machine's bill, plus the estimated cost of the time in which no reconciler
-        was running (from `self.since` to `now`).
+        """Return the bill plus the machine's estimated cost while no reconciler was running.
 
-        The machine is assumed to have kept running, for at most the duration `lasts` if that is
-        given.  Those hours cost `self.price` each, or `self.rate` if `keeps_rate` is set.  `then`
-        is the price per hour for the remaining time.
+        Args:
+            lasts: how long the machine runs before it shuts itself down.  None means for ever.
+            then: its hourly cost after that shutdown.
+            keeps_rate: charge the last known hourly cost instead of a running machine's full price.
         """
         away = hours_between(self.since, now)
         hours = away if lasts is None else min(away, lasts / HOUR)

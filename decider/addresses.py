@@ -106,10 +106,10 @@ def awaited(
 
 
 def why_replaced(node: ManagedNode, observed: ClusterState, desired: ExpandedShape) -> str:
-    """Return the reason to replace `node` because of a node that it connects to, or "" if none.
+    """Return the reason to replace `node` because of a server that it uses, or "" if none.
 
-    `node` got the other node's address when it started, so it is replaced if that address has
-    changed.  It is also replaced if it is itself lost while the other node is not running.
+    The usual reason is that the server's address has changed.  If the server is down, a lost `node`
+    is also replaced at once, because the server may need its machine.
     """
     if not node.addresses:
         return ""

@@ -76,7 +76,7 @@ class HourlyBudget:
         return True
 
     def _gang_size(self, name: NodeGroupId) -> int:
-        """Return the number of nodes in the group if it is a gang, or else 0."""
+        """Return the size of the group if its nodes must start together, or else 0."""
         group = self._lives.get(name)
         lifecycle = group.boot.lifecycle if group else None
         return group.count if group and lifecycle and lifecycle.together else 0
@@ -100,19 +100,19 @@ def price_share(
     alone: timedelta | None,
     spent: float,
 ) -> float:
-    """Return the most that one machine of the type in `spec` may cost per hour, within the budget.
+    """Return the highest hourly price that the budget allows for one machine like `spec`.
 
-    The hourly budget is split evenly among the machines of that type: $10 for four gives $2.50.
-    Before the split, each other machine at a provider in `paid` is allotted its `max_price`.  If
-    one has no `max_price`, nothing is left to split.
+    Identical machines share the hourly budget evenly: $10 for four gives $2.50.  Other rented
+    machines first reserve their `max_price`, or the whole hourly budget if they have none.
 
-    The total budget, less the dollars already `spent`, can lower the price further.  It must pay
-    for the machines for at least:
+    The total budget must also last for twice `budget.margin`, or the run would stop at once.  The
+    price is rounded down to whole cents, so that a repeated request has the same limit.
 
-    - twice `budget.margin`, the time reserved for shutdown, or the run would stop at once;
-    - `alone`, the time that they may run without a reconciler, unless `spec` sets `max_price`.
-
-    The price is rounded down to whole cents, so that a repeated request has the same limit.
+    Args:
+        paid: the names of the providers that charge money.
+        alone: how long machines may run without a reconciler.  The total budget must last that long
+            too, unless `spec` sets `max_price`.
+        spent: the dollars spent so far.
     """
     if (budget := shape.budget) is None:
         return inf
@@ -166,15 +166,11 @@ def budget_step(
 
 
 def with_unconfirmed_costs(observed: ClusterState, shape: ClusterShape, now: datetime) -> Account:
-    """Return the run's cost totals, with `doubt` set to the dollars that may not really have been
-    spent.
+    """Return the run's cost totals, with `doubt` set to the dollars that may be overestimated.
 
-    Machines can switch themselves off unnoticed, so the budget may only seem to be used up.  In
-    that case the run should not shut down, but stop renting until the machines report how long they
-    ran.
-
-    `doubt` is 0 unless the budget is about to stop the run.  It is also 0 if any machine is known
-    to be working.
+    A machine that switched itself off unnoticed has cost less than estimated.  Such an error must
+    not shut the run down.  So `doubt` is set only if the budget seems used up and no machine is
+    known to be working.
     """
     account = replace(observed.account, doubt=0.0) if observed.account.doubt else observed.account
     if budget_step(account, shape, now)[0] is not BudgetStep.STOP:
@@ -225,10 +221,10 @@ def margin_of(shape: ClusterShape, prices: float, fetch_s: int = 0) -> timedelta
 
 
 def _margin_at(account: Account, shape: ClusterShape, prices: float, now: datetime) -> timedelta:
-    """Return how long before the total budget runs out the shutdown of the run must begin.
+    """Return how much time to reserve for shutting down before the total budget runs out.
 
-    `prices` is what the machines cost per hour together.  If a shutdown of normal length would use
-    up most of the budget, a shorter time is returned, unless the budget is already spent.
+    `prices` is the hourly cost of all machines.  A small budget gets a shorter reserve, to leave
+    time for work.  A spent budget has no such time to protect, so it gets the full reserve.
     """
     is_beyond = shape.budget is not None and account.spent(now) >= (shape.budget.total or 0.0)
     return margin_of(shape, 0.0 if is_beyond else prices, account.fetch_s)

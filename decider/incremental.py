@@ -178,7 +178,7 @@ class IncrementalReconciler:
         """
 
     def touch(self, node_id: LogicalNodeId) -> None:
-        """Report that the node was added, changed or removed."""
+        """Invalidate the cached decision for a node that was added, changed or removed."""
         self._open[node_id] = None
 
     def reconcile(

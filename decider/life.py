@@ -234,7 +234,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def outcome(self) -> JobResult | None:
-        """Return the result shown to the user, which is FAILED if the outputs were not fetched."""
+        """Return the job's result as users see it: FAILED if its outputs could not be
+        downloaded.
+        """
         return JobResult.FAILED if self.result and type(self.fetch) is NotFetched else self.result
 
     @property

@@ -127,9 +127,8 @@ def turn_at(
 def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -> int:
     """Return how many nodes the concurrency limit `gate` lets through at a time.
 
-    The number comes from the configuration `shape`.  One exception: if `next_attempt_id` has
-    reached its maximum, no lost node can be replaced any more.  The limit on replacements is then
-    lifted, so that it cannot block cleanup.
+    The limit on replacing lost nodes is lifted if the ids for new nodes have run out.  No
+    replacement could finish then, so the waiting nodes would never be cleaned up.
     """
     if gate[1] is None:
         if next_attempt_id >= ATTEMPT_ID_MAX:

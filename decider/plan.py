@@ -36,7 +36,7 @@ class Insert(Struct, frozen=True, gc=False, tag=True):
 
     @property
     def node(self) -> LogicalNodeId:
-        """Return the node's id."""
+        """Return the id of the node to add."""
         return self.desired.logical_node_id
 
 
@@ -109,7 +109,7 @@ class Dispatch(Struct, frozen=True, gc=False, tag=True):
 
     @property
     def node(self) -> LogicalNodeId:
-        """Return the node's id."""
+        """Return the id of the node that the provider call is for."""
         return self.effect.node
 
 

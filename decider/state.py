@@ -113,6 +113,8 @@ class ProgressDeadline(Struct, frozen=True, gc=False):
 
     Provider calls can wait in a queue, and that alone should not fail a node.  So before the node's
     command has started, the deadline is checked only when a call returns ‡.
+
+    ‡ This rule was checked against its alternative; see docs/design.md.
     """
 
     wait: ProgressWait
@@ -464,10 +466,9 @@ def copies_folder(node: ManagedNode) -> str:
 
 
 def without_session(node: ManagedNode) -> ManagedNode:
-    """Return the node with its startup forgotten, for use once its command has ended.
+    """Return the node without the id and saved reports of its last startup.
 
-    This clears the startup's session id and any saved reports.  The stop request that the provider
-    gets afterwards does not need that id.
+    Call this once the node's command has ended.  Later provider calls do not need that id.
     """
     retry = node.retry
     if has_ambiguous_start(node):

@@ -260,10 +260,9 @@ def look_up(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecisio
 
 
 def start(node: ManagedNode, _desired: Desired, _now: datetime) -> NodeDecision:
-    """Return the decision to ask the provider to start the node's command.
+    """Decide to ask the provider to start the node's command.
 
-    For a node that is being deleted, the request starts nothing.  It only finds out whether an
-    earlier request has started the command.
+    If the node is being deleted, only ask whether the command was started and so needs stopping.
     """
     return dispatch(node, StartBootstrap(_session_of(node), adopt_only=is_deleting(node)))
 

@@ -106,12 +106,12 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
 
     There are four sources.  If several have the same path, the last in this list wins:
 
-    - the files saved from the node's previous run;
-    - the checkpoints of the nodes that run together with it;
+    - the files saved when the node last ran;
+    - the checkpoints that the nodes of its group share;
     - the outputs of jobs that it depends on, as `outputs/NODE`;
     - the user's `inputs`, unless `are_linked` says that the caller will link those itself.
 
-    No file is read, so each entry's `key` comes from the file's metadata, not its content.
+    The list identifies files by their metadata.  Their content is not hashed.
     """
     sources: dict[str, str] = {}
 
@@ -243,7 +243,7 @@ def _store_content(reading: Reading, draft: Draft, stop: Event | None) -> None:
 
 
 def is_saved(path: str) -> bool:
-    """Return whether this snapshot exists."""
+    """Return whether a snapshot of the user's code is stored under `path`."""
     return snapshot_store.has(path) or os.path.exists(path)
 
 

@@ -49,8 +49,8 @@ def paths_in(
     ) -> Iterator[str]:
         """Walk the folder `here`, and yield the paths to copy, each with the prefix `above`.
 
-        `rules` are the ignore rules of its parent folders, or None to ignore everything.  A path
-        that git tracks is copied even if it is ignored.
+        Paths that git tracks are always copied.  Other paths are filtered by `rules`, the inherited
+        ignore rules.  If `rules` is None, only tracked paths are copied.
         """
         rules = None if rules is None else rules + gitignore.rules_in(here)
         entries = _entries_in(here)
@@ -136,7 +136,7 @@ def links_outside(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
 
 
 def files_in(folder: Folder, left_out: Sequence[str] = ()) -> list[str]:
-    """Return the relative paths of the files and links that are copied, without folders."""
+    """Return the relative paths of the files and symlinks in `folder` that are copied to nodes."""
     paths = ((path, os.path.join(folder, path)) for path in paths_in(folder, left_out))
     return [
         path
@@ -172,7 +172,7 @@ class _Tracked:
 
     @cached_property
     def paths(self) -> set[str]:
-        """Return the absolute paths of the tracked files and of their parent folders."""
+        """Return the absolute paths of the files that git tracks, and of their parent folders."""
         tracked = set(self._outer.paths if self._outer else ())
         with suppress(_Refused):  # See `Differences.refusals`.
             files = _listed_by_git(self._folder) if self._folder else None
@@ -185,7 +185,7 @@ class _Tracked:
 
 
 class Differences(Struct, frozen=True):
-    """The differences between the files that are copied and those that git tracks or would add."""
+    """The files that are copied to nodes although git ignores them, and the reverse."""
 
     ignored: list[str]
     """The files that are copied although git ignores them."""
@@ -266,8 +266,8 @@ def run_git(folder: str, *words: str, seconds: float) -> subprocess.CompletedPro
 def _listed_by_git(folder: str, *options: str) -> list[str] | None:
     """Run `git ls-files --cached` with `options` in `folder`, and return the paths that it lists.
 
-    If the folder contains a saved list (the file `MIRRORED`), return that instead.  Return None if
-    git is not installed.  Raises OSError if git fails or times out.
+    A project mirrored from another computer has no repository, so its paths are read from the file
+    `MIRRORED`.  Return None if git is not installed.  Raises OSError if git fails or times out.
     """
     with suppress(FileNotFoundError, NotADirectoryError):
         return os.fsdecode(Path(folder, MIRRORED).read_bytes()).split("\0")[:-1]

@@ -123,7 +123,7 @@ class Demand(Protocol):
     """Tells a provider which nodes the run needs.  It is thread-safe and never blocks."""
 
     def groups(self) -> Sequence[RunNodeGroupSpec]:
-        """Return the groups of the current shape."""
+        """Return the groups of nodes in the cluster's current configuration."""
 
     def is_idle(self, node: LogicalNodeId) -> bool:
         """Return False if the node's command or setup script is running or starting, else True."""

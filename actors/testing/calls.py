@@ -40,7 +40,7 @@ class _Worker:
         threading.Thread(target=self.loop, name="paused-calls", daemon=True).start()
 
     def loop(self) -> None:
-        """Run `self.work` each time the test hands over control, and exit once it is None."""
+        """Call `self.work` each time the test wakes this thread, until `self.work` is None."""
         _current.worker = self
         while True:
             self.go.acquire()
@@ -106,7 +106,7 @@ class PausedCalls:
         return min((s.until for s in self._workers.values() if s.until is not None), default=None)
 
     def resume_due(self) -> bool:
-        """Resume all paused work that is due, in order, and return whether there was any."""
+        """Wake the functions whose `pause` is over, earliest first.  Return whether any woke."""
         now = self._now()
         due = [s for s in self._workers.values() if s.until is not None and s.until <= now]
         for worker in sorted(due, key=lambda s: (s.until, s.number)):
@@ -114,7 +114,7 @@ class PausedCalls:
         return bool(due)
 
     def release(self) -> None:
-        """Continue all paused work now, and end the threads."""
+        """Wake every function that is sleeping in `pause`, let it finish, and end the threads."""
         while self._workers:
             self._resume(next(iter(self._workers.values())))
         _end(self._idle)

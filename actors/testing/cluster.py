@@ -60,8 +60,8 @@ class Reentered(RuntimeError):
 
 
 class _World:
-    """The environment of a driver under test: it has a manual clock, and records the driver's
-    operations, timer and events.
+    """Gives a reconciler under test a fake clock, and records its provider calls, timer and
+    events.
     """
 
     tell: Callable[[object], None]
@@ -127,9 +127,9 @@ class _World:
 
 
 class SteppingCluster:
-    """A cluster for tests, which runs the real driver one message at a time, without threads.
+    """A cluster for tests, which runs the real reconciler one message at a time, without threads.
 
-    A new instance has one reconcile pass queued, which runs at the first `step` or `drive`.
+    The first plan is made when the test calls `step` or `drive`.
     """
 
     def __init__(
@@ -197,7 +197,7 @@ class SteppingCluster:
         return dispatched
 
     def drive(self) -> list[PlannedEffect]:
-        """Handle messages until none is left, and return the effects that they dispatched."""
+        """Handle messages until none is left, and return the provider calls that they started."""
         self._refuse_reentry()
         self._refuse_when_over()
         dispatched: list[PlannedEffect] = []
@@ -232,9 +232,7 @@ class SteppingCluster:
 
     @property
     def due_at(self) -> datetime | None:
-        """Return the time of the driver's next deadline or periodic pass, or None if it has
-        neither.
-        """
+        """Return when the reconciler's next timer fires, or None if no timer is set."""
         return min(
             (at for at in (self._world.wake, self._next_tick) if at is not None), default=None
         )
@@ -267,7 +265,7 @@ class SteppingCluster:
     # -- messages ---------------------------------------------------------------------------------
 
     def tell(self, message: object) -> None:
-        """Queue a message of any type for the driver."""
+        """Queue a message of any type for the reconciler."""
         self._actor.tell(message)
 
     def succeed(self, effect: PlannedEffect, outcome: OperationOutcome) -> None:
@@ -310,7 +308,7 @@ class SteppingCluster:
 
     @property
     def events(self) -> tuple[ClusterEvent, ...]:
-        """Return all events, oldest first."""
+        """Return the events that the reconciler has emitted, oldest first."""
         return tuple(self._world.events)
 
     def forget_events(self) -> None:
@@ -324,22 +322,22 @@ class SteppingCluster:
 
     @property
     def state(self) -> ClusterState:
-        """Return a copy of the observed state."""
+        """Return a copy of what the reconciler knows about the cluster."""
         return self._driver.state.copied()
 
     @property
     def plan(self) -> ReconcilePlan | None:
-        """Return the plan of the latest pass."""
+        """Return the reconciler's latest plan, or None if it has made none."""
         return self._driver.planning.named()
 
     @property
     def requeue_at(self) -> datetime | None:
-        """Return the time at which the latest plan wants the next pass."""
+        """Return when the reconciler intends to plan again, or None."""
         return self.plan.requeue_at if self.plan is not None else None
 
     @property
     def converged(self) -> bool:
-        """Return whether the state matches the latest accepted shape."""
+        """Return whether the cluster has reached its desired state."""
         return is_converged(self._driver.state, self._driver.desired)
 
     @property
@@ -349,7 +347,7 @@ class SteppingCluster:
 
     @property
     def desired(self) -> ClusterShape:
-        """Return the latest accepted shape."""
+        """Return the latest cluster configuration that the reconciler has accepted."""
         return self._driver.desired.shape
 
     @property

@@ -38,7 +38,7 @@ class RecordedCluster(SteppingCluster):
 
     @property
     def wake_at(self) -> datetime | None:
-        """Return when the driver's timer is due, or None if it is not set."""
+        """Return when the reconciler's wake-up timer fires, or None if it is not set."""
         return self._world.wake
 
     def sleep(self, seconds: float | timedelta) -> None:

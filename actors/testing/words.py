@@ -67,7 +67,7 @@ def group(
 
 
 def shape(*groups: RunNodeGroupSpec, generation: int = 1, run: int = 7) -> ClusterShape:
-    """Build a shape with these groups, or with the default group `g`."""
+    """Build a cluster configuration with these groups of nodes, or with the default group `g`."""
     return ClusterShape(RunId(run), generation, groups or (group(),))
 
 
@@ -78,12 +78,12 @@ def version(number: int) -> ClusterShape:
 
 
 def op(attempt: int, sequence: int) -> OperationId:
-    """Build an operation id."""
+    """Build the id of a provider call."""
     return OperationId(NodeAttemptId(attempt), sequence)
 
 
 def lease(name: str = "lease-1") -> LeaseFacts:
-    """Build a lease at the `memory` provider."""
+    """Build the description of a machine at the simulated `memory` provider."""
     return LeaseFacts(ProviderKind("memory"), ProviderLeaseId(name))
 
 
@@ -150,18 +150,20 @@ def planned(c: SteppingCluster) -> list[NodeAction]:
 
 
 def brief(effects: list[PlannedEffect]) -> list[tuple[OperationId, type]]:
-    """Return the operation id and command type of each effect."""
+    """Return the id and type of each provider call, for short assertions."""
     return [(effect.operation, type(effect.command)) for effect in effects]
 
 
 class Submitting:
-    """An executor whose `submit` calls a function of the test."""
+    """A test double that passes each requested provider call to a callback instead of running
+    it.
+    """
 
     def __init__(self, act: Callable[[PlannedEffect], None]) -> None:
         self.act = act
 
     def submit(self, effect: PlannedEffect) -> None:
-        """Pass the operation to the function that the test has supplied."""
+        """Pass the requested provider call to the test's callback, `self.act`."""
         self.act(effect)
 
 

@@ -157,11 +157,9 @@ class SteppingWorld:
     # -- stepping ---------------------------------------------------------------------------------
 
     def round(self) -> bool:
-        """Let the driver handle its messages, and then let the executors run the resulting
-        operations.
+        """Handle the reconciler's queued messages, and then run the resulting provider calls.
 
-        Return whether the executors had anything to do.  Their results stay in the driver's
-        mailbox.
+        Return whether that second step had any work.  The calls' results are queued, not handled.
         """
         self.cluster.drive()
         pumped = False
@@ -181,10 +179,9 @@ class SteppingWorld:
         return True
 
     def settle(self) -> None:
-        """Run the driver and executors until both are idle, then check the invariants.
+        """Run the simulated cluster until it is idle, without advancing the clock.
 
-        Simulated time does not advance.  Raises AssertionError if they never become idle, or if an
-        invariant is broken.
+        Raises AssertionError if it never becomes idle, or if an invariant is then broken.
         """
         for count in range(ROUNDS_MAX):
             if not self.round():
@@ -232,7 +229,7 @@ class SteppingWorld:
         return (self.now - begun).total_seconds()
 
     def sleep(self, seconds: float | timedelta) -> None:
-        """Suspend the driver and the executors for this long, then let them catch up.
+        """Simulate suspending the reconciler's computer for this long, and then let it catch up.
 
         Callbacks scheduled with `after` still run on time.
         """
@@ -273,7 +270,7 @@ class SteppingWorld:
 
     @property
     def due_at(self) -> datetime | None:
-        """Return when the next deadline, tick, scheduled callback or paused call is due."""
+        """Return the next time at which anything is scheduled in the simulation, or None."""
         planned = self._planned[0].at if self._planned else None
         moments = (self.cluster.due_at, self._calls.due_at, planned)
         return min((moment for moment in moments if moment is not None), default=None)
@@ -294,7 +291,7 @@ class SteppingWorld:
         return None
 
     def deliver(self, message: ExecutorResult | NodeObserved) -> None:
-        """Put a result or an observation into the driver's mailbox."""
+        """Queue a provider call's result, or a report about a node, for the reconciler."""
         self.cluster.tell(message)
 
     # -- what a test does to the world ------------------------------------------------------------
@@ -305,11 +302,13 @@ class SteppingWorld:
         insort(self._planned, planned, key=lambda planned: planned.at)
 
     def may_pause(self) -> None:
-        """Allow provider calls to use `pause` from now on."""
+        """Run later provider calls on threads, so that they can sleep in simulated time
+        (`pause`).
+        """
         self._threaded = True
 
     def can_pause(self) -> bool:
-        """Return whether the next provider call may pause, and so needs its own thread."""
+        """Return whether the next provider call needs a thread, to sleep in simulated time."""
         return self._threaded
 
     def pause(self, seconds: float) -> None:
@@ -345,7 +344,7 @@ class SteppingWorld:
         self.cluster.observe(node_id, self.node(node_id).attempt, NodeLost(reason))
 
     def close(self) -> None:
-        """Continue all paused calls, so that their threads end."""
+        """Let all provider calls that wait for simulated time finish, so that their threads end."""
         self._calls.release()
 
     # -- what came out ----------------------------------------------------------------------------
@@ -362,7 +361,10 @@ class SteppingWorld:
         return self.cluster.state.nodes[LogicalNodeId(node_id)]
 
     def identity(self, node_id: str, attempt: int | None = None) -> AttemptIdentity:
-        """Return the identity of the node's current attempt, or of the given attempt."""
+        """Return the key (run, node, attempt number) by which providers know the node's machine.
+
+        A node gets a new attempt number each time it is replaced.  The default is the current one.
+        """
         number = NodeAttemptId(attempt) if attempt is not None else self.node(node_id).attempt
         return identity_in(self.cluster.desired.run_id, LogicalNodeId(node_id), number)
 
@@ -381,7 +383,7 @@ class SteppingWorld:
 
     @property
     def live(self) -> frozenset[AttemptIdentity]:
-        """Return the attempts that have a machine at any provider."""
+        """Return the identities of the machines that exist now, at any provider."""
         return frozenset(identity for witness in self._witnesses for identity in witness.live)
 
     def check(self) -> None:

@@ -56,7 +56,7 @@ _DESIRED = NodeRecord.__struct_fields__.index("desired")
 
 
 class _Scratch(threading.local):
-    """A buffer for each thread.  Reusing one saves a quarter of the time of a checksum."""
+    """A per-thread buffer for encoding the values to hash.  Reuse saves a quarter of the time."""
 
     def __init__(self) -> None:
         self.buffer = bytearray(1024)
@@ -217,7 +217,10 @@ def state_checksums(
 def change_checksums(
     next_attempt: int, generation: int, changed: Mapping[LogicalNodeId, ManagedNode | None]
 ) -> tuple[str, NodeChecksums]:
-    """Return one digest of all three arguments, and a separate checksum for each changed node."""
+    """Hash a change of the cluster's state, so that a replay can be compared with it.
+
+    Return one digest of all the arguments, and a separate checksum for each changed node.
+    """
     combined = _begin(next_attempt, generation)
     marks: NodeChecksums = {}
     for node_id in sorted(changed) if len(changed) > 1 else changed:
@@ -241,11 +244,10 @@ def _begin(next_attempt: int, generation: int) -> int:
 def _node_sum(node_id: LogicalNodeId, node: ManagedNode | None) -> int:
     """Return a CRC-32 of a node's state, for the trace.
 
-    The checksums in traces from older releases must stay valid.  So the fields added since then
-    (`missing`, `addresses`, `trial_time`, `life` and `bill`) are hashed only if they are set.
+    Fields that older releases lacked are hashed only if set, so that old traces stay valid.
 
-    `under_repair` and `exited` are not hashed, because the earlier trace determines them.  Field
-    names are not hashed either, which halves the work.
+    `under_repair` and `exited` are skipped, because they follow from the messages already recorded.
+    Field names are skipped too, which halves the work.
     """
     if node is None:
         return _sum_of((node_id, None))
@@ -341,11 +343,12 @@ def plan_mark(
     wake_at: datetime | None,
     held_back: Collection[LogicalNodeId] | int,
 ) -> PlanChecksum:
-    """Reduce a reconcile plan to checksums and a few values, for a later replay to compare with.
+    """Summarize a plan as checksums, so that a replay can verify that it makes the same plan.
 
-    `submitted` has the checksums of the plan's provider calls, so they need not be computed twice.
-    `wake_at` is when the reconciler will next wake up.  `held_back` names the nodes that wait
-    because of a limit.  If there are more than `NAMED_MAX`, their number is enough.
+    Args:
+        submitted: the checksums already computed for the plan's provider calls.
+        wake_at: when the reconciler will next wake up.
+        held_back: the nodes that a limit delays.  For more than `NAMED_MAX`, a count may be passed.
 
     Raises TypeError if msgspec cannot encode one of the plan's actions.
     """

@@ -116,7 +116,9 @@ def _type_of(raised: str | None) -> str | None:
 
 
 def unlike_calls(calls: Calls, answers: Sequence[SubmitAnswer]) -> Unlike | None:
-    """Return the first difference between the replayed and the recorded executor calls."""
+    """Return the first difference in which provider calls a run and its replay started or
+    cancelled, or None.
+    """
     replayed = (f"{call} {operation}" for call, operation in calls)
     recorded = (f"{answer.call} {answer.operation}" for answer in answers)
     for asked, run in zip_longest(replayed, recorded, fillvalue=""):

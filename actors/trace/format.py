@@ -58,7 +58,7 @@ class TraceVersionError(TraceError):
 
 
 class TraceHeader(Struct, frozen=True, tag="header"):
-    """The first line of a trace, with the shape and settings from which a replay starts."""
+    """The first line of a run's recording, with the configuration from which a replay starts."""
 
     shape: ClusterShape
     policy: RetryPolicy

@@ -84,7 +84,10 @@ def next_line(path: Path, file: BinaryIO, begun: bytes = b"") -> bytes:
 
 
 def read_lines(path: Path, lines: Iterable[bytes]) -> Iterator[TraceItem]:
-    """Parse the given lines of a trace, and yield the same items as `read_trace`."""
+    """Parse the lines of a trace, and yield its header, its messages and markers for any damage.
+
+    `path` is only for error messages.
+    """
     chain, rest = Chain(), iter(lines)
     first = next(rest, b"")
     try:

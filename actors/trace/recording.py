@@ -130,7 +130,7 @@ class TraceRecording:
         self._wake_at = moment
 
     def handled(self, delivery: Delivery, driver: Driver, raised: str | None) -> None:
-        """Pass a handled message, with its calls and changed nodes, to the trace writer."""
+        """Write a message to the trace, with the provider calls and node changes that it caused."""
         message, calls, wake_at = delivery.message, self._calls, self._wake_at
         self._calls, self._wake_at = [], None
         decided = None
@@ -191,10 +191,9 @@ def line_of(shown: object, handled: Handled) -> TraceLine:
 def _answers(
     calls: Sequence[Submitted | SubmitAnswer],
 ) -> tuple[tuple[SubmitAnswer, ...], Sequence[EffectChecksum]]:
-    """Build the trace's records of what the executor answered to each of `calls`.
+    """Convert requests to start or cancel provider calls into records for the trace.
 
-    Each call asked the executor to start or to cancel a provider operation.  Return one record per
-    call, and separately the checksums of the operations that were to be started.
+    Return the immediate answer to each request, and the checksums of the calls to be started.
     """
     answers, marks = [], []
     for call in calls:

@@ -59,7 +59,7 @@ class NodeChange(Struct, frozen=True, gc=False):
 
 
 class OperationStep(Struct, frozen=True, gc=False):
-    """One step in an operation's history, such as its dispatch or its answer."""
+    """One event in the history of a provider call, such as being sent or being answered."""
 
     what: str
     """The thing that happened to the provider call: `dispatched` (sent), `answered`, `expired`
@@ -143,8 +143,8 @@ class Replay:
     def run(self, items: Iterable[TraceItem], until: int | None = None) -> Iterator[Replayed]:
         """Replay the trace's lines, yield the result of each, and record any damage to the file.
 
-        `until` is the sequence number of the last message to replay.  A full replay also stops at
-        the first difference from the recorded run, whereas a `quick` replay continues.
+        Stop after message number `until`.  Also stop at the first difference from the recorded run,
+        unless this object was created with `quick=True`.
         """
         for item in items:
             if isinstance(item, TraceLine):
@@ -159,7 +159,7 @@ class Replay:
                 self.torn = item.reason
 
     def feed(self, line: TraceLine) -> Replayed:
-        """Replay the next line."""
+        """Give one recorded message to the reconciler again, and return what it caused."""
         raised = self._handle(line)
         changes = self._changes()
         self.sequence = line.sequence
@@ -256,7 +256,7 @@ class _ReplayHost:
         """The time to which the driver set its timer while replaying the current line."""
 
     def begin(self, line: TraceLine) -> None:
-        """Reset the recorded calls and events, and load the executor's answers from this line."""
+        """Prepare to replay `line`: load its stored answers, and forget the last line's results."""
         self.at = line.at
         self._answers = deque(line.answers)
         self.calls, self.events, self.effects, self.woken_at = [], [], [], None
@@ -275,7 +275,7 @@ class _ReplayHost:
     # -- what the driver wants done ---------------------------------------------------------------
 
     def submit(self, effect: PlannedEffect) -> ExecutorResult | None:
-        """Record the effect, and return or raise what the executor did in the recorded run."""
+        """Pretend to start a provider call, and return or raise the answer stored in the trace."""
         self.effects.append(effect)
         self._began[effect.operation] = self.at, effect
         self.steps.append(OperationStep("dispatched", effect))
@@ -287,14 +287,14 @@ class _ReplayHost:
         return recorded.result
 
     def withdraw(self, operation: OperationId) -> bool:
-        """Return whether the recorded run withdrew the operation before it began."""
+        """Pretend to cancel a queued provider call.  Return whether that worked originally."""
         withdrawn = self._asked(ExecutorCall.WITHDRAW, operation)
         if withdrawn:
             self._over("withdrawn", operation)
         return withdrawn
 
     def expire(self, operation: OperationId) -> bool:
-        """Return whether the recorded run cancelled the overdue operation before it began."""
+        """Pretend to cancel a timed-out provider call.  Return whether that worked originally."""
         self._over("expired", operation)
         return self._asked(ExecutorCall.EXPIRE, operation)
 
@@ -305,7 +305,7 @@ class _ReplayHost:
         return recorded is not None and recorded.withdrawn
 
     def retire(self, identity: AttemptIdentity) -> None:
-        """Do nothing, since a replay holds no resources for an attempt."""
+        """Do nothing, since a replay has no resources to free when a node's machine is gone."""
 
     def _answer(self, call: ExecutorCall, operation: OperationId) -> SubmitAnswer | None:
         self.calls.append((call, operation))
@@ -324,8 +324,8 @@ class _ReplayHost:
         self.woken_at = moment
 
     def happened(self, event: ClusterEvent) -> None:
-        """Record the event."""
+        """Append an event that the replayed reconciler has emitted to `self.events`."""
         self.events.append(event)
 
     def pass_done(self, generation: int, converged: bool) -> None:
-        """Do nothing, since no caller waits for a replayed cluster."""
+        """Ignore the end of a planning round, since nobody waits for it in a replay."""

@@ -108,17 +108,17 @@ class TraceWriter:
 
     Args:
         path: the file; its directory must exist.
-        shape: the first desired shape.
-        policy: the retry policy, with the seed that was drawn.
+        shape: the cluster's initial configuration.
+        policy: the retry policy, including the random seed that the run uses.
         started_at: the time at which the recording begins.
-        first_attempt: the id of the first attempt.
-        providers: the providers that a shape may name; None: any.
+        first_attempt: the initial value of the counter that numbers new and replaced nodes.
+        providers: the providers that a configuration may name, or None to allow any.
         check_invariants: whether the run's internal consistency checks are on.
-        redact: called with each shape and message; what it returns is written instead.
+        redact: called with each configuration and message; what it returns is written instead.
         inherited: the state taken over from an earlier reconciler; it is not redacted.
 
     Raises:
-        OSError: the file cannot be opened, or it is there already and is no trace.
+        OSError: the file cannot be opened, or it exists and is not a trace.
     """
 
     def __init__(
@@ -306,10 +306,9 @@ class TraceWriter:
         self._lines.put(None, size=0)
 
     def _work(self, lines: list[bytes | None]) -> None:
-        """Write `lines` to the trace file.  This runs on the background thread.
+        """Write `lines` to the trace file, on the background thread.
 
-        The special entry `_WAKE` means that more messages have been recorded.  After a short pause
-        to let others accumulate, they are encoded and queued for the next call.
+        If `lines` contains the marker `_WAKE`, also encode the next batch of recorded messages.
         """
         self._write_all(lines)
         if _WAKE in lines and not self._has_ended:

@@ -121,7 +121,7 @@ class Listing(Struct, frozen=True, omit_defaults=True):
 
 
 class _End(Struct, frozen=True):
-    """The outcome of a `down` that was requested from the dashboard."""
+    """The outcome of shutting down a run from the dashboard."""
 
     notes: tuple[str, ...] = ()
     has_failed: bool = False
@@ -212,7 +212,7 @@ class Watched:
         return replace(status, run=replace(status.run, state="not answering"), warnings=(why,))
 
     def _known(self) -> RunStatus:
-        """Return the cached or stored status, without waiting for the reconciler."""
+        """Return the run's last known status from memory or disk, without asking the reconciler."""
         seen = self._seen.value
         is_present = seen and seen.status.run.folder == str(self._folder.path)
         return seen.status if seen and is_present and self._is_fresh(STALE_S) else self._stored("")
@@ -238,7 +238,7 @@ class Watched:
         )
 
     async def results(self, sort: str, *, descending: bool) -> tuple[bytes, bytes]:
-        """Return the sorted table of results as JSON, both plain and gzipped."""
+        """Return the sorted table of the jobs' results as JSON, both plain and gzipped."""
 
         def encoded() -> tuple[bytes, bytes]:
             table = self._summaries.table(self._known()).sorted_by(sort, descending=descending)
@@ -365,12 +365,10 @@ class Runs:
 def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
     """Find the state folder of every run, whether active or ended.
 
-    Return `({run id: (inode, folder)}, 0.0)`.  The second value tells the caller's cache not to
-    keep the result.
+    Return `({run id: (inode, folder)}, 0.0)`.  The inode identifies a run even after its folder has
+    moved.  The 0.0 tells the caller not to cache the result.
 
-    Run ids can be reused, and a folder moves when its run ends, so the folder's inode is what
-    identifies a run.  Of several runs with one id, an ended run called exactly `name` is chosen
-    first, and then the active one.
+    If runs share an id, the active run wins, unless an ended run is called exactly `name`.
     """
     by_id: dict[str, tuple[int, RunFolder]] = {}
     ended = ended_runs()

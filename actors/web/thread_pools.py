@@ -85,7 +85,9 @@ class Shared(Generic[T]):
         self._asked_at = self._changed_at = -inf
 
     def outdate(self) -> None:
-        """Expire the cached result, and also the result of any call in progress."""
+        """Expire the cached value.  A value that is still being computed will count as expired
+        too.
+        """
         self._changed_at = monotonic()
         self.due = min(self.due, self._changed_at)
 

@@ -62,11 +62,11 @@ def fail_attempt(
 def preempted(node: ManagedNode) -> ManagedNode:
     """Return the node with a note that its machine was taken away while its command was running.
 
-    The note can earn a job a free retry.  That requires the `checkpoints` setting, so a node
-    without it is returned unchanged.
+    The note can earn a free retry for a job with `checkpoints`.  Other nodes are returned
+    unchanged.
 
-    The node may already be stopping: its peers can fail over the lost machine before the reconciler
-    notices the loss.
+    This also applies to a node that is already stopping, since its peers may have noticed the loss
+    first.
     """
     if node.life is None or not lifecycle_of(node).checkpoints:
         return node
@@ -131,11 +131,10 @@ def count_failure(
 
 
 def with_failures(node: ManagedNode, failures: int, reason: str) -> ManagedNode:
-    """Return the node with its count of consecutive failures set to `failures`, and its last error
-    to `reason`.
+    """Return the node with its count of consecutive failures and its last error updated.
 
-    If the node was replacing a lost node, it also gives up its turn, so that the group's other lost
-    nodes can be replaced.
+    The node also stops counting against the limit on concurrent repairs, so that it cannot block
+    the repair of other nodes.
     """
     retry = replace(node.retry, last_error=reason, last_error_attempt=node.attempt)
     return replace(node, retry=replace(retry, consecutive_failures=failures), under_repair=False)

@@ -212,11 +212,7 @@ def fold_off(node: ManagedNode, life: Life, now: datetime, retry: RetryPolicy) -
 
 
 def _may_have_succeeded(node: ManagedNode, life: Life) -> bool:
-    """Return whether a job whose machine is switched off may have succeeded without our knowing.
-
-    If so, the machine is worth switching on again to find out.  For a job that the reconciler
-    itself has stopped, this is True only if its outputs or its result are still to be read.
-    """
+    """Return whether to switch a job's machine back on to find out if the job has succeeded."""
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if life.is_setup or not lifecycle_of(node).is_job or type(life.fetch) is NotFetched:
         return False
@@ -325,11 +321,10 @@ def fold_failed_fetch(
 
 
 def _with_grace(node: ManagedNode, life: Life, now: datetime) -> Life:
-    """Return `life` with more time allowed for fetching the node's outputs, during a provider
-    outage.
+    """Extend the deadline for downloading a job's outputs during a provider outage.
 
-    Giving up on the outputs would not free the machine, since it cannot be destroyed during the
-    outage either.  For a paid machine, the extensions end after about `BILLED_AWAY_MAX`.
+    Return the job's updated state.  Waiting loses nothing, because the machine cannot be destroyed
+    during the outage anyway.  For a paid machine, the extensions end after about `BILLED_AWAY_MAX`.
     """
     timeout = lifecycle_of(node).fetch_timeout
     watched = now - (node.deleting_since or now) - timedelta(seconds=life.unwatched_s)
@@ -348,10 +343,10 @@ def abandon_outputs(node: ManagedNode, life: Life, reason: str) -> ManagedNode:
 
 
 def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) -> ManagedNode:
-    """Store `life` in the node, and give up on its outputs if fetching them has stalled.
+    """Give up downloading the node's outputs after `fetch_timeout` without progress.
 
-    Stalled means no progress for `fetch_timeout`.  `why` is the cause to report.  If the machine
-    keeps its disk when switched off, the outputs are never given up here.
+    `life` is the job's latest state, and `why` is the cause to report.  The download is never given
+    up here if the machine's disk survives a power-off.
     """
     since, timeout = life.stuck_since or now, lifecycle_of(node).fetch_timeout
     if now < later(since, timeout) or keeps_disk(node):

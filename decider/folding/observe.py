@@ -64,7 +64,9 @@ of its command.
 def observe(
     node: ManagedNode, observation: NodeObservation, now: datetime, retry: RetryPolicy
 ) -> ManagedNode:
-    """Return the node after the observation, or the same object if the observation is ignored."""
+    """Return the node updated with a report about it, or the same object if the report is
+    ignored.
+    """
     return node if refusal(node, observation) is not None else fold(node, observation, now, retry)
 
 

@@ -256,10 +256,7 @@ def _absent(
     """Update the node after the provider has looked for its machine or command, and found none.
 
     `pending` is the provider call that looked.  `conclusive` says that it cannot have missed
-    anything.
-
-    If the node is still wanted, its next provider call is delayed to avoid a busy loop.  There is
-    no delay if the search proves that an earlier call, whose outcome was unknown, had no effect.
+    anything.  Any repeat of the search is delayed, to avoid a busy loop.
     """
     was_ambiguous = node.retry.ambiguous_operation is not None
     if conclusive:
@@ -378,11 +375,9 @@ def _failure(
 def _failure_of_life(
     node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Update the node after a failed provider call, if the usual retry rules do not fit the
-    failure.
+    """Handle a failed provider call that needs special treatment, such as a download of outputs.
 
-    One such failure is that a job's outputs could not be fetched.  Return None if the usual rules
-    do fit, and the caller should apply them.  `node.life` must be set.
+    Return the updated node, or None to let the caller handle the failure.  `node.life` must be set.
     """
     life = node.life
     assert life is not None, f"{node.record.logical_node_id} has no lives"
@@ -413,6 +408,8 @@ def _failure_of_cleanup(
 
     If the node cannot be cleaned up without that call, count the failure and delay the retry ‡.
     Otherwise return the node unchanged, since a delay would only keep its machine alive for longer.
+
+    ‡ This rule was checked against its alternative; see docs/design.md.
     """
     kind = pending.kind
     leaves_ambiguity = kind in _CREATING and node.retry.ambiguous_operation is not None

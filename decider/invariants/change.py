@@ -270,8 +270,9 @@ def _check_lease(
 def _check_missing(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, kind: OperationKind | None
 ) -> None:
-    """Check that marking a node's machine as missing changes no other field, and that the mark is
-    removed only after the provider has looked the machine up.
+    """Check a change to `node.missing`, the suspicion that the node's machine is gone.
+
+    Setting that field must change nothing else.  Only a look-up of the machine may clear it.
     """
     if new.missing == old.missing:
         return
@@ -342,11 +343,10 @@ def _check_ready_move(
 def _check_ambiguity(
     node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode, answered: PendingOperation | None
 ) -> None:
-    """Assert that any change to the node's record of a call with an unknown outcome is justified.
+    """Check a change to the node's note that a provider call has an unknown outcome.
 
-    That record is `retry.ambiguous_operation`.  `answered` is the provider call that has just
-    ended, and only that call may be newly recorded.  The record may be cleared only if `answered`
-    was a call to create a machine, destroy a machine or start a command.
+    Only `answered`, the call that has just ended, may be newly noted.  Only the answer to a create,
+    start or destroy call may clear the note.
     """
     before, after = old.retry.ambiguous_operation, new.retry.ambiguous_operation
     if after == before:

@@ -142,7 +142,10 @@ def check_put_back(node_id: LogicalNodeId, was: Life | None, now: Life | None) -
 def check_lives(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> None:
-    """Check a plan's actions for the nodes that have a `Lifecycle`, such as jobs and gangs."""
+    """Assert that the plan obeys the rules for jobs and other nodes with `Lifecycle` settings.
+
+    For example, a job must wait for the jobs that it depends on.
+    """
     groups: dict[NodeGroupId, list[ManagedNode]] = {name: [] for name in desired.lives}
     for member in observed.nodes.values():
         groups.setdefault(member.record.group_id, []).append(member)

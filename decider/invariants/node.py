@@ -287,10 +287,10 @@ def _check_stage(node_id: LogicalNodeId, node: ManagedNode) -> None:
 
 
 def _stages_by_facts(node: ManagedNode) -> tuple[NodeStage, ...]:
-    """Return the values that `node.record.stage` may have, given the rest of the record.
+    """Return the stages that are consistent with what is known about a starting or running node.
 
-    For example, a node with a machine but no address must be at LEASE_CREATED.  The node must be
-    starting or running.  The stage HANDED_OFF is never valid, because no node rests there.
+    For example, a node with a machine but no address must be at LEASE_CREATED.  HANDED_OFF is never
+    returned, because a node passes through that stage instantly.
     """
     record = node.record
     if record.lease is None:

@@ -56,11 +56,9 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the nodes that `check_addresses` must skip, because a rolling update will replace
-        them.
+        """Return the outdated nodes that `check_addresses` must skip during a rolling update.
 
-        One sort of outdated node is still checked: a node that may keep running for now, and has
-        yet to be given the addresses of the nodes that it connects to.
+        A node is not skipped if it may keep running and has not received its peers' addresses yet.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
@@ -89,14 +87,10 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Return `(observed, desired, plan)`, rewritten to hide any rolling update from the general
-        checks.
+        """Return copies of `(observed, desired, plan)` in which no rolling update is visible.
 
-        Those checks expect every outdated node to be replaced at once.  So in the returned copies:
-
-        - a node that is waiting for its turn appears to be up to date;
-        - a node that must stop now appears to have been removed from the configuration;
-        - an outdated node that is already destroyed may restart without a delay.
+        The checks in `check_actions` need these copies, because they expect every outdated node to
+        be replaced at once.
         """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)

@@ -113,10 +113,9 @@ def check_actions(
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
-    """Return which sort of limit is delaying this node.
+    """Return whether this delayed node is waiting for its turn to call a provider or be repaired.
 
-    True: the limit on concurrent provider calls, or on concurrent replacements of lost nodes.
-    False: its group's `parallel` setting, or the pace of a rolling update.
+    Otherwise it is delayed by its group's `parallel` setting or by a rolling update.
     """
     node = observed.nodes.get(node_id)
     if node is None or _is_destroyed(node):
@@ -213,7 +212,7 @@ def _check_cleanup_order(
 
 
 def _is_next_while_active(node: ManagedNode, command: NodeManagerCommand) -> bool:
-    """Return whether the command is the correct next step for an active node."""
+    """Return whether `command` is the right next provider call for a starting or running node."""
     record = node.record
     if only_looks(command):
         return False
@@ -401,8 +400,10 @@ def _check_requeue(
 
     That deadline may already have passed, since queued results are handled before timeouts.
 
-    `trials` has further deadlines that the caller has worked out.  `lives` names the nodes that
-    follow the `Lifecycle` rules.  For those, an earlier wake-up is accepted too.
+    Args:
+        trials: extra deadlines, from rolling updates and from nodes that wait to stop.
+        lives: the nodes with `Lifecycle` settings, such as jobs.  Not all their deadlines are known
+            here, so an earlier wake-up is accepted if there are any such nodes.
     """
     waits = [
         (deadline, node_id)

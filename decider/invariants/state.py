@@ -41,7 +41,7 @@ def check_state(state: ClusterState) -> None:
 
 
 def check_step(before: ClusterState, after: ClusterState) -> None:
-    """Check the change from one state to the next, in which each node took at most one step."""
+    """Assert that no counter has decreased and that each changed node made one legal transition."""
     went = (before.next_attempt_id, after.next_attempt_id)
     assert went[0] <= went[1], f"the attempt allocator went back from {went[0]} to {went[1]}"
     seen = (before.observed_generation, after.observed_generation)
@@ -55,7 +55,7 @@ def check_step(before: ClusterState, after: ClusterState) -> None:
 def check_plan(
     observed: ClusterState, desired: ExpandedShape, now: datetime, plan: ReconcilePlan
 ) -> None:
-    """Check a plan against the state that it was made from."""
+    """Assert that the plan's actions are allowed, and that planning again gives the same plan."""
     nodes, specs = dict(observed.nodes), dict(desired.nodes)
     limits = dict(desired.shape.limits)
     again = reconcile(observed, desired, now)
@@ -66,7 +66,7 @@ def check_plan(
 
 
 def _check_inputs_kept(same: bool) -> None:
-    """Fail if `reconcile` has modified its input."""
+    """Assert `same`, which says that `reconcile` has left its arguments unchanged."""
     assert same, "reconcile has changed its input"
 
 

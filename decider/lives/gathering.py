@@ -33,15 +33,12 @@ ASKS = Gathering()
 
 
 def limit_of(group: RunNodeGroupSpec) -> timedelta:
-    """Return how long a gang may hold some machines while it waits for the rest: its
-    `gather_timeout`, or the default.
-    """
+    """Return how long the group may hold some of its machines while it waits for the rest."""
     return group.gather_timeout or GATHER_TIMEOUT
 
 
 def has_given_up(gathering: Gathering) -> bool:
-    """Return whether a gang has stopped renting, because it has too often paid for some of its
-    machines without getting all of them.
+    """Return whether a group has stopped renting after too many tries to get all its machines.
 
     It rents again only when the user changes or restarts it.
     """

@@ -275,9 +275,7 @@ class Groups:
         desired: ExpandedShape,
         now: datetime,
     ) -> None:
-        """Re-evaluate which `Condition` values hold for these nodes, and update the counts of their
-        groups.
-        """
+        """Recount these nodes in their groups' totals, such as how many nodes have succeeded."""
         if desired is not self._desired:
             self._desired, self._seen = desired, {}
         for node_id in node_ids:
@@ -352,9 +350,8 @@ class Groups:
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
         """Return the names of the groups that keep `group` from starting.
 
-        These are the jobs in its `after` setting that have not succeeded yet.  If `group` reuses
-        machines, those machines form an internal group of their own.  That group is listed too once
-        all its machines have failed permanently.
+        These are the jobs in its `after` setting that have not succeeded yet.  If all the machines
+        that its tasks share have failed for good, the name of that machine pool is included too.
         """
         pool = desired.pools.get(group)
         unfinished = [pool] if pool and self._has_pool_failed(pool, desired) else []
@@ -385,8 +382,8 @@ class Groups:
         return count if count and count < desired.lives[job].count else 0
 
     def are_settled(self, desired: ExpandedShape) -> bool:
-        """Return whether every tracked node is running, has finished, or is queued behind other
-        jobs.
+        """Return whether every node with `Lifecycle` settings, such as a job, is running, finished
+        or queued behind other jobs.
         """
         if self.total[Condition.UNSETTLED]:
             return False

@@ -186,7 +186,7 @@ class Judge:
         return [setback.host for setback in life.setbacks if self.is_suspect(setback.host)]
 
     def is_suspect(self, name: str) -> bool:
-        """Return whether a job that failed on this host should try another.  Thread-safe."""
+        """Return whether this host may be faulty while another is known to work.  Thread-safe."""
         is_unproven = name in self._hosts and name not in self._proven
         may_be_bad = is_unproven or name in self._failing or name in self._bad
         return may_be_bad and self.has_better(name)
@@ -225,9 +225,9 @@ def is_judged(node: ManagedNode) -> bool:
 
 
 def unused_host(node: ManagedNode, life: Life) -> str:
-    """Return the name of the physical host that the node is on, if its command has yet to start.
+    """Return the node's physical host if its command has yet to start there, or else "".
 
-    Such a node can be moved off a faulty host without losing work.  For any other node, return "".
+    Until then, the node can leave a faulty host without losing work.
     """
     is_unused = is_live(node) and not (life.has_run or life.may_run or life.leaves or life.result)
     return hardware_of(node) if is_unused else ""

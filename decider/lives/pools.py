@@ -142,12 +142,10 @@ def _offers(seekers: list[ManagedNode], ready: list[ManagedNode]) -> dict[Logica
 
 
 def _suits(machine: ManagedNode, task: ManagedNode) -> bool:
-    """Return whether `task` may be placed on `machine`, an existing machine that tasks take turns
-    on.
+    """Return whether `task` may run on the reusable `machine`.
 
-    If the task's failures were blamed on a faulty host, it refuses machines on the hosts where it
-    failed.  The exception is a machine created after the task began to wait: the provider has then
-    already tried to find a different host.
+    A task avoids the hosts that were blamed for its failures.  But it accepts any machine newer
+    than itself, because the provider has already tried to avoid those hosts for that machine.
     """
     life = task.life or Life()
     failed = (setback.host for setback in life.setbacks if life.returned)
@@ -163,8 +161,9 @@ def _assignment_to(node: ManagedNode) -> Place:
 
 
 def idle_until(node: ManagedNode, desired: ExpandedShape) -> datetime | None:
-    """Return the time until which this idle reusable machine is kept for further tasks.  Return
-    None if it is not set up, or its group has no `idle_timeout`.
+    """Return when the `idle_timeout` of this reusable machine expires.
+
+    Return None if there is no such timeout, or if the machine has yet to run its setup script.
     """
     life, timeout = node.life or Life(), desired.lives[node.record.group_id].idle_timeout
     since = life.idle_since or (life.end.at if life.end else node.started_at)

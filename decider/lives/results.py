@@ -54,11 +54,11 @@ def results_of(
 ) -> dict[LogicalNodeId, Result]:
     """Return the final result of each finished job among `nodes`.
 
-    A job is left out if it must run again, or is no longer in the configuration `desired`.  Neither
-    rule applies during a shutdown, when `desired` is empty.
+    Jobs that the user has removed, or that must run again, are left out.  Shutting down the cluster
+    does not count as removing them.
 
-    `until` is the moment at which the shutdown began.  Failures after that moment are left out,
-    because the shutdown may have caused them.  Successes always count.
+    `until` is when the shutdown began.  Later failures are left out, because the shutdown may have
+    caused them.
     """
     concluded: list[_Member] = []
     gangs: defaultdict[NodeGroupId, list[_Member]] = defaultdict(list)
@@ -92,16 +92,14 @@ def result_of(life: Life) -> Result:
 
 
 def _is_member(node_id: LogicalNodeId, desired: ExpandedShape) -> bool:
-    """Return whether the node still belongs to its gang, and was not removed by a lower count."""
+    """Return whether the node still belongs to its group, which may have been scaled down."""
     return node_id in desired.nodes or node_id in desired.stopped or not desired.shape.groups
 
 
 def is_current(node: ManagedNode, desired: ExpandedShape) -> bool:
-    """Return whether the work that the node has done still counts under the configuration
-    `desired`.
+    """Return whether the node's results are still valid under the configuration `desired`.
 
-    It does not if the node has been removed, or must start over because of a change.  A shutdown
-    removes every group from `desired`, but then all work still counts.
+    Removing the node or making it start over invalidates them.  Shutting down the cluster does not.
     """
     node_id = node.record.logical_node_id
     if spec := desired.nodes.get(node_id) or desired.stopped.get(node_id):

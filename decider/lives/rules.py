@@ -86,9 +86,7 @@ WAITS = NodeDecision()
 
 
 class _Gang(Struct, frozen=True, gc=False):
-    """The data needed to start or fail all members of a gang together, such as their addresses and
-    which member failed first.
-    """
+    """The data shared by nodes that start and fail together, such as their addresses."""
 
     number: int
     tries: int
@@ -98,11 +96,10 @@ class _Gang(Struct, frozen=True, gc=False):
 
 
 class LifeRules:
-    """Decides the next step, such as running `setup` or fetching outputs, for jobs, gangs and other
-    nodes with a `Lifecycle`.
+    """Decides the next step for jobs, and for other nodes with settings such as `setup` or
+    `restart`.
 
-    An instance caches what it computes.  Create a new one for each reconcile pass, with up-to-date
-    `groups`.
+    An instance caches what it computes.  Create a new one for each plan, with up-to-date `groups`.
     """
 
     def __init__(
@@ -212,10 +209,9 @@ class LifeRules:
     # -- by the node's state ----------------------------------------------------------------------
 
     def _without_life(self, node: ManagedNode | None, spec: LogicalNodeSpec) -> NodeDecision:
-        """Decide the next step for a node whose command is not tracked in `node.life` yet.
+        """Decide the next step for a node that is new or predates its group's `Lifecycle` settings.
 
-        Either the node is still to be created (`node` is None), or it dates from before its group
-        had `Lifecycle` settings such as `restart` or `setup`.
+        `node` is None for a new node.
         """
         observed, desired = self._observed, self._desired
         if node is None or node.record.stage is DESTROYED:
@@ -328,13 +324,13 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether a node is losing a healthy machine on which it expected to restart.
+        """Return whether the node must give up a healthy machine despite `restart_on =
+        "same-machine"`.
 
-        This applies to nodes with `together = true` and `restart_on = "same-machine"`.  Their
-        command expects to find its files after a restart, so all files must be copied to the next
-        machine.
+        This happens only with `together = true`.  The node's command expects to find its files
+        after a restart, so they must all be copied to the next machine.
 
-        Do not use `is_released` for this: its answer may change before the files are fetched.
+        The similar function `is_released` is no substitute: its answer may change before the copy.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):

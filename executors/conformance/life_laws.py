@@ -45,7 +45,7 @@ def law_no_life_runs_twice(trial: Trial) -> None:
 
 
 def law_a_running_life_is_taken_over(trial: Trial) -> None:
-    """A restart of the reconciler must not cost a job its progress."""
+    """A running job must keep running, and not start twice, when the reconciler restarts."""
     trial.need_lasting_nodes()
     lease = trial.machine_for_lives(f'printf "got %s\\n" "$LAW_TEXT"; {STAY}')
     trial.joined(trial.start(lease, {"LAW_TEXT": "first"}, life=FIRST))
@@ -87,7 +87,7 @@ def law_a_stopped_life_never_starts(trial: Trial) -> None:
 
 
 def law_another_command_is_outdated(trial: Trial) -> None:
-    """If a machine last ran a different command, a request to attach must report OUTDATED."""
+    """Reconnecting to a command must report OUTDATED if the machine last ran a different one."""
     lease = trial.machine_for_lives("exit 0")
     end = trial.run_life(lease, ANY_LIFE)
     require(end.cause is EndCause.OUTDATED, f"there is no life to attach to, but it reports {end}")

@@ -29,7 +29,7 @@ def law_kind_and_settle_time_are_valid(trial: Trial) -> None:
 
 
 def law_a_lease_names_its_provider(trial: Trial) -> None:
-    """A lease must carry its provider's kind, which tells the reconciler who can destroy it."""
+    """A machine's record must name its provider's kind, so the reconciler knows who destroys it."""
     facts, kind = trial.create().facts, trial.provider.kind
     require(facts.provider == facts.handle.provider == kind, f"{kind!r} has answered {facts}")
 
@@ -59,7 +59,7 @@ def law_a_second_create_gives_the_same_machine(trial: Trial) -> None:
 
 
 def law_two_attempts_never_share_a_machine(trial: Trial) -> None:
-    """Each attempt of a node needs its own machine, or cleaning up one destroys the next."""
+    """A node's replacement needs its own machine, or cleaning up the old node destroys the new."""
     _require_distinct([trial.machine(trial.identity(attempt=n)).facts for n in (11, 1)])
 
 
@@ -217,7 +217,7 @@ def law_destroy_spares_other_machines(trial: Trial) -> None:
 
 
 def law_a_name_can_be_used_again(trial: Trial) -> None:
-    """Given a destroyed machine's name, create_lease must succeed or raise with ATTEMPT_ENDING."""
+    """Reusing a destroyed machine's name must work, or fail as not retryable (ATTEMPT_ENDING)."""
     old = trial.machine()
     trial.destroy(old)
     trial.unlisted(old)

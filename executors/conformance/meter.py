@@ -97,7 +97,7 @@ class Meter:
         return per_hour + sum(others) <= self._per_hour
 
     def has_total(self) -> bool:
-        """Return True, because a paid conformance run always has a total limit."""
+        """Return True, because conformance checks always have a limit on their total cost."""
         return True
 
     def share(self, spec: object) -> float:  # noqa: ARG002
@@ -110,9 +110,7 @@ class Meter:
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: object) -> None:
-        """Ignore a report that corrects a machine's estimated cost, so that the estimate errs on
-        the high side.
-        """
+        """Do nothing.  Conformance checks keep their worst-case cost estimate, to be safe."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
         """Return whether a machine's estimated cost still needs confirming.  This is always False
@@ -138,9 +136,8 @@ class Meter:
     def seconds_paid(self) -> float:
         """Return how many seconds the remaining budget would pay for in the worst case.
 
-        The worst case is `AT_ONCE` machines, the most that a conformance check rents, all at the
-        highest price.  Each machine's shutdown timer is set from this figure.  It cannot be
-        corrected later without logging in to the machine, which many checks never do.
+        The worst case is `AT_ONCE` machines at the highest price.  The result sets each machine's
+        shutdown timer.  Correcting a timer needs a login, which many conformance checks never make.
         """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
         return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600

@@ -71,7 +71,7 @@ class Node:
         return {shell_code(getattr(end, "exit_code", None)) for end in self.ends()}
 
     def is_lost(self) -> bool:
-        """Return whether a reconciler would have learnt that the node has ended."""
+        """Return whether the node has disconnected, or its provider has reported it as lost."""
         return bool(self.losses) or self.has_left
 
     def printed(self, start: str) -> list[str]:
@@ -82,7 +82,7 @@ class Node:
         return f"last reports {self.reports[-2:]}, last lines {self.printed('')[-4:]}"
 
     def close(self) -> None:
-        """End the listener and its connections."""
+        """Close the server socket that the node connects to, and all accepted connections."""
         self._is_closed = True
         _end(self._listener, self._accepting)
         for connection, thread in self._connections:

@@ -45,14 +45,14 @@ def law_the_latest_session_is_found(trial: Trial) -> None:
 
 
 def law_a_node_joins(trial: Trial) -> None:
-    """A started node must join the cluster with context.session_id, or it never gets ready."""
+    """A started node must join the cluster, and send context.session_id, to become ready."""
     node = trial.node()
     trial.joined(node)
     _require_valid(node, node.joins()[0])
 
 
 def law_reports_name_their_session(trial: Trial) -> None:
-    """A report must have the right type and session_id, or the reconciler drops it."""
+    """A node's startup reports need the right type and session_id, or the reconciler drops them."""
     node = trial.node(trial.boot("exit 3"))
     trial.ended(node)
     for report in node.reports:
@@ -86,7 +86,7 @@ def law_a_failed_check_stops_the_start(trial: Trial) -> None:
 
 
 def law_a_node_joins_only_when_ready(trial: Trial) -> None:
-    """A node must pass its ready check before it joins, or a broken node is shown as ready."""
+    """A node must not join the cluster until its ready check passes, or a broken one looks fine."""
     node = trial.node(trial.boot(f"echo started; {STAY}", ready=ReadyCheck(command="exit 1")))
     trial.line_of(node, "started")
     trial.subject.sleep(trial.subject.quiet_time)
@@ -94,7 +94,7 @@ def law_a_node_joins_only_when_ready(trial: Trial) -> None:
 
 
 def law_a_node_joins_only_when_its_url_answers(trial: Trial) -> None:
-    """A node must not join until `ready.http` succeeds: a server may listen before it is ready."""
+    """A node must not join the cluster until `ready.http` succeeds.  An open port is not enough."""
     trial.need_option("ready.http")
     node = _web_server(trial, "/")
     if not _joins_before_its_end(trial, node):
@@ -129,7 +129,7 @@ def law_output_is_numbered_by_stream(trial: Trial) -> None:
 
 
 def law_variables_arrive_unchanged(trial: Trial) -> None:
-    """The node must get context.env unchanged.  boot.env has only the names of secrets."""
+    """A node must get its variables unchanged from context.env, as boot.env lacks secret values."""
     command = f'echo "length ${{#LAW_SECRET}}"; printf "got %s\\n" "$LAW_TEXT"; {STAY}'
     lease = trial.machine(boot=trial.boot(command, env={"LAW_TEXT": AWKWARD, **REFERENCE}))
     node = trial.start(lease, _secret())
@@ -175,7 +175,7 @@ def law_an_exit_code_is_that_of_the_command(trial: Trial) -> None:
 
 
 def law_an_end_after_the_hand_over_is_noticed(trial: Trial) -> None:
-    """The reconciler must learn that a ready node has exited, for example through context.lost."""
+    """A ready node's exit must be reported to the reconciler, as by calling context.lost."""
     # The command must outlast the join, and only a try tells how long that takes.
     for seconds in (1, 4, 16, 64):
         boot = trial.boot(f"sleep {seconds}; exit 3")
@@ -198,7 +198,7 @@ def law_the_hand_over_keeps_the_node(trial: Trial) -> None:
 
 
 def law_an_ended_session_can_be_handed_over(trial: Trial) -> None:
-    """accept_convergence must succeed even if the session has ended since the node joined."""
+    """accept_convergence, which completes a startup, must succeed even if the node has exited."""
     node = trial.node(trial.boot("exit 3"))
     trial.ended(node)
     trial.call("accept_convergence", node.identity, node.session, "a node")
@@ -213,14 +213,14 @@ def law_cancel_needs_no_session(trial: Trial) -> None:
 
 
 def law_cancel_can_be_repeated(trial: Trial) -> None:
-    """A second cancel must succeed too, because the answer to the first may be lost."""
+    """Cancelling a startup twice must succeed, because the first answer may be lost."""
     node = trial.node()
     trial.cancel(node)
     trial.cancel(node)
 
 
 def law_cancel_spares_other_sessions(trial: Trial) -> None:
-    """A late cancel of an earlier session must not end a healthy node."""
+    """A late request to cancel an earlier startup must not stop the node's current command."""
     _, node = _with_child(trial)
     trial.call("cancel_bootstrap", node.identity, node.session - 1)
     _require_running(trial, node, "cancel_bootstrap for another session_id")
@@ -241,7 +241,7 @@ def law_a_node_that_ignores_term_is_killed(trial: Trial) -> None:
 
 
 def law_destroy_ends_every_process(trial: Trial) -> None:
-    """destroy_lease must end the processes, as a ready node gets no cancel_bootstrap before it."""
+    """destroy_lease must end a ready node's processes, because no other call stops them first."""
     lease, node = _with_child(trial)
     trial.hand_over(node)
     trial.destroy(lease)
@@ -303,7 +303,7 @@ def law_a_listing_has_the_digest(trial: Trial) -> None:
 
 
 def law_an_expected_machine_may_be_gone(trial: Trial) -> None:
-    """A destroyed machine must not be listed, even after expect() was called for it."""
+    """A destroyed machine must stay unlisted, even if a restarted reconciler expects to find it."""
     _need_takeover(trial)
     lease = trial.machine()
     trial.destroy(lease)

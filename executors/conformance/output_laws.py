@@ -51,7 +51,7 @@ def law_earlier_outputs_are_never_overwritten(trial: Trial) -> None:
 
 
 def law_no_output_leads_out_of_its_folder(trial: Trial) -> None:
-    """A fetched link must stay inside its folder, or a later write could change other files."""
+    """A downloaded symlink must not point outside its folder, or writes could reach other files."""
     with home_folder(trial) as home:
         (user_file := home / "own").write_text("mine\n")
         links = f"ln -s {shlex.quote(str(user_file))} logs/far; ln -s ../../../own logs/up"

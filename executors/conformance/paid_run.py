@@ -105,7 +105,9 @@ class PaidRun:
     """
 
     def __init__(self, subject: Subject, meter: Meter, per_hour: float) -> None:
-        """Prepare a run whose machines together may cost at most `per_hour`."""
+        """Prepare conformance checks whose machines together may cost `per_hour` dollars an
+        hour.
+        """
         self._subject, self._meter, self._per_hour = subject, meter, per_hour
         self.stopped: str | None = None
         """The reason why the run has ended early, or None."""

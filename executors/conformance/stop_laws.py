@@ -94,7 +94,7 @@ def law_before_stop_runs_only_for_its_running_command(trial: Trial) -> None:
 
 
 def law_a_life_that_before_stop_ends_is_no_success(trial: Trial) -> None:
-    """A job that its before_stop hook ends must not count as a success, even with exit code 0."""
+    """If the before_stop hook makes a job exit, even with 0, that must not count as a success."""
     trial.need_option("before_stop")
     job = "echo $$ > pid; echo started; until [ -e pause ]; do sleep 0.1; done"
     asks = "touch pause; while kill -0 $(cat pid) 2>/dev/null; do sleep 0.1; done"
@@ -143,8 +143,8 @@ def _running(
 def _require_lines(trial: Trial, boot: BootSpec, wanted: list[str]) -> None:
     """Check that the command in `boot` prints exactly the lines `wanted` when it is stopped.
 
-    A provider can stop a node in several ways, and each is tried on a new node.  A provider may
-    discard output during a stop.  The ways in which it does so are not checked.
+    Each provider method that stops a node is tried on a new node.  Methods that discard the output
+    are skipped.
     """
     is_checked = False
     for method in _stop_methods(trial):

@@ -190,7 +190,7 @@ class Trial:
         return identity
 
     def spec(self, identity: AttemptIdentity, boot: BootSpec) -> LogicalNodeSpec:
-        """Build the node spec with which the attempt's machine is created."""
+        """Build the node configuration that the provider needs to create a test machine."""
         return LogicalNodeSpec(
             identity.run_id,
             identity.node,

@@ -70,7 +70,7 @@ def kind_of(name: str) -> Kind:
 
 
 def built_in() -> dict[str, Kind]:
-    """Return all built-in kinds by name."""
+    """Return the built-in kinds of providers, such as "ssh", by name."""
     return {name: kind_of(name) for name in BUILT_IN}
 
 

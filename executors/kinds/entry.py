@@ -148,9 +148,10 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
 def _stored_kind(table: Values) -> str:
     """Return the kind of provider, such as "ssh", given its settings from a run's state file.
 
-    A built-in kind may have taken the name of a plug-in that an older run uses.  For such a run the
-    name is returned with the prefix `PLUG_IN`, so that the plug-in is still loaded.  The two can be
-    told apart because a built-in kind stores all its settings, even those that are not set.
+    An old run may use a plug-in whose name now belongs to a built-in kind.  That name gets the
+    prefix `PLUG_IN`, so that the plug-in is still loaded.
+
+    Such a run is recognised by its keys: a built-in kind stores even its unset settings.
     """
     kind = msgspec.convert(table.get("kind"), str)
     if kind not in ONCE_FREE:

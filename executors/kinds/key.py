@@ -75,7 +75,7 @@ class Findings(Protocol):
 
 
 class Key(Struct, frozen=True):
-    """The declaration of one key of a shape file: its help text, its checks and its effects."""
+    """Declares one setting of the configuration file: its help text, validation and effects."""
 
     help: str = ""
     bounds: tuple[float, float] | None = None
