@@ -314,8 +314,8 @@ class Machines(Protocol):
     def destroy(self, machine: str) -> bool:
         """Destroy the machine with this id.
 
-        Return True if it is gone or never existed.  Return False if it still exists, and this
-        method is called again.
+        Return True if it is gone or never existed.  Return False if it still exists; the reconciler
+        then calls again later.
         """
 
 
@@ -363,14 +363,17 @@ class Avoids(Protocol):
     def create_avoiding(
         self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape, hosts: Collection[str]
     ) -> str:
-        """Create a machine and return its id.  Use one of `hosts` only if no other host exists."""
+        """Create a machine and return its id.  Avoid the faulty physical hosts in `hosts`, unless
+        no other host exists.
+        """
 
 
 class StartsAlone(Protocol):
     """Optional: a scheduler plug-in whose queued jobs can start while no reconciler is running.
 
-    Such a plug-in must set `Traits.lists_ends` and `Traits.shared_disk`.  The main process of each
-    job must be the program in `executors/node/batch`.
+    The scheduler must list ended jobs (`Traits.lists_ends`) and have a shared disk
+    (`Traits.shared_disk`).  The main process of each job must be the program in
+    `executors/node/batch`.
     """
 
     def create_with_starter(
@@ -403,7 +406,10 @@ class Resumes(Protocol):
 
 
 class Stops(Protocol):
-    """A `Machines` that can stop a machine and keep its disk.  `Traits.self_stop` requires this."""
+    """Optional: a cloud plug-in that can power a machine off and keep its disk.
+
+    A plug-in that sets `Traits.self_stop` must implement this.
+    """
 
     def stop(self, machine: str) -> None:
         """Request that the machine stops with its disk kept, and do not wait.
@@ -414,9 +420,9 @@ class Stops(Protocol):
 
 @runtime_checkable
 class Prepaid(Protocol):
-    """An optional plug-in method that reports the credit left in the cloud account.
+    """Optional: a provider or cloud plug-in that can report the credit left in its account.
 
-    A provider may implement it, and so may a `Machines` class that has `traits`.
+    A `Machines` plug-in is asked only if it also declares its features in a `traits` attribute.
     """
 
     def credit(self) -> float | None:
@@ -431,13 +437,15 @@ class HasAccountKeys(Protocol):
     """
 
     def account_keys(self) -> Sequence[str]:
-        """Return the account's credentials, which are blanked in the files that `copy` sends."""
+        """Return the cloud account's credentials, so that they can be blanked out of files uploaded
+        to nodes.
+        """
 
 
 class HasBootLog(Protocol):
-    """An optional plug-in method that reads a machine's boot output, to explain a failed login.
+    """Optional: a cloud plug-in that can read a machine's boot output, to explain a failed login.
 
-    The plug-in's `Machines` class must have `traits`.
+    This is used only if the plug-in also declares its features in a `traits` attribute.
     """
 
     def boot_log(self, machine: str) -> str:

@@ -202,10 +202,10 @@ class Stamp:
         self._placed.add(os.path.abspath(folder))
 
     def put(self, folder: str) -> None:
-        """Record in `folder` which job produced the outputs that were fetched there.
+        """Label a folder of downloaded outputs with the job that produced them.
 
-        Does nothing if this object has already labelled the folder through `Stamp.placing`.  By now
-        the folder might hold another run's outputs, which must not get our label.
+        Does nothing if this download already labelled `folder` while moving it into place, because
+        another run may have replaced it since.
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()
@@ -214,7 +214,9 @@ class Stamp:
 
 
 def job_of(origin: Origin) -> object:
-    """Return a key that is equal for all folders that the same job has produced."""
+    """Return a value that identifies the job named in `origin`, the label on a folder of downloaded
+    outputs.
+    """
     return _as_text((origin.run, origin.file, origin.run_id, origin.node))
 
 

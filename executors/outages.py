@@ -25,7 +25,7 @@ class Unchecked(Struct, frozen=True):
 
 
 class Silence(Struct, frozen=True):
-    """Records that a node's host does not answer."""
+    """Says which host of a node has stopped answering, and for how long."""
 
     host: str
     seconds: float
@@ -119,15 +119,14 @@ class HasOutages(Protocol):
     def kept_outputs(self) -> Mapping[str, Sequence[str]]:
         """Return the folders that still hold unfetched outputs, by host.
 
-        Before listing them, the provider must clean up any nodes that it had to abandon while their
-        host was unreachable.
+        The provider must first clean up the nodes that it abandoned during an outage, so that their
+        outputs are included.
         """
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether an abandoned node directory on an unreachable host belongs to the user
-        that this provider acts for.
+        """Return whether this abandoned node directory belongs to the provider's user.
 
-        If it does, `HasOutages.unchecked` must report the directory's node.
+        Returning True is a promise to warn about the leftover node in `HasOutages.unchecked`.
         """
 
     def tries(self, login: Login) -> bool:

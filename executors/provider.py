@@ -277,8 +277,8 @@ class Provider(Protocol):
         """Tell the provider that the node has started up and joined the cluster under the id
         `swactor_id`.
 
-        The provider may now close `session_id`, the session that started the node, but must leave
-        the node running.  It is not an error if that session has already ended.
+        The provider may now release whatever it needed only for the startup `session_id`, but must
+        leave the node running.  It is not an error if that startup has already ended.
         """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
@@ -406,23 +406,23 @@ class RunsLives(Protocol):
     """Optional: a provider that can run one command after another on the same machine.  Jobs need
     this, as do all other groups with a `Lifecycle`.
 
-    Each start of a command is called a life, and lives are numbered.  The provider must store a
-    record of the latest life on the machine, where it survives a restart of the reconciler.  The
-    record has the life's number, the hash of its settings (`life_digest`) and its outcome.  Write
-    it before starting the command, and update it before reporting the outcome.
+    Each start of a command is called a life, and has a number.  No life may run twice, even if the
+    reconciler restarts.  So keep a record of the latest life on the machine:
 
-    To ensure that no life runs twice, `start_bootstrap` compares each request with the record:
+    - Before starting the command, save its number and the hash of its settings (`life_digest`).
+    - Before reporting its outcome, save that too.
 
-    - The request has a higher number: kill any leftover processes, and start the command in the
-      same folder.
-    - Otherwise, if the hash is the same: reconnect to the command, or report its stored outcome.
-      If it vanished without one, report that it ended with the cause LOST.
-    - Otherwise: report that it ended with the cause OUTDATED.
+    `start_bootstrap` compares each request with that record, and takes the first case that fits:
+
+    - A higher number: kill any leftover processes, and start the command in the same folder.
+    - The same hash: reconnect to the command, or report its saved outcome.  If it vanished without
+      one, report that it ended with the cause LOST.
+    - Anything else: report that it ended with the cause OUTDATED.
 
     The provider must also:
 
-    - Report `SwactorJoined` itself when the command is ready.  The node does not use its
-      `SwarmTicket` to join the cluster.
+    - Report `SwactorJoined` when the command is ready, because such a node does not announce itself
+      to the cluster.
     - Report every exit, even a failure, as `CommandEnded`.  A report of a failed startup or a lost
       node would make the reconciler discard the machine.
     - List a machine that has a record as live, and remove it only in `destroy_lease`.
@@ -445,30 +445,31 @@ class RunsLives(Protocol):
 
 @runtime_checkable
 class LendsMachines(Protocol):
-    """Optional: a provider that can run several tasks in turn on one machine, as the `reuse`
-    setting requires.  It must also implement `RunsLives`.
+    """Optional: a provider that can run several tasks in turn on one machine (the `reuse` setting).
+    It must also implement `RunsLives`.
 
-    A placeholder node, called the pool node, creates the machine and runs `setup`.  Each task then
-    borrows the machine.  While a task has it, the provider gets no calls for the pool node, unless
-    the machine must be destroyed.
+    A placeholder node creates the machine and runs `setup`.  Each task then borrows the machine.
+    Meanwhile the provider gets no calls for the placeholder, unless the machine must be destroyed.
 
-    The provider must:
+    For each task, the provider must:
 
-    - Report the task as having a machine of its own, as long as the borrowed one is listed.
-    - Run the task's commands in the folder where `setup` ran, but record starts and results
-      separately for each task.
-    - Keep the machine when `destroy_lease` is called for a task.  Reset the folder to how `setup`
-      left it and return True, or raise `MachineSpoiled`.  If the machine is gone, return True.
-    - Name the task in the machine's `ListedLease.turn` until that `destroy_lease` succeeds, even
-      if the reconciler restarts meanwhile.
+    - Answer as if the task had its own machine, as long as the borrowed one is listed.
+    - Run its commands in the folder where `setup` ran.
+    - Record its starts and results separately from those of other tasks.
+    - Name it as the borrower (`ListedLease.turn`) until it has returned the machine, even across a
+      restart of the reconciler.
+
+    A task returns the machine through `destroy_lease`, which must then keep the machine.  Reset the
+    folder to how `setup` left it and return True, or raise `MachineSpoiled`.  If the machine is
+    gone, return True.
     """
 
     def lend(self, identity: AttemptIdentity, place: Place, spec: LogicalNodeSpec) -> None:
-        """Let the task `identity` use an existing machine instead of creating its own.  `place`
-        says which machine.  This must not block.
+        """Let the task `identity` use the existing machine `place` instead of creating its own.
+        This must not block.
 
-        After a restart, the reconciler calls this again to tell the provider about the task.  That
-        replaces the `KeepsNodes.expect` call that other nodes get.
+        A restarted reconciler repeats this call, and does not call `KeepsNodes.expect` for the
+        task.
         """
 
 
@@ -530,12 +531,16 @@ class LocksRuns(Protocol):
     """Optional: a provider that lets only one process use a run."""
 
     def lock_run(self, run_id: RunId) -> RunLock:
-        """Lock the run.  Raises an exception that names the process that has the lock."""
+        """Lock the run against other processes.  If one already has the lock, raise an exception
+        that names it.
+        """
 
 
 @runtime_checkable
 class ListsRuns(Protocol):
-    """Optional: a provider at which `gc` finds the machines of forgotten runs."""
+    """Optional: a provider that can list the runs that still have machines.  The `gc` command uses
+    this to find forgotten runs.
+    """
 
     def list_runs(self) -> Sequence[RunId]:
         """Return the ids of the runs that have machines owned by this user.  Raise an exception if
@@ -598,8 +603,8 @@ class Notices(Protocol):
 
 @runtime_checkable
 class HearsLosses(Protocol):
-    """An optional extension of `Notices`, the object through which a provider reports to the
-    reconciler.  It adds a way to report a machine that was lost before its node started.
+    """Lets a provider report that a machine was lost before its node started.  A `Notices` object
+    may implement this.
     """
 
     def lost(self, identity: AttemptIdentity, reason: str) -> None:
@@ -607,7 +612,9 @@ class HearsLosses(Protocol):
 
 
 class NoNotices:
-    """A `Notices` that discards everything, for a provider that no cluster uses yet."""
+    """Discards a provider's warnings and progress messages.  A provider uses this until it is told
+    where to send them.
+    """
 
     def warn(self, topic: str, text: str | None) -> None:
         """Discard the warning."""
@@ -648,12 +655,13 @@ class Behaviour(Protocol):
     """
 
     def handle(self, message: object) -> None:
-        """Handle one message."""
+        """Handle the next message that was sent to this actor."""
 
 
 class Spawner(Protocol):
-    """Starts actors.  One implementation gives them threads; another, for tests, runs them step by
-    step without threads.
+    """Starts actors, which are background workers that handle one message at a time.
+
+    Actors normally run on threads.  Tests can run them step by step instead.
     """
 
     def spawn(self, name: str, behaviour: Behaviour, died: Callable[[str], None]) -> "ActorHandle":

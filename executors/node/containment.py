@@ -65,7 +65,9 @@ class Processes:
         return {pid for pid in pids if stat(pid)[:1] not in ([], [b"Z"])}
 
     def send(self, number: int, but: Collection[int] = ()) -> None:
-        """Send signal `number` once to each process, except those in `but`."""
+        """Send signal `number` once to each descendant of this process, except the pids in
+        `but`.
+        """
         targets = {-1} if self.has_namespace else set(map(_group_of, self._all()))
         if but:
             targets = self._all() - {*but}

@@ -98,9 +98,8 @@ class NodeDirectories:
         return os.path.join(self.root, name, "work")
 
     def user_of(self, name: str) -> str:
-        """Return the name of the directory that is currently active on the machine `name`.
-
-        That is "NAME/TASK" while a task is borrowing the machine, and otherwise just `name`.
+        """Return "NAME/TASK", the directory of the task that is now borrowing the machine `name`.
+        Return just `name` if no task is.
         """
         task_directory = current_task_in(self.folder(name))
         return name if task_directory is None else f"{name}/{task_directory}"
@@ -137,7 +136,9 @@ class NodeDirectories:
         write_atomically(os.path.join(self.root, name, file), encoded(record))
 
     def listing(self) -> dict[str, NodeDirectoryInfo]:
-        """Return the tags, slot and status of each node directory, by its name."""
+        """Return a description of each node directory on this host, keyed by the directory's
+        name.
+        """
         if not os.path.isdir(self.root):
             return {}
         with ExitStack() as stack:
@@ -148,14 +149,14 @@ class NodeDirectories:
     def claim(
         self, name: str, tags: dict[str, str], slots: int | None, takes: str | None = None
     ) -> int | None:
-        """Make room for a node on this host: give it a numbered slot, and create and lock its
-        directory `name`.  Return the slot's number, or None if all slots are taken.
+        """Create and lock the node directory `name`.  Return the node's index on this host (its
+        slot), or None if the host is full.
 
-        `slots` is how many nodes the host may run.  With None there is no limit, and other runs do
-        not count this node either.
-
-        To inherit the slot of an earlier directory, pass that directory's name as `takes`.  If it
-        existed only to reserve the slot, it is deleted.
+        Args:
+            slots: how many nodes the host may run.  With None there is no limit, and this node does
+                not count against the limits of other runs.
+            takes: an earlier directory whose slot to inherit.  It is deleted if it existed only to
+                reserve the slot.
         """
         os.makedirs(self.root, 0o700, exist_ok=True)
         with self._locked():
@@ -179,19 +180,18 @@ class NodeDirectories:
             return slot
 
     def held_slot(self, name: str) -> int | None:
-        """Return the node's slot number on this host, or None unless this process has locked the
-        node's directory.
+        """Return the node's index among the nodes on this host (its slot).  Return None if this
+        process has not locked the node's directory.
         """
         entry = self._entry(name) if name in self._held else None
         return entry["slot"] if entry else None
 
     def _free_slot(self, slots: int | None, earlier: str) -> int | None:
-        """Pick a slot number for a new node on this host.  Return None if the host already runs
-        `slots` nodes, its limit.
+        """Pick an unused index (a slot) for a new node on this host.  Return None if the host
+        already runs its limit of `slots` nodes.
 
-        For a restarting node, `earlier` names its previous directory, and it gets the same slot
-        again if possible.  A slot that is still reserved for the node is granted even if other runs
-        have pushed the host over the limit.
+        A restarting node keeps the slot of its previous directory, `earlier`, if possible.  If that
+        slot is still reserved, the node gets it even on a full host.
         """
         entries = self._listing()
         before = entries.pop(earlier, None)
@@ -204,7 +204,9 @@ class NodeDirectories:
         return next(n for n in itertools.count() if n not in used) if has_capacity else None
 
     def hold(self, name: str) -> None:
-        """Lock the node directory, so that it counts as alive for as long as this process runs."""
+        """Lock the node's directory, so that other processes see it as in use while this process
+        runs.
+        """
         lock = _lock(os.path.join(self.root, name, "held"), fcntl.LOCK_SH)
         self.release(name)
         self._held[name] = lock
@@ -215,8 +217,8 @@ class NodeDirectories:
                 os.unlink(os.path.join(self.root, name, UNTIL_FILE))
 
     def drop(self, name: str) -> None:
-        """Remove the directory if it is only a placeholder that reserves room for a restarting
-        node.
+        """Cancel a restarting node's reservation on this host, by deleting its placeholder
+        directory `name`.  Ordinary node directories are left alone.
         """
         if name.startswith(NEXT):
             self.release(name)

@@ -566,11 +566,10 @@ def _size_of(folder: str, _changed: int) -> int:
 
 
 def _declares_nothing(folder: str) -> bool:
-    """Return whether the node in `folder` is a successful job with no `outputs` setting.  Any file
-    of such a job might be a result.
+    """Return whether the node in `folder` is a successful job for which the user listed no
+    `outputs`.  Any file of such a job might be a result.
 
-    The job's summary file is always fetched, so it counts as an output only if the user had listed
-    it in `outputs` when the job started.
+    The summary file that the reconciler adds to a job's outputs by itself does not count.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
     if paths is None or len(paths) > 1 or not _has_succeeded(folder):

@@ -42,13 +42,17 @@ class Kind(IntEnum):
 
 
 def framed(kind: Kind, data: bytes = b"") -> bytes:
-    """Encode the data as one frame, or as several if it is too long."""
+    """Encode `data` as a message of type `kind` for an `exec` connection.  Long data is split into
+    several messages.
+    """
     pieces = (data[at : at + DATA_BYTES_MAX] for at in range(0, len(data) or 1, DATA_BYTES_MAX))
     return b"".join(HEADER.pack(kind, len(piece)) + piece for piece in pieces)
 
 
 def failed(reason: str) -> bytes:
-    """Encode a FAILED frame with this reason.  File names that are not UTF-8 are escaped."""
+    """Encode the message that tells an `exec` client why its request failed.  File names that are
+    not UTF-8 are escaped.
+    """
     return framed(Kind.FAILED, reason.encode("utf-8", "backslashreplace"))
 
 

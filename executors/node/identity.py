@@ -113,12 +113,14 @@ def _runs_here(folder: str, facts: Facts) -> bool:
 
 
 def _was_here(folder: str, named: str, facts: Facts, names: Collection[str]) -> bool:
-    """Guess whether `folder` is this host's state folder, if it was made by an old release that did
-    not record the host's identity in it.
+    """Guess whether `folder` is this host's state folder.  Old releases did not record which host a
+    folder belongs to.
 
-    It is if it contains one of `names`, node directories known to be on this host.  It also is if a
-    node in it was started since this host booted and has ended, unless the folder `named`, which
-    bears this host's name, exists.
+    Either sign is enough:
+
+    - It contains one of `names`, the node directories known to be on this host.
+    - It has a finished node from this host's current boot, and the folder named after this host
+      (`named`) does not exist.
     """
     if any(os.path.isdir(os.path.join(folder, name)) for name in names):
         return True
@@ -169,9 +171,10 @@ def _updated(folder: str, record: Facts, facts: Facts) -> str:
 
 
 def _draft(path: str, record: Facts) -> str:
-    """Write the record to a temporary file beside `path`, and return that file's path.
+    """Write the host description `record` to a temporary file beside `path`, and return that file's
+    path.
 
-    The file is synced, because the record must survive a power cut.
+    The file is synced, because it must survive a power cut.
     """
     draft = f"{path}.{os.urandom(6).hex()}"
     try:

@@ -81,11 +81,10 @@ class Setup(TypedDict):
 
 
 class GiveBack(TypedDict):
-    """Says how long a Slurm job or pod stays up after its command has ended, if no reconciler is
-    connected.
+    """The settings for releasing an idle Slurm job or pod while no reconciler is connected.
 
-    This is used only if the node's folder is on a shared disk, so that exiting loses no results.
-    See `keeper/presence.py`.
+    They apply only if the node's folder is on a shared disk, so that no results are lost.  See
+    `keeper/presence.py`.
     """
 
     seconds: float
@@ -324,7 +323,9 @@ class Gap(TypedDict):
 
 
 class NodeDirectoryInfo(TypedDict):
-    """The tags, slot and status of one node directory on a machine.  See `directories.py`."""
+    """Describes one node's directory on a host: whose it is, and whether it is in use.  See
+    `directories.py`.
+    """
 
     tags: dict[str, str]
     slot: int

@@ -71,8 +71,8 @@ class SharedDirectories(NodeDirectories):
         return 0
 
     def listing(self) -> dict[str, NodeDirectoryInfo]:
-        """Return only the node directories that this process has locked, not those of other
-        machines on the shared disk.
+        """Describe each node directory that this process has locked.  The others on the shared disk
+        belong to other machines.
         """
         return {name: entry for name in self._held if (entry := self._entry(name)) is not None}
 
@@ -160,11 +160,10 @@ def last_output(directories: NodeDirectories, name: str, position: int) -> dict[
 
 
 def _end_of_logs(directories: NodeDirectories, name: str) -> list[dict[str, Any]]:
-    """Read the last lines of the node's stdout and stderr logs, and return them as messages for the
-    reconciler.
+    """Return the last lines of the node's stdout and stderr logs, as messages for the reconciler.
 
-    Normally the node's supervisor saves any output that it could not deliver.  The logs are the
-    fallback for when it was killed first, or did not notice that the connection was broken.
+    This is the fallback for a supervisor that did not save its undelivered output, for example
+    because it was killed.
     """
     folder, reports = directories.folder(name), []
     has_ended = directories.read(name, STATE_FILE).get("stage") == "ended"

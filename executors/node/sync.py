@@ -228,7 +228,9 @@ class Sender:
         yield from content_of(entry, Source(source.path, version), start)
 
     def read_or_fail(self, entry: Entry, source: Source, start: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the file's content like `read`, and add any error to `failed` before raising it."""
+        """Yield a file's content from offset `start`, as (offset, bytes) pairs.  A read error is
+        appended to `self.failed` and then raised.
+        """
         try:
             yield from self.read(entry, source, start)
         except OSError as error:
@@ -394,12 +396,12 @@ class _Target:
 
     @contextmanager
     def staging(self, equal: Equal) -> Iterator[list[Entry]]:
-        """Prepare the destination of a `cp`: create its folders, and lock a temporary folder for
-        incoming files during the `with` block.
+        """Prepare the destination of a `cp`, and yield the list of files to receive.
 
-        Yield the list of files to receive, with their paths replaced by temporary names.  The
-        callback `equal` finds files that the destination already has.  Those stay in the list with
-        size 0, so they are not transferred.
+        The files get temporary names, in a folder that stays locked during the `with` block.
+
+        The callback `equal` finds files that the destination already has.  They are listed with
+        size 0, so that they are not transferred.
         """
         entries = self._entries
         if stat.S_ISDIR(entries[0].mode):

@@ -156,12 +156,11 @@ def _left_by_setup(machine: str) -> dict[str, object]:
 def _walk(
     work: str, code: dict[str, Entry], enters: Callable[[str], bool], above: str = ""
 ) -> Iterator[tuple[str, os.stat_result]]:
-    """Walk the working folder `work`, and yield each item's relative path and `lstat` result.  A
-    subfolder is entered only if `enters(path)` is true.
+    """Yield the relative path and `lstat` result of each item under the folder `work`.  A subfolder
+    is entered only if `enters(path)` is true.
 
-    The `__pycache__` folders of installed libraries are left out, so that the cleanup between tasks
-    keeps them and the next task need not recompile.  Any subfolder that is not part of the uploaded
-    project `code` counts as a library.
+    `__pycache__` is skipped in subfolders that are not part of the uploaded `code`.  That way, the
+    bytecode of installed libraries survives the cleanup between tasks.
     """
     for name in os.listdir(f"{work}/{above}"):
         if name == _BYTECODE and above and above[:-1] not in code:

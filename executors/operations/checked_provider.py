@@ -121,7 +121,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def lookup_endpoint(self, lease: LeaseFacts) -> EndpointLookup | LeaseAbsent:
-        """Ask the provider how to reach the attempt's machine."""
+        """Ask the provider for the address of the node's machine."""
         return self._call(
             "lookup_endpoint",
             EndpointLookup | LeaseAbsent,
@@ -143,8 +143,8 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         self._call("start_bootstrap", NoneType, start)
 
     def find_bootstrap(self) -> BootstrapSessionId | None:
-        """Return the id of the node's latest startup session on this machine, or None if it has had
-        none.
+        """Ask the provider for the id under which the node's command was last started on this
+        machine.  Return None if it was never started.
         """
         return self._call(
             "find_bootstrap", int | None, lambda: self.provider.find_bootstrap(self.identity)
@@ -161,7 +161,9 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def cancel_bootstrap(self, session_id: BootstrapSessionId) -> None:
-        """Cancel the node's startup session, and end every process that it has started."""
+        """Ask the provider to stop all of the node's processes that were started under
+        `session_id`.
+        """
         self._call(
             "cancel_bootstrap",
             NoneType,
@@ -169,7 +171,7 @@ class CheckedProvider(msgspec.Struct, frozen=True):
         )
 
     def destroy_lease(self, handle: DestroyHandle) -> bool:
-        """Destroy the attempt's machine, and return whether it is gone."""
+        """Ask the provider to destroy the node's machine, and return whether it is gone."""
         return self._call(
             "destroy_lease", bool, lambda: self.provider.destroy_lease(self.identity, handle)
         )
@@ -224,7 +226,7 @@ def checked_listing(provider: Provider, run_id: RunId) -> tuple[ListedLease, ...
     """Return the run's machines as the provider lists them, after checking the type of every field.
 
     Raises:
-        WrongType: the answer is no sequence of leases of this run.
+        WrongType: the list is malformed, or has a machine of another run.
         BaseException: whatever the provider raises.
     """
     answer: object = provider.list_leases(run_id)

@@ -108,8 +108,8 @@ class Attempt(Struct, eq=False):
             )
 
     def answer_at_once(self, record: RecordedOperation) -> bool:
-        """Complete the operation without calling the provider if its result is already known, and
-        return whether it was.
+        """Fill in the result of the provider call `record`, if it is known without making the call.
+        Return whether it was known.
 
         This saves starting a thread and waiting for the state file to be written.
         """
@@ -121,12 +121,11 @@ class Attempt(Struct, eq=False):
         return True
 
     def mark_refused_lease_unresolved(self, effect: PlannedEffect) -> None:
-        """Stop trusting the cached machine of this node if the driver seems to have rejected it.
-        Call this just before running the provider call `effect`.
+        """Forget this node's cached machine if the reconciler has rejected it, so that the provider
+        is asked again.  Call this just before running the provider call `effect`.
 
-        The driver silently rejects a machine that belongs to another node.  The only sign is that
-        `effect` looks for a machine although the previous call has just delivered one.  The
-        provider must then be asked again, since the cache would return the same machine.
+        The reconciler silently rejects a machine that belongs to another node.  The only sign is
+        that it asks to look for a machine right after receiving one.
         """
         command, operation = effect.command, effect.operation
         if type(command) is not CreateLease or not command.adopt_only:
@@ -173,7 +172,9 @@ class Worker(Struct, eq=False):
             raise
 
     def stop(self) -> None:
-        """Ask this worker's actor to stop, if it has been started."""
+        """Ask this worker to exit after the messages that it already has.  Do nothing if it never
+        started.
+        """
         if self.actor is not None:
             self.actor.stop()
 
@@ -336,7 +337,9 @@ class Executors:
 
     @property
     def attempts(self) -> int:
-        """Return the number of node attempts whose provider calls are still tracked."""
+        """Return the number of machines, existing or requested, whose provider calls are still
+        tracked.
+        """
         with self._changed:
             return len(self._attempts)
 
@@ -355,11 +358,11 @@ class Executors:
     # -- under the lock ---------------------------------------------------------------------------
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
-        """Check that the provider call `effect` can be accepted.  Return the `Attempt` that tracks
-        the calls for its machine, creating that on the first call.
+        """Return the call history of the machine that the provider call `effect` concerns, creating
+        it if necessary.
 
-        Raises SubmissionRefused if this object is closed, if the machine has already been
-        destroyed, or if the call's attempt id belongs to a different node.
+        Raises SubmissionRefused if this object is closed, or if the machine was destroyed or
+        belongs to another node.
         """
         identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:

@@ -145,7 +145,7 @@ class OperationLedger:
         return record
 
     def strike(self, record: RecordedOperation) -> None:
-        """Forget an operation that could not be started, so that it can be submitted again."""
+        """Forget a provider call that could not be started, so that it can be submitted again."""
         self._records.pop(record.effect.operation.sequence, None)
 
 
@@ -172,7 +172,7 @@ class RetiredAttempts:
         return at >= 0 and attempt <= self._ends[at]
 
     def add(self, attempt: NodeAttemptId) -> None:
-        """Add the id of a finished attempt to the set."""
+        """Remember that `attempt`, a node's stay on one machine, is over."""
         if attempt in self:
             return
         at = bisect_right(self._starts, attempt)

@@ -78,8 +78,10 @@ T = TypeVar("T")
 
 
 class Holding(Struct, Generic[T], frozen=True):
-    """Tracks whether a resource at a provider (a machine or a startup session) exists, may exist,
-    or is gone.  The default value means that it was never created.
+    """Tracks whether a resource at a provider exists, may exist, or is gone.  The default value
+    means that it was never created.
+
+    The resource is a machine, or a startup session (one start of a node's command).
     """
 
     known: T | None = None
@@ -94,50 +96,49 @@ class Holding(Struct, Generic[T], frozen=True):
     """Whether the tracked machine or startup session once existed, and is now known to be gone."""
 
     def making(self) -> "Holding[T]":
-        """Return a new state which says that a call to create the machine or session is under way,
-        so it may already exist.
+        """Return a copy that marks the resource, such as a machine, as being created.  From now on
+        it may exist.
         """
         return Holding(unresolved=True)
 
     def refused(self) -> "Holding[T]":
-        """Return a new state which says that the machine or session was never created, because the
-        provider rejected the request.
+        """Return a copy that marks the resource, such as a machine, as never created, because the
+        provider refused.
         """
         return Holding()
 
     def interrupted(self, at: datetime) -> "Holding[T]":
-        """Return a new state which records that the call to create the machine or session ended at
-        the time `at`, and that we do not know whether it worked.
+        """Return a copy that records when a call to create the resource, such as a machine, ended
+        with an unknown result.
         """
         if not self.unresolved or self.call_ended_at is not None:
             return self
         return replace(self, call_ended_at=at)
 
     def made(self, thing: T, at: datetime) -> "Holding[T]":
-        """Return a new state which records that the provider has created `thing`, a machine or
-        startup session, in a call that ended at the time `at`.
+        """Return a copy that marks the resource `thing`, such as a machine, as created at the time
+        `at`.
         """
         return Holding(known=thing, call_ended_at=at)
 
     def found(self, thing: T) -> "Holding[T]":
-        """Return a new state which records that a lookup at the provider found `thing`, a machine
-        or startup session.
+        """Return a copy that marks the resource `thing`, such as a machine, as found by a
+        lookup.
         """
         return Holding(known=thing, call_ended_at=self.call_ended_at)
 
     def as_unresolved(self) -> "Holding[T]":
-        """Return a new state which says that the tracked machine or session may or may not exist.
-        Use it when the provider's earlier answer turns out to be wrong.
+        """Return a copy in which it is unknown whether the resource, such as a machine, exists.
+        Use this when the provider's earlier answer proves wrong.
         """
         return Holding(unresolved=True, call_ended_at=self.call_ended_at)
 
     def not_seen(self, asked_at: datetime, settle_time: timedelta) -> tuple["Holding[T]", bool]:
-        """Account for a lookup at the time `asked_at` in which the provider did not find the
-        machine or session.  Return the new state, and whether we can now be sure that it does not
-        exist.
+        """Record that a lookup at the time `asked_at` did not find the resource, such as a machine.
+        Return an updated copy, and whether the resource is certainly absent.
 
-        We cannot be sure within `settle_time` of the call that may have created it, because a
-        provider's lookups can lag that long.
+        A new resource can take up to `settle_time` to appear in lookups, so an earlier miss proves
+        nothing.
         """
         if not self.unresolved and self.known is None:
             return self, True  # No call can have made it.
@@ -455,12 +456,11 @@ def _definite(call: Callable[[], T], *, may_end_attempt: bool = False) -> T:
 
 
 def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Holding[T]:
-    """Update `holding`, our knowledge of whether a machine or session exists, after the call to
-    create it has failed.  Return the new value.
+    """Return what we know about a resource, such as a machine, after the call to create it has
+    failed.
 
-    If the provider says that it created nothing (DEFINITE), the resource does not exist.  After any
-    other failure it may exist.  That includes a permanent refusal (ATTEMPT_ENDING), since an
-    earlier call may have succeeded.
+    The resource may exist, unless the provider says that it created nothing (DEFINITE).  Even a
+    permanent refusal proves nothing, since an earlier call may have succeeded.
     """
     if failed.error.disposition is Disposition.DEFINITE:
         return holding.refused()
@@ -468,13 +468,14 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 
 
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
-    """Classify the error of a provider call that looked for an existing machine or startup session.
+    """Return the error to report when a lookup for an existing resource, such as a machine, has
+    failed.
 
-    A failed lookup does not show that nothing exists, so the result is normally AMBIGUOUS.
-    DEFINITE could make the reconciler abandon a healthy node.
+    The error normally says that the resource may exist (AMBIGUOUS), so that the reconciler does not
+    abandon a healthy node.
 
-    It is DEFINITE in two cases: the command was only meant to look and never to create
-    (`adopt_only`), or the provider has refused this attempt for good.
+    It says that nothing was created (DEFINITE) if the request was only to look (`adopt_only`), or
+    if the provider's refusal is permanent.
     """
     definite = adopt_only or failed.error.disposition is Disposition.ATTEMPT_ENDING
     return failed.meaning(Disposition.DEFINITE if definite else Disposition.AMBIGUOUS)

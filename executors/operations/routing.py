@@ -30,8 +30,8 @@ from cluster_reconciler.messages import (
 
 
 class Route(Struct, frozen=True):
-    """One of the run's providers, together with its `kind` and `settle_time` properties, which are
-    read only once, when the run starts.
+    """A provider with its name (`kind`) and how long its lookups may lag (`settle_time`).  Both are
+    read once, when the run starts.
     """
 
     provider: Provider
@@ -40,7 +40,7 @@ class Route(Struct, frozen=True):
 
 
 class Routes:
-    """Holds a run's providers by name, and selects the one that a planned call is meant for."""
+    """Picks which of a run's providers handles a call, such as one to create a machine."""
 
     def __init__(self, providers: Sequence[Provider]) -> None:
         """Index the providers by kind.  Raise ValueError for an invalid or duplicate provider."""
@@ -74,8 +74,8 @@ class Routes:
 
 
 def check_effect(effect: PlannedEffect, run_id: RunId) -> None:
-    """Check that the provider call `effect` is consistent: its command must name the run `run_id`
-    and the node `effect.node`.  Raises SubmissionRefused otherwise.
+    """Raise SubmissionRefused if the provider call `effect` would create or start anything but the
+    node `effect.node` of the run `run_id`.
     """
     if not isinstance(effect, PlannedEffect):
         raise SubmissionRefused(f"expected a PlannedEffect, found a {type(effect).__name__}")
@@ -108,8 +108,8 @@ def _named_in(command: NodeManagerCommand) -> ProviderKind | None:
 
 
 def route_to(provider: Provider) -> Route:
-    """Read the provider's `kind` and `settle_time` into a `Route`.  Raise ValueError if either is
-    invalid.
+    """Return the provider together with its name (`kind`) and how long its lookups may lag
+    (`settle_time`).  Raise ValueError if either is invalid.
     """
     kind, settle_time = provider.kind, provider.settle_time
     if not isinstance(kind, str) or not kind:

@@ -52,10 +52,10 @@ _SESSION_ID_END = 1 << 53
 class SessionIds:
     """Generates a unique id for each start of a node's command.  It is thread-safe.
 
-    A later start of the node on the same machine gets a higher id ‡.
+    A later start on the same machine gets a higher id (a ‡ rule; see docs/design.md).
 
-    The ids are derived from the `NodeAttemptId`, which is never reused within a run.  They are
-    therefore unique even across restarts of the reconciler.
+    The ids stay unique across restarts of the reconciler, because they derive from the
+    `NodeAttemptId`, which a run never reuses.
     """
 
     def __init__(self) -> None:
@@ -75,11 +75,10 @@ class SessionIds:
 
 
 def other_attempt(session_id: BootstrapSessionId, attempt: NodeAttemptId) -> NodeAttemptId | None:
-    """Check whether `session_id` was issued for a different node attempt than `attempt`, and if so
-    return that attempt's id.
+    """Return the attempt (a node's stay on one machine) that is encoded in `session_id`, if it
+    differs from `attempt`.
 
-    Session ids normally encode their attempt.  Return None if this one encodes `attempt`, or no
-    attempt at all.
+    Return None if it is the same, or if the id encodes no attempt.
     """
     owner = NodeAttemptId(session_id // _SESSIONS_AN_ATTEMPT)
     return owner if owner not in {0, attempt} else None
@@ -223,7 +222,7 @@ class _SessionReports(Struct):
         self._send(cast("SessionObservation", report))
 
     def lost(self, reason: str) -> None:
-        """Report to the driver that the node is lost, with secrets masked in the reason."""
+        """Tell the reconciler that the node is lost, with secrets masked in `reason`."""
         if self.listener.is_over():
             return
         try:

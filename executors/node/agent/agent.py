@@ -104,7 +104,9 @@ from the nodes' supervisors (keepers), which then buffer their output themselves
 
 
 def main() -> NoReturn:
-    """Serve the reconciler on standard input and output."""
+    """Manage this machine's nodes for the reconciler, which is connected to standard input and
+    output.
+    """
     warm_up()
     enter_pod()
     Agent().serve()
@@ -194,8 +196,11 @@ class Agent:
         return {}
 
     def on_renew(self, request: Message) -> Message:
-        """Postpone the machine's self-destruct timer, if it has one, and return the timer's
-        status."""
+        """Postpone the rented machine's self-destruct timer.
+
+        The reply says whether there is a timer, how long the machine has been powered off, and why
+        its last shutdown failed.
+        """
         self._timer = find_timer(self._timer)
         if self._timer is not None:
             renew(request["seconds"], request["limit"], request["spare"])
@@ -550,7 +555,9 @@ class Agent:
         self._in_worker(self._begin_stop(request))
 
     def do_stop(self, request: Message) -> Message:
-        """Wait until the node has stopped, and return the answer for `on_stop`."""
+        """Wait until the node has stopped.  If the request has a "fence" (which blocks delayed
+        starts), reply with how the command ended.
+        """
         self._finish_stop(request)
         folder = self._directories.folder(request["name"])
         return {"end": end_of(folder), "fault": request.get("fault")} if "fence" in request else {}
@@ -566,14 +573,16 @@ class Agent:
         self._in_worker(request)
 
     def do_remove(self, request: Message) -> Message:
-        """Wait until the node has stopped, remove its directory, and return the answer for
-        `on_remove`.
+        """Wait until the node has stopped, and remove its directory.  The reply says which files
+        were kept or lost.
         """
         self._finish_stop(request)
         return {**self._remove(request), "has_notice": os.path.exists(NOTICE)}
 
     def on_clear(self, request: Message) -> None:
-        """Remove the node directory of a machine that has ended, without signalling any process."""
+        """Remove a node's directory after its Slurm job or pod has ended.  No process is
+        signalled.
+        """
         self._in_child(request, lambda: self._remove(request))
 
     def on_fetched(self, request: Message) -> Message:
@@ -613,8 +622,8 @@ class Agent:
         self._in_worker(request)
 
     def do_strays(self, request: Message) -> Message:
-        """Return the files that the command created and that the user may have meant to list in
-        `outputs`.
+        """List the files that a job wrote but that will not be downloaded, if its `outputs` setting
+        is missing or looks mistyped.
         """
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
@@ -650,13 +659,15 @@ class Agent:
         self._in_worker(request)
 
     def do_small_outputs(self, request: Message) -> Message:
-        """Return the node's outputs inside the answer, if they are small enough."""
+        """Return the contents of the node's output files, if they are small enough to fit in one
+        reply.
+        """
         name = request["name"]
         folder, work = self._directories.folder(name), self._directories.work(name)
         return small_outputs(folder, work, request)
 
     def on_checkpoints(self, request: Message) -> None:
-        """Report a fingerprint of the running command's checkpoints.  See `checkpoints.probe`."""
+        """Reply with a value that changes whenever the node's command saves a checkpoint."""
         name, asked = request["name"], (request["paths"], request["life"])
         folder, work = self._directories.folder(name), self._directories.work(name)
         self._in_child(request, lambda: {"mark": probe(folder, work, *asked)})
@@ -674,8 +685,7 @@ class Agent:
     def on_sync(self, request: Message) -> NoReturn:
         """Serve one `cp` to or from the node over this connection, then exit the process.
 
-        Uploads time out sooner than downloads when the connection goes silent, because an upload
-        cannot be retried until this process has exited.
+        Uploads get a shorter idle timeout, because a stalled upload blocks its own retry.
         """
 
         def work(peer: Peer) -> None:

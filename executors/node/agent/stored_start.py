@@ -68,11 +68,8 @@ from the shared disk.  After that, the start counts as failed.
 
 
 def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spec:
-    """Prepare a node's directory for the start described by `request`.  Return the configuration
-    for the supervisor process that will run the command.
-
-    This serves both live requests from the reconciler and requests that were saved on a shared disk
-    for a queued job.
+    """Prepare a node's directory for running the command in `request`.  Return the configuration
+    for the process that will supervise the command.
     """
     name = request["name"]
     spec = request["spec"]
@@ -149,25 +146,24 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """Withdraw the start request that was saved in `folder` for a queued node, because the
-    reconciler has now reached the node's machine directly.  Call this on the cluster's login host.
+    """Delete the start request saved in a queued node's `folder`, and leave a marker file.  Call
+    this on the login host once the reconciler can reach the node's machine directly.
 
-    Return whether the request was still there.  A machine consumes its request when it starts, so
-    True means that the machine cannot see `folder`.  A marker file is left to record this call.
+    Return whether the request was still there.  If so, the machine has no access to `folder`, or it
+    would have taken the request when it started.
     """
     replace_file(os.path.join(folder, BYPASSED), b"")
     return _unlink(folder)
 
 
 def corrected(folder: str, outcome: dict[str, Any]) -> dict[str, Any]:
-    """Adjust `outcome`, a node's status as read from its `folder` by `shared_directories.outcome`,
-    and return the adjusted copy.
+    """Return a copy of the node status `outcome`, corrected for a node that waited in a scheduler's
+    queue.
 
-    A queued node's folder is created before its job runs, which can mislead in two ways:
+    Such a node's `folder` is created in advance, so it can look like that of a finished node:
 
-    - The job may have run on a host that cannot see the folder.  "exists" is then set to False.
-    - The job may have just started, and not yet saved any state.  "is_quiet" (the node is not
-      active) is then set to False.
+    - If the job ran on a host that cannot see the folder, "exists" becomes False.
+    - If the job has started but saved no state yet, "is_quiet" (inactive) becomes False.
     """
 
     def has(name: str) -> bool:

@@ -105,14 +105,14 @@ class FirstProcess:
         return 0 if self.note else self.result or self.code
 
     def end(self, *_: object) -> None:
-        """Handle a termination signal by marking the machine as shutting down."""
+        """Begin shutting down this Slurm job or pod.  This is a signal handler."""
         self.is_ending = True
 
     def time_left(self) -> float:
-        """Return the seconds until this process may exit, which ends its Slurm job or pod.  While
-        other processes still need the job, return the time until the next check.
+        """Return the seconds to wait before checking again whether this Slurm job or pod may exit.
+        Zero or less means that it may exit now.
 
-        As a side effect, this tells those processes if the job is being shut down.
+        During a shutdown, this also notifies the processes that still use the job.
         """
         if self.is_ending:
             for peer in self.roles.keys() - self.notified:
@@ -138,7 +138,9 @@ class FirstProcess:
             peer.close()
 
     def read(self, peer: int) -> None:
-        """Read one packet from `peer` and act on it."""
+        """Read and handle one request from the client `peer`, such as to run a command or to keep
+        this job or pod up.
+        """
         data, extra, _, _ = self.peers[peer].recvmsg(1 << 18, 64, _socket.MSG_CMSG_CLOEXEC)
         streams = [fd for _, _, packed in extra for fd in memoryview(packed).cast("i")]
         try:
@@ -199,8 +201,8 @@ class FirstProcess:
             os._exit(127)
 
     def reap(self) -> None:
-        """Reap exited children, including adopted orphans.  Send each command's exit code to the
-        peer that asked for the command.
+        """Reap exited child processes, and send each command's exit code to the client that
+        requested the command.
         """
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             pid, status = ended
@@ -209,16 +211,18 @@ class FirstProcess:
                 self.send(peer, b"%d" % (128 + status % 128 if status % 128 else status >> 8))
 
     def send(self, peer: int, data: bytes) -> None:
-        """Send a packet without blocking.  Errors are ignored, because `read` notices a
-        lost peer."""
+        """Send `data` to the client `peer` without blocking.  Errors are ignored, because the next
+        read notices a disconnect.
+        """
         try:  # noqa: SIM105 - contextlib loads slowly
             self.peers[peer].send(data, _socket.MSG_DONTWAIT)
         except OSError:
             pass
 
     def drop(self, peer: int) -> None:
-        """Close the connection to `peer`, and send SIGHUP to the command that it started,
-        if any."""
+        """Disconnect the client `peer`.  If a command is running for that client, send the command
+        SIGHUP.
+        """
         self.notified.discard(peer)
         if self.roles.pop(peer, None) == b"r":
             self.left_at = time.monotonic()

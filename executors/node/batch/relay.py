@@ -41,8 +41,10 @@ SILENCE_S, END_S = 60.0, 1.0
 
 
 class Frame(IntEnum):
-    """The types of frame in the relay protocol.  An empty input or output frame ends that
-    stream."""
+    """The message types for running several remote programs over one connection.
+
+    An empty input or output message ends that stream.
+    """
 
     PING = 0
     """A liveness check, which the relay echoes."""
@@ -91,7 +93,9 @@ def take_frames(unread: bytearray) -> Iterator[tuple[int, int, bytes]]:
 
 
 def main() -> NoReturn:
-    """Serve the reconciler on standard input and output."""
+    """Run programs on this host for the reconciler, which is connected to standard input and
+    output.
+    """
     with suppress(OSError, ValueError):  # Each program needs three descriptors.
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))

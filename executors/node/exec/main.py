@@ -81,8 +81,8 @@ class Client:
         self._is_between_frames, self._is_ending = True, False
 
     def input(self) -> Iterator[bytes]:
-        """Yield the data of each DATA frame up to the next END.  Raises Ended if the client
-        disconnects.
+        """Yield the bytes that the client sends, up to its next end marker.  Raises Ended if the
+        client disconnects.
         """
         for kind, data in self.frames:
             if kind == Kind.END:
@@ -92,7 +92,9 @@ class Client:
         raise Ended
 
     def send(self, kind: Kind, data: bytes) -> None:
-        """Send a frame to the client, blocking while the socket is full.  Raises Ended."""
+        """Send a message to the client, blocking while the socket is full.  Raises Ended if the
+        client is gone or this process was told to stop.
+        """
         self._is_between_frames = False
         try:
             self.connection.sendall(framed(kind, data))
@@ -151,7 +153,7 @@ def main() -> NoReturn:
 
 
 def _serve(order: Order, client: Client) -> int:
-    """Carry out the request and return its exit code.
+    """Carry out an `exec`, `cp` or `port-forward` request, and return its exit code.
 
     The imports are local, because each kind of request is shipped with only the modules it needs.
     """

@@ -100,7 +100,7 @@ class Tunnels:
             self._answer(request, {})
 
     def collected(self, pid: int) -> None:
-        """Forget a child process that the agent has reaped."""
+        """Stop tracking the `exec` process `pid`, which has exited and been reaped."""
         self._exec_processes.pop(pid, None)
 
     def end(self, name: str) -> list[int]:

@@ -159,10 +159,10 @@ class Ledger:
 
 
 def is_open_to(holder: Holder | None, claim: Claim) -> bool:
-    """Return whether a GPU is available to the node that requests it with `claim`.
+    """Return whether the node that asks for a GPU with `claim` may have it.
 
-    `holder` is the GPU's current owner, or None if it is free.  A GPU with an owner is available
-    only if that owner is the same node, or an earlier instance of it that is now gone.
+    `holder` is the GPU's current owner, or None if it is free.  A node may take its own GPU again.
+    If it has restarted in a new directory or container, the old one must be gone first.
     """
     if holder is None:
         return True
@@ -172,8 +172,9 @@ def is_open_to(holder: Holder | None, claim: Claim) -> bool:
 
 
 def is_before(reservation: Reservation, other: Reservation) -> bool:
-    """Return whether `reservation` has priority over `other`: it is older, and the two belong to
-    different groups.
+    """Return whether `reservation` is ahead of `other` in the queue for a GPU.
+
+    The older one goes first.  A group of nodes never waits behind its own reservation.
     """
     is_earlier = (reservation["since"], reservation["key"]) < (other["since"], other["key"])
     return is_earlier and reservation["key"] != other["key"]
@@ -289,8 +290,8 @@ def _is_there(claim: Claim, uuid: str, *, is_held: bool = False) -> bool | None:
 
 
 def _is_over(claim: Claim) -> bool:
-    """Return whether the claiming node's command has ended and will not run again, so that the node
-    no longer needs its GPUs.
+    """Return whether the node that holds GPUs under `claim` has finished for good, and so no longer
+    needs them.
     """
     with suppress(OSError, LookupError, TypeError):
         life = read_life(claim["home"]) if "last" in claim else None

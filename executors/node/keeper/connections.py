@@ -176,9 +176,8 @@ class Attachment:
     """The node supervisor's side of its connection to the reconciler.  It sends the node's state
     and printed output, and handles requests.
 
-    A job's end is announced only after all its output has been sent, because the reconciler stops
-    reading at that announcement.  If the supervisor exits sooner, the reconciler finds both in the
-    node's folder.
+    A job's end is sent after all its output, because the reconciler then stops reading.  Whatever
+    is unsent when the supervisor exits can be read from the node's folder.
     """
 
     def __init__(
@@ -221,7 +220,9 @@ class Attachment:
         return NEVER if self.hold > 0 else self.orphan_after
 
     def connect(self, reads: int, writes: int) -> Connection:
-        """Wrap the descriptors in a connection through which a reconciler can attach."""
+        """Return a connection that reads a reconciler's requests from the file descriptor `reads`,
+        and replies on `writes`.
+        """
         return Connection(self._loop, reads, writes, self._handle)
 
     def listen(self) -> None:
@@ -394,8 +395,8 @@ class Attachment:
                 return
 
     def _send_piece(self, connection: Connection, piece: Piece | None, now: float) -> bool:
-        """Send a piece of output, and charge it to the rate limits.  Return False if `piece` is
-        None.
+        """Send the output lines in `piece` to the reconciler, and count them against the rate
+        limits.  Return False if `piece` is None.
         """
         if piece is None:
             self._is_flooded = False

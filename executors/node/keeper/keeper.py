@@ -170,7 +170,9 @@ class Keeper:
         self._swarm: SwarmClient | None = None
 
     def live(self) -> None:
-        """Run the node until it ends, and end all its processes."""
+        """Set up, start and watch the node's command.  When it exits or must stop, end all of the
+        node's processes.
+        """
         if "fetch_timeout" in self._spec:  # Now, because this process may be killed.
             OF_KEEPER.keep_outputs(self._spec["fetch_timeout"])
         try:
@@ -404,10 +406,9 @@ class Keeper:
         """Start shutting down the node's command, and write its outcome to disk.
 
         `number` counts how often the command has been started, and `over` says why it must end.
-        The outcome has an exit code only if the command had already exited by itself.
 
-        Add nothing slow between the check for an exit and the stop, or an exit in that gap will be
-        missed.
+        The outcome has an exit code only if the command had already exited by itself.  That is
+        checked right before stopping it, because an exit in between would be mistaken for a stop.
         """
         self._processes.collect()
         command = self._command

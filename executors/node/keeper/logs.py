@@ -39,7 +39,7 @@ def encoded(report: object) -> bytes:
 
 
 def report_of(piece: Piece) -> Output:
-    """Convert a piece of output to the protocol's `Output` message."""
+    """Build the message that carries these lines of a node's output to the reconciler."""
     return {
         "t": "output",
         "position": piece.begin,

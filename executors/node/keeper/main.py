@@ -91,7 +91,9 @@ def keep(spec: Spec, rest: bytes) -> int | None:
 
 
 def warm_up() -> None:
-    """Fill caches before forking, so that each forked node supervisor need not fill them again."""
+    """Do once, before forking, the startup work that each node supervisor would otherwise
+    repeat.
+    """
     find_prctl()
     boot_id()
     gc.freeze()  # A collection in a keeper would copy the pages that it shares with the others.

@@ -45,9 +45,10 @@ It must not change, because a later release may read the message of an older pod
 
 
 class Presence:
-    """A connection to the main process of a Slurm job or pod, used to tell it how long to stay up.
+    """Controls how long the Slurm job or pod around this process stays up.
 
-    The connection lasts as long as this process.
+    It sends messages to the job's main process, over a connection that stays open until this
+    process exits.
     """
 
     address = ""
@@ -100,15 +101,15 @@ class Presence:
     def keeper_ends(
         self, spec: Spec, end: End | None, *, was_asked: bool, hold: float = 0.0
     ) -> None:
-        """Tell the main process of the Slurm job or pod that the node's command has ended, and how
-        much longer to stay up.
+        """Tell the Slurm job or pod how long to stay up, now that the node's command has ended.
 
-        Unless a reconciler needs it, the job stays up only to preserve data, such as unfetched
-        outputs.  `was_asked` means that the stop was requested, so another command may follow.
+        It waits longer if exiting would lose unfetched outputs.
 
-        `hold` is `FOREVER` if the user set `unattended = "finish"`.  Without a shared disk, the job
-        then waits indefinitely for a reconciler.  Exiting would lose the last log lines, and stop
-        the nodes that must run together with this one.
+        Args:
+            was_asked: the stop was requested, so another command may follow.
+            hold: `FOREVER` makes a job with no shared disk wait indefinitely for a reconciler
+                (`unattended = "finish"`).  Exiting would lose its last log lines, and stop the
+                nodes that must run together with it.
         """
         if not self.address:
             return
@@ -137,8 +138,8 @@ class Presence:
     def _give_back(self, folder: str, terms: GiveBack, end: End | None) -> None:
         """Allow the Slurm job or pod to exit, now that the node's command has ended with `end`.
 
-        A gang is a set of nodes that are all stopped if one loses its machine.  So if this node
-        succeeded and is in a gang, the exit is delayed for the other members to finish.
+        After a success, the job first waits for the nodes that run together with this one (its
+        gang).  An earlier exit would look like a lost machine, and stop them all.
         """
         paths = []
         if end is not None and terms["gang"]:

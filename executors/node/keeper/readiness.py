@@ -103,10 +103,10 @@ class Readiness:
         """
 
     def obstacle(self) -> str | None:
-        """Return an error if another program already listens on the check's port, and otherwise
-        None.
+        """Return an error message if the port of the node's readiness check is already in use, or
+        else None.
 
-        That program would pass the check in place of the node's command.
+        The program on that port would make the node look ready.
         """
         port, env = self._ready["port"], self._shell.env
         if port is None:
@@ -163,7 +163,9 @@ class Readiness:
         return not_ready(timeout, fault)
 
     def until_failed(self, every: float, note: Callable[[str], None]) -> str:
-        """Repeat the check until it has failed too often in a row, and return the reason."""
+        """Repeat the node's readiness check, `every` seconds apart, until it fails too often in a
+        row.  Return the error message.
+        """
         failures, limit = 0, self._ready["failures"]
         while True:
             self._wait(lambda: False, every)

@@ -51,21 +51,22 @@ class Piece(NamedTuple):
 
     @property
     def cost(self) -> int:
-        """Return the piece's weight for rate and size limits: its length plus an overhead for each
-        line.
+        """Return the size that these output lines count as in rate and buffer limits: their length
+        plus an overhead per line.
         """
         return len(self.text) + 1 + COST_A_LINE * (self.end - self.begin)
 
     def after(self, position: int) -> Piece:
-        """Return the piece without the lines that come before `position`."""
+        """Return the part of these output lines that starts at line number `position`."""
         if position <= self.begin:
             return self
         text = "\n".join(self.text.rsplit("\n", self.end - position)[1:])
         return Piece(position, self.end, self.stream, self.number + position - self.begin, text)
 
     def joined(self, later: Piece) -> Piece:
-        """Return this piece merged with `later`, which must directly follow it in the same
-        stream."""
+        """Return these output lines with the lines of `later` appended.  `later` must directly
+        follow them in the same stream.
+        """
         return Piece(self.begin, later.end, self.stream, self.number, f"{self.text}\n{later.text}")
 
 
@@ -102,7 +103,9 @@ class RecentOutput:
         return new
 
     def shorten(self) -> None:
-        """Drop the oldest lines until the rest can be sent quickly."""
+        """Drop the oldest lines of the node's buffered output, so that the rest can be sent
+        quickly.
+        """
         for stream in self._pieces:
             self._trim(stream, 0)
 
@@ -137,5 +140,5 @@ class Allowance:
         self._burst, self._rate = burst, rate
 
     def spend(self, cost: float, now: float) -> None:
-        """Take `cost` tokens from the bucket at time `now`."""
+        """Count output of size `cost`, sent at the time `now`, against this rate limit."""
         self.free_at = max(self.free_at, now - self._burst / self._rate) + cost / self._rate

@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
     """Supervise the nodes whose configurations arrive on standard input, one after another.
 
-    `mark` is called with each node's folder, to label this process as belonging to that node.
+    `mark(folder)` must tag this process with the folder of its next node.  Between nodes, it gets
+    an empty path.
     """
     spec, rest = read_spec()
     traits = _traits() if spec.get("may_stay") and os.getpid() == 1 else None

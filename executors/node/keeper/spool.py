@@ -122,8 +122,8 @@ class SpoolReader:
         return False
 
     def _parse(self, data: bytes) -> None:
-        """Parse the complete records of output in `data`, and queue them.  Short ones are merged,
-        so that fewer messages have to be sent.
+        """Parse `data` from a file of saved job output, and queue its lines.  Short batches of
+        lines are merged, so that fewer messages have to be sent.
         """
         pieces, at = self._pieces, 0
         while start := data.find(b"\n", at) + 1:

@@ -29,7 +29,7 @@ NO_FOLDER = 73
 
 
 def is_in_job() -> bool:
-    """Return whether this node's machine is a Slurm job."""
+    """Return whether this node runs inside a Slurm job that was submitted for it."""
     return bool(Presence.address) and "SLURM_JOB_ID" in os.environ
 
 

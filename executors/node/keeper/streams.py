@@ -103,7 +103,9 @@ class Lines:
         self._show_at = NEVER
 
     def feed(self, data: bytes) -> None:
-        """Process the next chunk of output."""
+        """Mask the secrets in the next chunk of a command's output, and pass its complete lines to
+        the callbacks.
+        """
         for call in self.raw:
             call(data)
         masked, self._withheld = self._mask.split(self._withheld + data)
@@ -151,11 +153,11 @@ class Lines:
             self._show_at = min(self._show_at, time.monotonic() + UNFINISHED_S)
 
     def _shortened(self, data: bytes) -> bytes:
-        """Return a shorter form of buffered output whose first line exceeds the length limit.
+        """Shorten the overlong first line of the buffered output `data`, and return what stays
+        buffered.
 
-        Such a line is often a progress bar, so first try dropping the text that carriage returns
-        have overwritten.  If that does not halve it, emit the first `LINE_BYTES_MAX` bytes as a
-        line of their own, and return the remainder.
+        For a progress bar, it is usually enough to drop the overwritten text.  Otherwise the first
+        `LINE_BYTES_MAX` bytes are passed on as a line of their own.
         """
         if (end := data.rfind(b"\r", 0, LINE_BYTES_MAX)) > 0:
             shown = self._as_shown(data[:end].decode("utf-8", "replace")).encode()
@@ -187,7 +189,7 @@ class Lines:
 
 
 class Pipe:
-    """Reads a pipe until its end."""
+    """Feeds a command's output from a pipe to a line splitter as it arrives, without blocking."""
 
     def __init__(self, loop: Loop, descriptor: int, lines: Lines) -> None:
         self._loop = loop

@@ -54,14 +54,12 @@ def find_timer(last: int | None) -> int | None:
 
 
 def renew(seconds: float, limit: float | None, spare: float) -> None:
-    """Reset the rented machine's self-destruct timer as the reconciler has requested.  Raises
-    OSError.
+    """Set the rented machine to destroy itself `seconds` from now.  Raises OSError.
 
     Args:
-        seconds: how long from now the machine destroys itself.
-        limit: the hard deadline, in seconds from now, up to which a running job may extend the
-            timer.  None means no deadline.
-        spare: how many seconds the machine stays up at least, if it reboots.
+        limit: the hard deadline, in seconds from now, up to which a running job may postpone that.
+            None means no deadline.
+        spare: the minimum seconds between a reboot and the self-destruction.
     """
     with _orders() as orders:
         now = _uptime()
@@ -70,13 +68,13 @@ def renew(seconds: float, limit: float | None, spare: float) -> None:
 
 
 def extend(seconds: float, *, needs_limit: bool = False) -> float:
-    """Reset the rented machine's self-destruct timer to fire `seconds` from now.
+    """Postpone the rented machine's self-destruction until `seconds` from now, but not past the
+    reconciler's hard deadline.
 
-    The reconciler may have set a hard deadline, which the timer never passes.  If there is none and
-    `needs_limit` is true, the timer is left alone, so that the machine cannot keep itself rented
-    for ever.
+    With `needs_limit`, do nothing if there is no hard deadline.  The machine could otherwise keep
+    itself rented for ever.
 
-    Return the seconds until the hard deadline, or infinity if the timer was left alone.
+    Return the seconds until the hard deadline, or infinity if nothing was done.
     """
     with suppress(OSError, ValueError), _orders() as orders:
         *numbers, check = os.read(orders, LINE_BYTES).split()

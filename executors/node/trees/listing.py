@@ -84,16 +84,16 @@ class Source(NamedTuple):
     """
 
     def check(self, descriptor: int) -> None:
-        """Raise Changed if the open file no longer has the expected version.  Call this after each
-        read.
+        """Raise Changed if the open file was modified after it was listed for the transfer.  Call
+        this after each read.
         """
         if self.version and version_of(os.fstat(descriptor))[: len(self.version)] != self.version:
             raise Changed(f"{self.path} has changed while it was read")
 
 
 class Tree(NamedTuple):
-    """A list of files and folders to transfer, such as a node's code.  `sources` says where to read
-    each file's content, by `Entry.key`.
+    """A list of files and folders to transfer.  `sources` maps each file's content id (`Entry.key`)
+    to the local file to read.
     """
 
     entries: list[Entry]
@@ -195,8 +195,9 @@ def _next_data(descriptor: int, start: int, entry: Entry) -> tuple[int, int]:
 
 
 def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
-    """Yield one binary record for each entry.  Raises OSError for a path that exceeds the
-    limits."""
+    """Encode a file list for sending, as one byte string per entry.  Raises OSError if a path is
+    too long or too deeply nested.
+    """
     for name, mode, size, mtime_ns, holes, target, key in entries:
         path, link = name.encode(_CODEC, _ERRORS), target.encode(_CODEC, _ERRORS)
         if why := why_too_long(path):
@@ -206,7 +207,7 @@ def packed(entries: Iterable[Entry]) -> Iterator[bytes]:
 
 
 def name_of(entries: Iterable[Entry]) -> str:
-    """Return a hash of the whole listing."""
+    """Return a hash that identifies this list of files and their metadata."""
     from hashlib import sha256  # noqa: PLC0415 - as above
 
     total = sha256()
@@ -256,8 +257,8 @@ class Checker:
         self._modes, self._bytes = {"": stat.S_IFDIR}, 0
 
     def add(self, entry: Entry) -> None:
-        """Validate the next entry of the listing, and raise BadStream if it is unsafe or exceeds a
-        limit.
+        """Check the next entry of an untrusted file list.  Raise BadStream if it is unsafe to
+        unpack, or if the list grows too large.
         """
         path = entry.path.encode(_CODEC, _ERRORS)
         self._bytes += len(path) + len(entry.link.encode(_CODEC, _ERRORS)) + len(entry.key)
@@ -291,7 +292,9 @@ class Checker:
 
 
 def why_too_long(path: bytes) -> str | None:
-    """Return a phrase that says which limit the path exceeds, or None if it exceeds none."""
+    """Return why `path` is too long or too deeply nested to transfer, or None if it is
+    acceptable.
+    """
     if len(path) < DEPTH_MAX:  # DEPTH_MAX is the smallest of the limits.
         return None
     if len(path) > PATH_BYTES_MAX:

@@ -89,8 +89,10 @@ class _Compressor:
         self._rests = self._pause = 0
 
     def block(self, records: list[bytes]) -> Iterator[bytes]:
-        """Yield the records as one block, compressed if that pays off.  The time that the caller
-        takes to send the block is used to estimate the connection's speed.
+        """Join the byte strings `records` into one block to send, compressed if that saves time.
+
+        The block is yielded so that this method can time the sending, and so estimate the
+        connection's speed.
         """
         begun, size = time.monotonic(), sum(map(len, records))
         kind, self._rests = _PLAIN, self._rests - 1
@@ -193,7 +195,7 @@ class Digest:
 
 
 def digest_of(pieces: Iterable[tuple[int, bytes]]) -> bytes | None:
-    """Return the hash of a file's pieces, or None if they cannot be read."""
+    """Hash a file's content, given as (offset, bytes) pairs.  Return None if reading fails."""
     digest = Digest()
     try:
         for offset, piece in pieces:
@@ -239,8 +241,10 @@ class Progress:
 def content(
     tree: Tree, wanted: dict[int, int], progress: Progress, read: Read = content_of
 ) -> Iterator[bytes]:
-    """Return the encoded blocks that carry the content of the `wanted` files.  An unreadable file
-    gets an error record, and the rest are still sent.
+    """Encode the content of the `wanted` files of `tree` for sending.
+
+    `wanted` maps a file's index to the offset to start from.  An unreadable file is replaced by its
+    error, and the rest are still sent.
     """
 
     records = _records_of(tree, wanted, progress, read)
@@ -314,7 +318,7 @@ class Receiver:
 
     @property
     def needs(self) -> int:
-        """Return the approximate disk space that the missing data needs, in bytes."""
+        """Estimate how many bytes of disk space the rest of this transfer needs."""
         rests = ((self._entries[index], offset) for index, offset in self.wanted.items())
         return sum(max(0, entry.size - entry.holes - offset) for entry, offset in rests)
 
@@ -331,14 +335,14 @@ class Receiver:
         return section(_WANT.pack(*item) for item in self.wanted.items())
 
     def receive(self, blocks: Iterable[bytes]) -> None:
-        """Write the content in the blocks to disk.  Afterwards each file is complete or in
-        `failed`.
+        """Decode the sender's `blocks` of file data, and write the files to disk.  Afterwards each
+        file is complete or listed in `self.failed`.
         """
         self._take(_records(blocks))
 
     def copy(self, tree: Tree, go_on: Callable[[], None]) -> None:
-        """Copy the missing files from local sources.  `go_on` is called often, and may raise to
-        abort.
+        """Complete the transfer by copying from the local files in `tree`.  `go_on` is called
+        often, and may raise to abort.
         """
 
         def records() -> Iterator[_ContentRecord]:

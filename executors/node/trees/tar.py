@@ -36,7 +36,9 @@ _OWNERS, _BLANKS, _GNU, _POSIX = b"0000000\0" * 2, b" " * 8, tarfile.GNU_MAGIC, 
 
 
 def member_of(entry: Entry, pieces: Iterable[tuple[int, bytes]] = ()) -> Iterator[bytes]:
-    """Yield the tar headers and content of one entry.  `pieces` are pairs of offset and data."""
+    """Yield the bytes that represent one file, folder or link in a tar archive.  `pieces` is the
+    file's content as (offset, bytes) pairs.
+    """
     (seconds, fraction), kind = divmod(entry.mtime_ns, 10**9), tarfile.REGTYPE
     if stat.S_ISDIR(entry.mode):
         kind = tarfile.DIRTYPE

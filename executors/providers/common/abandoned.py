@@ -75,7 +75,9 @@ class Abandoned(set[str]):
             self._stored.append(directory)
 
     def remove(self, name: str) -> None:
-        """Forget a directory that has been removed from its host."""
+        """Take the node directory `name` off the cleanup list, once it has been deleted from its
+        host.
+        """
         super().remove(name)
         with suppress(OSError):
             forget(directory for directory in self._stored if directory.name == name)

@@ -44,7 +44,7 @@ class Base(Struct, frozen=True):
 
 
 class Sender(Protocol):
-    """The interface through which a file transfer's receiver asks the sender for content hashes."""
+    """The remote end of a download, which can be asked for the hashes of its files."""
 
     def digests(self, indexes: Sequence[int]) -> Iterable[bytes]:
         """Return the content hashes of the remote files at these positions in the transfer's file
@@ -52,7 +52,9 @@ class Sender(Protocol):
         """
 
     def keep_waiting(self) -> None:
-        """Keep the sender from timing out.  This is called often while the receiver works."""
+        """Tell the remote end of a download that we are still busy, so that it does not time out.
+        This is called often.
+        """
 
 
 def base_of(folder: str, entries: Iterable[Entry], *, links: bool) -> Base:
@@ -145,12 +147,13 @@ class FileReuse:
         theirs: bytes | None,
         go_on: Callable[[int], None],
     ) -> bool:
-        """Try to use a local file in place of downloading `entry`: link or copy it to the path
-        `new`, and return whether it proved identical to the remote file.
+        """Link or copy the local version of the remote file `entry` to the path `new`.  Return
+        whether the two versions are identical, which saves a download.
 
-        `info` is the local file's `stat`.  `theirs` is the remote file's hash, or None if an
-        earlier download has already shown that they match.  `go_on(size)` is called as data is
-        read, and may raise to cancel.
+        Args:
+            info: the local file's `stat`.
+            theirs: the remote file's hash, or None if an earlier download showed that they match.
+            go_on: called with the size of each chunk read.  It may raise to cancel.
         """
         path, ours = f"{self._top}/{entry.path}", Digest()
 

@@ -27,8 +27,8 @@ class EmptyListingGuard:
 
     @property
     def is_on(self) -> bool:
-        """Return whether the guard is active: the provider's list of machines has turned up empty,
-        and at least one machine has been treated as lost as a result.
+        """Return whether a machine is being treated as lost because the provider lists no machines
+        at all.
         """
         return bool(self.tried)
 
@@ -47,8 +47,7 @@ class EmptyListingGuard:
         return False
 
     def end(self) -> None:
-        """Forget which machines were treated as lost or alive while the provider's machine list was
-        empty.
+        """Reset this guard, because the provider's machine list is no longer unexpectedly empty.
 
         Call this when the list shows a machine again, or when the run expects no machines.
         """

@@ -111,7 +111,8 @@ def is_job(boot: BootSpec | None) -> bool:
 
 
 def time_to_finish(boot: BootSpec | None) -> float:
-    """Return the maximum seconds that a job's `verify` checks and command may take together.
+    """Return the most seconds that a job may take, including the `verify` checks that run before
+    its command.
 
     The result is infinite for a job without a time limit, and 0 if `boot` does not describe a job.
     """

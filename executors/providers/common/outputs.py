@@ -81,8 +81,9 @@ download writes between flushes.  Both are aliases, kept because plug-ins import
 
 
 class Transfer:
-    """Receives the outputs of one fetch into one folder.  Unless a method says otherwise, only the
-    fetch's thread may call it.
+    """One download of a node's output files into a local folder.
+
+    Only the downloading thread may call its methods, unless a method says otherwise.
     """
 
     def __init__(self, folder: str, base: Base | None = None) -> None:
@@ -149,7 +150,9 @@ class Transfer:
 
     @property
     def leftover(self) -> str:
-        """Return the staging folder that may remain after an error, or "" if there is none."""
+        """Return the path of this download's temporary folder, which an error may leave behind.
+        Return "" if none was created.
+        """
         return self._staging.path if self._staging else ""
 
     def place_of(self, path: str) -> str:
@@ -218,18 +221,16 @@ class Transfer:
         at_hand: Mapping[str, str] | None = None,
         sender: Sender | None = None,
     ) -> Iterator[Receiver | None]:
-        """Download the files in `entries`, replacing the file list of any earlier call.
+        """Download the node's output files `entries`.  The `with` block must feed their data to the
+        yielded `Receiver`, which is None if `entries` is empty.
 
-        This yields a `Receiver`, and the caller's `with` block feeds it the data.  If `entries` is
-        empty, it yields None.
+        A second call replaces the file list of the first.
 
         Args:
-            entries: the node's list of output files.
             unreadable: an error message for each path that the node could not list.
-            large: symbolic links that pull in much data, with its size.  They cause a warning.
-            at_hand: local files to hard-link instead of downloading, by `Entry.key`.
-            sender: supplies hashes of the remote files, so that identical files from an earlier
-                download (`self.base`) can be reused.
+            large: the symbolic links to warn about, each with the size of its large target.
+            at_hand: local files to hard-link instead of downloading, by content id (`Entry.key`).
+            sender: supplies hashes of the remote files, so that an earlier download can be reused.
         """
         self._listed, self._receiver = entries, None
         self.failed = {path: OSError(why) for path, why in unreadable.items()}
@@ -259,13 +260,12 @@ class Transfer:
         self.failed.update({entries[n].path: error for n, error in receiver.failed.items()})
 
     def until_steady(self, bring: Callable[[bool], Sequence[str]]) -> Sequence[str]:
-        """Fetch the outputs by calling `bring(False)`.  Return its result, the output patterns that
-        matched no file.
+        """Download a node's outputs, and retry once if files changed meanwhile.  Raises
+        ProviderError if the retry does not help.
 
-        If files changed during the fetch, retry once with `bring(True)`, which must accept files
-        that are still being written.  Raises ProviderError if that does not help either.
-
-        Changes are detected only if `bring` downloads through `Transfer.listed`.
+        `bring(is_retry)` does the download, through `Transfer.listed` so that changes are detected.
+        On the retry it must accept files that are still being written.  It returns the output
+        patterns that matched no file, and so does this method.
         """
         missing = bring(False)
         if changed := self._changed():
@@ -278,8 +278,9 @@ class Transfer:
         return missing
 
     def warn_of_link(self, path: str, size: int) -> None:
-        """Warn, once for each link, that a symbolic link adds large data from outside the
-        outputs."""
+        """Warn that the symbolic link `path` adds a large target, of `size` bytes, to the download.
+        Each link gets one warning.
+        """
         if path not in self._large_links:
             self._large_links.add(path)
             logger.warning(
@@ -302,8 +303,8 @@ class Transfer:
         `bring(self)` must do the actual download, and return the output patterns that matched no
         file.
 
-        If a download through `Transfer.listed` fails, its partial data stays on disk so that the
-        next fetch can resume, unless `Transfer.discard` was called.
+        After a failure, partial data is kept if the download can resume: it used a file list
+        (`Transfer.listed`), and was not discarded.
         """
         with self._stack:
             try:
@@ -616,14 +617,13 @@ class LostFiles:
 
 
 def fetched_in(workdir: str, folder: str) -> str:
-    """Return a regular expression that matches the paths in `workdir` that hold already fetched
+    """Return a regular expression that matches the reconciler's download folders inside `workdir`.
+
+    A node that runs in `workdir` must skip them, or earlier downloads would be taken for new
     outputs.
 
-    A node that runs in the user's `workdir` can see those copies, and its output patterns must not
-    pick them up again.
-
-    `folder` is where this node's outputs are fetched to.  Only the reconciler's own folders match,
-    not other files next to them.  Test a relative path with `re.search(result, f"/{path}/")`.
+    `folder` is where this node's outputs go.  Test a relative path with `re.search(result,
+    f"/{path}/")`.
     """
     above, name = os.path.split(folder)
     top = os.path.relpath(os.path.realpath(above), os.path.realpath(workdir))

@@ -41,8 +41,8 @@ class Ownership:
         self._locks = default_state_dir() / "locks" / self.owner
 
     def name(self, identity: AttemptIdentity) -> str:
-        """Return the name of the attempt's machine.  It is a valid host name, of at most 63
-        lowercase letters, digits and dashes.
+        """Return the name for a node's machine.  It is a valid host name, of at most 63 lowercase
+        letters, digits and dashes.
         """
         node = re.sub("[^a-z0-9]+", "-", identity.node.lower())[-24:].strip("-")
         return f"cr-{node}-{identity.attempt}-{_hashed(self.owner, identity.run_id, identity.node)}"
@@ -52,7 +52,9 @@ class Ownership:
         return {OWNER: self.owner, RUN: str(run_id)}
 
     def tags(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the tags that together identify the machine of this attempt."""
+        """Return the tags for a node's machine, which identify its owner, run, node and attempt
+        number.
+        """
         attempt_tags = {NODE: str(identity.node), ATTEMPT: str(identity.attempt)}
         return self.tags_of_run(identity.run_id) | attempt_tags
 
@@ -68,8 +70,8 @@ class Ownership:
             return None
 
     def file_of_run(self, run_id: RunId, name: str) -> Path:
-        """Return the path of the local file `NAME-RUN_ID`, which holds data for the run's next
-        reconciler.
+        """Return the path of a local file, `NAME-RUN_ID`, for data that must survive a restart of
+        the reconciler.
         """
         return self._locks / f"{name}-{run_id}"
 

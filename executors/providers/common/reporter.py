@@ -84,8 +84,9 @@ class Reporter:
         self._stage: BootstrapObserved | None = None
 
     def reach(self, stage: str, stdout: int, stderr: int) -> None:
-        """Report that the node has reached `stage`, with the line counts of its two output
-        streams."""
+        """Report that the node's startup has reached `stage`, such as "ready".  `stdout` and
+        `stderr` count the lines printed so far.
+        """
         context = self.context
         self._stage = BootstrapObserved(context.session_id, STAGES[stage], stdout, stderr)
         context.report(self._stage)

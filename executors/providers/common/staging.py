@@ -99,7 +99,9 @@ class Staging:
                 os.unlink(file.path)
 
     def staged_path(self, path: str) -> str:
-        """Return the entry's path in the staged tree, after any renames because of name clashes."""
+        """Return where the downloaded file `path` is within the temporary folder.  That is `path`
+        itself, unless a name clash forced a rename.
+        """
         above = path
         while self.renamed and above:
             if above in self.renamed:

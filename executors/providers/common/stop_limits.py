@@ -24,8 +24,8 @@ NO_DEADLINE = Deadline(math.inf, "")
 
 
 class StopLimits:
-    """Tracks the configured timeouts that can shorten the grace period of a stopping node.  It is
-    thread-safe.
+    """Decides when a stopping node must be killed early, so that the stop fits within the run's
+    timeouts.  It is thread-safe.
     """
 
     def __init__(self) -> None:
@@ -38,11 +38,11 @@ class StopLimits:
         self._limits[setting] = monotonic(), seconds
 
     def deadline(self, began: float, stop_time: float) -> Deadline:
-        """Return the deadline at which a stopping node is killed, even if its grace period has not
-        run out.
+        """Return when a node that began stopping at `began` must be killed to meet the run's
+        timeouts.
 
-        `began` is when the stop began, and `stop_time` is the grace period in seconds.  Only the
-        default grace period may be cut short.  For any other value, return `NO_DEADLINE`.
+        `stop_time` is the node's grace period in seconds.  A period that the user has changed from
+        the default is never cut short, and gives `NO_DEADLINE`.
         """
         if stop_time != DEFAULT_STOP_TIME.total_seconds():
             return NO_DEADLINE

@@ -33,7 +33,9 @@ class GpuQueryTimeout:
 
 
 def readings_in(answer: dict[str, Any]) -> dict[str, Reading]:
-    """Convert a result of `node.agent.usage.measure` into a `Reading` for each node's folder."""
+    """Parse a host's usage report into each node's CPU, memory and GPU usage, keyed by the node's
+    folder.
+    """
     at, loads = answer["at"], answer.get("loads")
     readings = {}
     for folder, node in answer["nodes"].items():

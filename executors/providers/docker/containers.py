@@ -190,7 +190,9 @@ def is_kept(listed: Json) -> bool:
 
 
 def why_refused(message: str) -> str:
-    """Turn the engine's error about creating or starting a container into a message with advice."""
+    """Reword Docker's or Podman's error about a container that cannot start, and add advice if the
+    cause is known.
+    """
     cause = message.rpartition("unable to start container process: ")[2].removesuffix(": unknown")
     advice = next((f"; {text}" for sign, text in _ADVICE.items() if sign in cause), "")
     return f"the container cannot start: {cause}{advice}"

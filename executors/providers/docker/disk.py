@@ -177,8 +177,8 @@ class Disk:
                 answer(connection).close()
 
     def run(self, code: str, seconds: float = WORK_S) -> bytes | None:
-        """Run shell code in the working folder.  Return its output, or None if the shell ended
-        early.
+        """Run shell code in the container's working folder, and return its output.  Return None if
+        the shell did not reach the end of the code.
         """
         exec_id = self.engine.new_exec(self.container["Id"])
         frames, printed = Frames(), bytearray()
