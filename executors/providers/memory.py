@@ -191,8 +191,10 @@ class MemoryProvider:
         return self._play_recorded(call, start)
 
     def find_bootstrap(self, identity: AttemptIdentity) -> BootstrapSessionId | None:
-        """Return the id of the attempt's latest session, and report its end again if it has
-        ended."""
+        """Return the id of the node's latest simulated startup, or None if none is found.
+
+        If that startup is over, send its result to the reconciler again.
+        """
 
         def find() -> BootstrapSessionId | None:
             session = self.world.session(identity)
@@ -207,9 +209,7 @@ class MemoryProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Finish the simulated startup of a node that has joined the cluster, and report
-        `BootstrapClosed` to the reconciler.
-        """
+        """Mark a simulated node's startup as complete, and confirm that to the reconciler."""
 
         def accept() -> None:
             session = self.world.session(identity, session_id)
@@ -219,7 +219,7 @@ class MemoryProvider:
         return self._play(CallKind.ACCEPT_CONVERGENCE, identity, (session_id, swactor_id), accept)
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """Mark the bootstrap session as cancelled, without notifying the reconciler."""
+        """Mark a simulated node's startup as cancelled, without notifying the reconciler."""
 
         def cancel() -> None:
             if session := self.world.session(identity, session_id):
@@ -312,8 +312,8 @@ class MemoryProvider:
         return True
 
     def end_session(self, identity: AttemptIdentity, failure: str | None = None) -> bool:
-        """Simulate the end of the node's session: a normal close, or a failure with the message
-        `failure`.  Return False if the node has no running session.
+        """End a simulated node's startup, with the error message `failure` if one is given.  Return
+        False if no startup is in progress.
         """
         session = self.world.session(identity)
         if session is None or not self.world.end(session, failure or "closed"):
@@ -415,7 +415,9 @@ class MemoryProvider:
 
 
 def _repeat_end(session: MemorySession) -> None:
-    """Report how a session ended, unless it was cancelled."""
+    """Tell the reconciler how a simulated node's startup ended, even if it was told before.  A
+    cancelled startup is not reported.
+    """
     if session.end in ("accepted", "closed"):
         session.context.report(BootstrapClosed(session.session_id))
     elif session.end is not None and session.end != "cancelled":

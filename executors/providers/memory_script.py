@@ -36,8 +36,9 @@ call then fails, so that no test hangs.
 
 
 class Fate(Enum):
-    """The outcome that a test chooses for a node's startup: it joins the cluster, never joins,
-    closes early or fails.
+    """The outcome that a test chooses for a node's startup.
+
+    With CLOSES, the startup ends without an error, but before the node has joined the cluster.
     """
 
     JOINS = auto()
@@ -117,7 +118,9 @@ class CallScript:
         disposition: Disposition = Disposition.DEFINITE,
         retry_after: timedelta | None = None,
     ) -> None:
-        """Make matching calls raise `ProviderError` without taking effect."""
+        """Make the provider calls that the test has selected raise `ProviderError` instead of doing
+        their work.
+        """
 
         def fault(_call: Call, _effect: Effect) -> NoReturn:
             raise ProviderError(reason, disposition, retry_after)
@@ -181,8 +184,9 @@ class CallScript:
         return hang
 
     def answer(self, value: object, *, times: int | None = 1, effect: bool = False) -> None:
-        """Make matching calls return `value`.  With `effect`, they perform the real operation
-        first.
+        """Make the selected provider calls return `value`, `times` times (None means always).
+
+        With `effect`, each call still does its real work first.
         """
 
         def fault(_call: Call, act: Effect) -> object:
@@ -254,7 +258,7 @@ class ListScript(CallScript):
     """Injects faults into calls of `list_leases`."""
 
     def empty(self, *, times: int | None = 1) -> None:
-        """Make matching listings return no leases."""
+        """Make the selected calls of `list_leases` report that there are no machines."""
         self.answer((), times=times)
 
 
@@ -322,8 +326,8 @@ class Script:
             self._lines.append(line)
 
     def hang(self, limit: timedelta) -> Hang:
-        """Create a `Hang`, which blocks a provider call for up to `limit`.  Calling `clear` on this
-        object unblocks the call early.
+        """Create a `Hang`, which blocks a provider call for up to `limit`, or until `Script.clear`
+        is called.
         """
         hang = Hang(limit)
         with self._lock:

@@ -130,7 +130,7 @@ class MemoryWorld:
 
     @property
     def sessions(self) -> tuple[MemorySession, ...]:
-        """Return the bootstrap sessions that are alive now, sorted by identity."""
+        """Return the simulated node startups that are still in progress, sorted by node."""
         with self.lock:
             every = [s for sessions in self._sessions.values() for s in sessions if s.alive]
             return tuple(sorted(every, key=lambda session: session.identity))
@@ -142,7 +142,7 @@ class MemoryWorld:
 
     @property
     def live(self) -> frozenset[AttemptIdentity]:
-        """Return the attempts that have a machine now."""
+        """Return the identities of the nodes that have a simulated machine now."""
         with self.lock:
             return frozenset(self._leases_of)
 
@@ -168,7 +168,9 @@ class MemoryWorld:
             )
 
     def calls(self, kind: CallKind | None = None, node: str | None = None) -> tuple[Call, ...]:
-        """Return the recorded calls, oldest first.  Only the latest `history_max` are kept."""
+        """Return the calls made to the simulated provider, oldest first.  Only the latest
+        `history_max` are kept.
+        """
         with self.lock:
             return tuple(
                 call
@@ -178,7 +180,9 @@ class MemoryWorld:
             )
 
     def story(self, node: str | None = None) -> list[str]:
-        """Return the names of the recorded calls in order, for comparison with an expected list."""
+        """Return the names of the provider methods that were called, in order, for a test to
+        compare.
+        """
         return [call.kind.value for call in self.calls(node=node)]
 
     def forget(self) -> None:
@@ -189,7 +193,7 @@ class MemoryWorld:
     # -- for the provider -------------------------------------------------------------------------
 
     def record(self, kind: CallKind, identity: AttemptIdentity | None, argument: object) -> Call:
-        """Add a call to the history, and return its record."""
+        """Log a call to the simulated provider for tests to inspect, and return the new entry."""
         with self.lock:
             self._numbers[kind, identity] += 1
             call = Call(kind, identity, self._now(), self._numbers[kind, identity], argument)
@@ -197,7 +201,7 @@ class MemoryWorld:
             return call
 
     def leases_of(self, identity: AttemptIdentity) -> tuple[MemoryLease, ...]:
-        """Return the machines of one attempt."""
+        """Return the simulated machines that exist for this node identity."""
         with self.lock:
             return tuple(self._leases_of.get(identity, {}).values())
 
@@ -294,7 +298,10 @@ class MemoryWorld:
             )
 
     def end(self, session: MemorySession, how: str) -> bool:
-        """End a session.  Return False if it had ended already."""
+        """Mark a simulated node's startup as over.  Return False if it already was.
+
+        `how` is "accepted", "closed", "cancelled" or an error message.
+        """
         with self.lock:
             if not session.alive:
                 return False
@@ -302,10 +309,10 @@ class MemoryWorld:
             return True
 
     def _forget_old(self, identity: AttemptIdentity) -> None:
-        """Limit memory use after the machine of `identity` is gone.
+        """Discard statistics about destroyed machines, to limit memory use in long tests.
 
-        Delete its call counters.  If there are more than `history_max` counters of machine
-        creations, also delete the oldest ones whose machines are gone.
+        The counts of provider calls for `identity` go at once.  Counts of created machines go only
+        when there are more than `history_max`.
         """
         for kind in CallKind:
             self._numbers.pop((kind, identity), None)
@@ -355,9 +362,10 @@ class MemoryLives:
             return tuple(life for _, life in sorted(self._latest.items()) if life.end is None)
 
     def start(self, session: BootstrapSessionSpec, context: BootstrapContext) -> bool:
-        """Start the session's simulated command, or attach to it if it is running, and return True.
+        """Start a node's simulated command unless it has started before, and return whether it is
+        running now.
 
-        If the command has already ended or is outdated, report that to `context` and return False.
+        If the command has ended or been superseded, also report that through `context`.
         """
         assert session.life is not None, f"{context.identity}: the session has no life"
         identity, number = context.identity, session.life.number

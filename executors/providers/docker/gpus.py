@@ -103,10 +103,11 @@ class EngineSite(ThisMachine):
         )
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
-        """Mark the node that holds these GPUs as idle and waiting for other nodes.
+        """Record that the node holding these GPUs cannot start until the rest of its group gets
+        GPUs.
 
-        Other providers free the GPUs at this point, but here the node keeps them: a container's
-        labels say which GPUs it has, and labels cannot be changed.
+        Despite the method's name, no other node can borrow them: a container's GPUs are recorded in
+        its labels, which cannot be changed.
         """
         self.take({**claim, "is_blocked": True}, uuids)
 
@@ -282,7 +283,7 @@ class DockerGpus(GpuQueue):
         return with_variables(context, variables(uuids) | numbers)
 
     def release(self, identity: AttemptIdentity) -> None:
-        """Release the attempt's GPUs, including claims that an earlier process has made."""
+        """Release the node's GPUs, even if they were reserved before the reconciler restarted."""
         super().release(identity)
         with self._grants.lock:
             if (key := self._grants.key(identity)) not in self._grants.by_key:

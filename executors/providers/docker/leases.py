@@ -297,7 +297,10 @@ class Leases:
         )
 
     def join(self, end: float) -> None:
-        """Wait for the pull threads until the time `end`.  Call this after closing the engine."""
+        """Wait for the threads that pull images, at most until the monotonic time `end`.
+
+        Close the Docker client first, which aborts the pulls.
+        """
         for pull in self._pulls.copy().values():
             pull.thread.join(max(0.0, end - monotonic()))
 

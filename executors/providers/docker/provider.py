@@ -151,8 +151,10 @@ class DockerProvider:
 
     @property
     def unattended(self) -> timedelta:
-        """Return how long containers keep running without a reconciler.  The result is either zero
-        or at least the connection timeout, `lost_after`.
+        """Return how long containers keep running without a reconciler.
+
+        A nonzero setting is raised to at least `lost_after`, because a container cannot tell an
+        absent reconciler from a broken connection.
         """
         return timedelta(seconds=self._unattended and self._watches.alone_max)
 
@@ -168,17 +170,18 @@ class DockerProvider:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Register a node that an earlier reconciler has started.  See `KeepsNodes`.
+        """Tell this provider about a node that was started before the reconciler restarted.
 
-        This records whether the node needs GPUs, and whether it is a job.  Its timeouts are already
-        in the container's labels.
+        The node's timeouts need no restoring, because its container's labels have them.
         """
         self._gpus.expect(identity, spec, lease_id)
         if spec is not None and is_job(spec.boot):
             self._watches.jobs.add(identity)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
-        """Tell the GPU queue which nodes the run wants.  See `KeepsSlots`."""
+        """Tell the GPU queue which nodes the run still needs, so that it saves GPUs only for
+        those.
+        """
         self._gpus.watch_demand(demand)
 
     def send_notices_to(self, notices: Notices) -> None:
@@ -353,7 +356,9 @@ class DockerProvider:
         return None if self._fault or not name else self._leases.look_up_image(name)
 
     def pin_images_in(self, pins: ImagePins) -> None:
-        """Use `pins` to keep each group on the image version that it started with."""
+        """Record image versions in `pins`, so that a group of nodes keeps its image even if the tag
+        moves.
+        """
         self._leases.pins = pins
 
     # -- sessions ---------------------------------------------------------------------------------
@@ -384,10 +389,10 @@ class DockerProvider:
     def _for_life(
         self, identity: AttemptIdentity, container: Json, new: BootstrapSessionSpec
     ) -> Json:
-        """Get an existing container ready for the command that `new` describes, and return the
-        container's current details.
+        """Prepare an existing container for the start request `new`, and return the container's
+        current details.
 
-        If the container has stopped, restart it, unless it has already run that command.
+        A stopped container is restarted only if it has not handled this request before.
         """
         assert new.life is not None
         if earlier := self._watches.life(identity):
@@ -437,8 +442,9 @@ class DockerProvider:
         """
 
     def cancel_bootstrap(self, identity: AttemptIdentity, session_id: BootstrapSessionId) -> None:
-        """Stop the session's command, and also its container unless that is kept between
-        commands."""
+        """Stop the node's command if it was started under `session_id`.  Stop its container too,
+        unless the container is reusable.
+        """
         session = self._watches.session(identity)
         if session and session.context.session_id == session_id:
             if session.life is None:
@@ -512,10 +518,11 @@ class DockerProvider:
         self._watches.limits.set(limit.total_seconds(), setting)
 
     def close(self) -> None:
-        """Shut the provider down, and kill the containers that may not run without a reconciler.
+        """Shut the provider down, and kill its containers unless they are allowed to outlive the
+        reconciler.
 
-        If `unattended` is nonzero, all containers keep running.  If `finishes_jobs` is set
-        (`unattended = "finish"` in the user's configuration), those of jobs do.
+        The setting `unattended` allows that for all containers, and `finishes_jobs` allows it for
+        jobs.
         """
         self._watches.close()
         self._gpus.site.close()

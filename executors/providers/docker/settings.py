@@ -16,7 +16,7 @@ from cluster_reconciler.executors.providers.common.resources import cpus, memory
 
 
 class DockerOptions(Options, frozen=True):
-    """The options in `shape.options` that configure a container, apart from `GpuOptions`."""
+    """The Docker settings that a user can choose for a group of nodes, in `shape.options`."""
 
     opt_in = OF_DOCKER
 

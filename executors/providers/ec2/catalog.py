@@ -79,7 +79,8 @@ class Denied(Unknown):
 class Prices:
     """Looks up and caches EC2 prices, in US dollars per hour.
 
-    Methods raise Unknown, or ProviderError if another try may help.
+    Methods raise Unknown if a price is not available, and ProviderError for a failure that is worth
+    retrying.
     """
 
     def __init__(self, api: Api) -> None:
@@ -502,7 +503,9 @@ def _is_larger(about: Json, shape: DesiredNodeShape) -> bool:
 
 
 def _why_excluded(about: Json, shape: DesiredNodeShape) -> str | None:
-    """Return a message that names the requirement this type fails, or None if it fits."""
+    """Return why an EC2 instance type does not meet the requirements in `shape`, or None if it
+    does.  `about` is EC2's description of the type.
+    """
     name = about["InstanceType"]
     gpus = _gpus(about)
     options = options_of(shape)

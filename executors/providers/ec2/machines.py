@@ -115,10 +115,10 @@ class Ec2Machines:
     # -- renting ----------------------------------------------------------------------------------
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """Return the offers for a shape, in the order of `instance_type`, or else by price.
+        """List the instance types and zones that meet the requirements in `shape`, best first.
 
-        For each type, the zone with most of our machines comes first, because traffic between zones
-        is slower and costs money.
+        Types are sorted by price, unless the user has listed them in `instance_type`.  Zones with
+        more of our machines come first, because traffic between zones is slower and costs money.
         """
         offers = self._catalog.offers(shape)
         if not options_of(shape).instance_type:
@@ -138,10 +138,9 @@ class Ec2Machines:
         )
 
     def create(self, name: str, tags: Mapping[str, str], shape: DesiredNodeShape) -> str:
-        """Launch the preferred instance type for the shape, and return the instance's id.
+        """Launch an instance that meets the requirements in `shape`, and return its id.
 
-        The instance gets no self-destruct timer.  `MachinesProvider` calls `rent` instead of this
-        method.
+        This is a shortcut for `rent` with the best offer and no self-destruct timer.
         """
         return self.rent(Order(name, tags, shape, self.offers(shape)[0]))
 
@@ -354,11 +353,11 @@ class Ec2Machines:
         )
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
-        """Return two hourly prices for the instance: what it costs when running, and what it costs
-        in its current state if that is not "running".
+        """Return the instance's hourly prices as `(full_price, reduced_price)`.
 
-        The second is None for a running instance.  Both are None if the price is unknown.  For a
-        running spot instance, the first reflects the current market price.
+        The full price applies while the instance runs, and follows the market for a spot instance.
+        The reduced price is what a non-running instance costs now, and is None for a running one.
+        Both are None if unknown.
         """
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))
@@ -470,7 +469,9 @@ class Ec2Machines:
                 raise
 
     def account_keys(self) -> Sequence[str]:
-        """Return the AWS secret key and session token, which must not reach a machine."""
+        """Return the AWS secret key and session token, so that they can be redacted from uploaded
+        files.
+        """
         return self._api.secrets()
 
     def diagnose(self, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:

@@ -128,11 +128,10 @@ def fitting(requirement: Requirement, survey: Survey) -> list[Device]:
 
 
 def new_holder(key: str, title: str, state: Literal["ends", "stays"]) -> Holder:
-    """Build a `Holder`, which says that a GPU is used by the node with the id `key` and the display
-    name `title`.
+    """Build the record that says which node is using a GPU.
 
-    Holders are normally read from a file on the GPU's machine.  This function is for other sources,
-    such as a container's labels.
+    `key` is the node's id, and `title` is its display name.  `state` is "ends" for a job that will
+    finish by itself, and otherwise "stays".
     """
     return {"key": key, "title": title, "home": "", "is_there": True, "state": state, "way_out": ""}
 
@@ -272,8 +271,9 @@ def shortage(
 
 
 def may_serve(requirement: Requirement, survey: Survey) -> bool:
-    """Return whether the machine has enough suitable GPUs, or may have once a temporary
-    fault ends."""
+    """Return whether the machine may have enough suitable GPUs.  If a temporary fault leaves that
+    unknown, return True.
+    """
     has_passing_fault = bool(survey["fault"]) and not survey["lasts"]
     return has_passing_fault or len(fitting(requirement, survey)) >= requirement.count
 

@@ -48,7 +48,9 @@ class Grants:
         """
 
     def key(self, identity: AttemptIdentity) -> str:
-        """Return the id of the node in GPU claims.  It stays the same when the node is replaced."""
+        """Return the id that marks GPUs as belonging to this node.  A replacement of the node has
+        the same id.
+        """
         return self.names(identity.run_id, identity.node)[0]
 
     def title(self, identity: AttemptIdentity) -> str:
@@ -112,9 +114,10 @@ class Grants:
         self.surveys.outdate(grant.site)
 
     def drop(self, key: str) -> None:
-        """Stop holding GPUs on behalf of the node whose id is `key`.
+        """Forget which GPUs the node `key` was assigned, and release this process's locks on them.
 
-        If that node still exists, its GPUs stay taken.  Other nodes can have them once it is gone.
+        The machine keeps its own record, so other nodes cannot take the GPUs while that node
+        exists.
         """
         if grant := self.by_key.pop(key, None):
             self.leased.pop(key, None)

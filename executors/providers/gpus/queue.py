@@ -213,9 +213,10 @@ class GpuQueue:
     def variables(
         self, identity: AttemptIdentity, requirement: Requirement | None
     ) -> dict[str, str]:
-        """Claim the node's GPUs, and return the environment variables that select them.
+        """Return the environment variables that restrict the node to its assigned GPUs.
 
-        Raises GpusLost if they are taken, or no longer meet the given requirement.
+        First make sure that the node still holds them.  Raises GpusLost if another node has taken
+        them, or they no longer meet `requirement`.
         """
         site, uuids = self.hold(identity)
         survey = self.surveys.of([site], START_S)[site.name]
@@ -229,11 +230,11 @@ class GpuQueue:
         return variables(uuids, survey)
 
     def resumed(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Try to reserve a node's GPUs again after reconnecting to its command.  Return the
-        environment variables that select those GPUs.
+        """After reconnecting to a node, try to reserve its GPUs again.  Return the environment
+        variables that select them.
 
-        This succeeds even if another node has taken them, because the command may already have
-        ended, and its result must still be fetched.
+        A failure to reserve them is ignored, because the node may have finished and we still need
+        its result.
         """
         if (grant := self._grants.of(identity)) is None:
             return {}

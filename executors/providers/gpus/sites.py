@@ -53,8 +53,9 @@ class Site(Protocol):
         """
 
     def let_go(self, key: str) -> None:
-        """Stop holding or waiting for GPUs under the id `key`, by unlocking the files that record
-        this on the machine.  Implementations must not block or raise.
+        """Release this process's locks on the GPUs that the node or group `key` holds or waits for.
+
+        Implementations must not block or raise.
         """
 
 

@@ -75,15 +75,14 @@ def plan_now(
     surveys: Mapping[str, Survey],
     owed: Mapping[str, str],
 ) -> Plan | None:
-    """Choose a machine and free, unreserved GPUs for each node id in `keys`.  Return None unless
-    all of the nodes fit right now.
+    """Choose a machine and free GPUs for each node id in `keys`.  Return None unless all of the
+    nodes can start now.
 
     `capacities` says how many more nodes each machine can take, and `surveys` lists each machine's
     GPUs.
 
-    `owed` has the GPUs that idle nodes of the same group have lent out, as a map from UUID to node
-    id.  The group needs those back to start, so the result is None while someone else uses any of
-    them.
+    The nodes also have to wait until their group can get back the GPUs that it has lent out.
+    `owed` maps each such GPU's UUID to the lending node.
     """
     devices = [device for survey in surveys.values() for device in survey["devices"]]
     for device in (device for device in devices if device["uuid"] in owed):
@@ -350,14 +349,13 @@ class Line:
     def _lend(
         self, spec: LogicalNodeSpec, capacities: Capacities, surveys: Mapping[str, Survey]
     ) -> None:
-        """Lend out the GPUs that a gang already holds while it waits for the rest.  A gang is a
-        group whose nodes must start together, and `spec` is one of its nodes.
+        """Let other nodes borrow the GPUs of a group that cannot start until it gets more.
 
-        Without this, two gangs could deadlock, each holding GPUs that the other needs.  Only idle
-        nodes lend.  They keep their files, and get the same GPUs back later.
+        Otherwise two such groups could deadlock, each holding GPUs that the other needs.  Nodes
+        that are running a command keep their GPUs, and the rest get theirs back later.
 
-        The holders are read from the machines' reports in `surveys`, which also cover GPUs that an
-        earlier reconciler assigned.
+        `spec` is any node of the group.  `surveys` says who holds each GPU, even if an earlier
+        reconciler assigned it.
         """
         demand = self._grants.demand
         for key, identity in [*self._grants.leased.items()]:

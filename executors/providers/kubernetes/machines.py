@@ -85,7 +85,9 @@ _JOB_RIGHTS = ("create jobs", "get jobs", "list jobs", "delete jobs", *_RIGHTS[1
 
 
 class _Known(Struct):
-    """A pod or Job that we have made or seen.  Its name may recur, but its uid does not."""
+    """The cached status of a pod or Kubernetes Job.  The uid tells it apart from a later one with
+    the same name.
+    """
 
     uid: str
     machine: Machine

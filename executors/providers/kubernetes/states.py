@@ -333,8 +333,9 @@ def _waiting(machine: Machine, pod: Json) -> Machine:
 
 
 def _explained(machine: Machine, events: Sequence[Json]) -> Machine:
-    """Return the machine with the reason why its pod is slow to start, such as a missing volume, if
-    the pod's events show one.
+    """Look in a pod's events for why it is slow to start, such as a missing volume.
+
+    Return the pod's status, `machine`, with any such reason added.
     """
     faults: list[Json] = []
     for event in sorted(
@@ -390,11 +391,11 @@ class Starts:
         self._is_forbidden = False
 
     def judged(self, pod: Json, machine: Machine) -> Machine:
-        """Give up on a pod that does not start, and return its status, `machine`, updated with that
-        decision.
+        """Decide whether to give up on a starting pod, and return an updated copy of its status,
+        `machine`.
 
-        A pod that takes too long to start is deleted.  If init containers have failed in
-        `INIT_TRIES` pods of the same node, the status says that the node will never start.
+        A pod that takes too long is deleted.  A node is marked as unable to start once init
+        containers have failed in `INIT_TRIES` of its pods.
         """
         uid = pod["metadata"]["uid"]
         node = (machine.tags.get(RUN, ""), machine.tags.get(NODE, ""))
@@ -419,7 +420,7 @@ class Starts:
             return machine
 
     def forget(self, uid: str) -> None:
-        """Drop the state of a destroyed pod."""
+        """Stop tracking the startup of a pod that has been destroyed."""
         with self._lock:
             self._since.pop(uid, None)
             self._given_up.pop(uid, None)

@@ -107,7 +107,8 @@ def write_start(folder: Path, keeper: KeeperProcess, order: Order) -> None:
 
 
 def read_start(folder: Path) -> Start | None:
-    """Read the node's `start.json`, or return None if it is missing or damaged.
+    """Read from `start.json` which process supervises the node.  Return None if that file is
+    missing or damaged.
 
     Raises OSError if this process has run out of descriptors or memory.
     """
@@ -154,11 +155,11 @@ def why_ended(folder: Path, start: Start) -> str:
 
 def reach(folder: Path, start: Start) -> KeeperProcess | None:
     """Reconnect to the process that supervises the local node in `folder`, and return a handle for
-    it.  `start` is the stored record that identifies the process.
+    it.  `start` identifies the process.
 
-    Return None if the process has exited without ever starting a command.  If it is unreachable for
-    any other reason, return a handle with a closed connection, which looks like an ordinary exit.
-    Raises OSError.
+    Return None if the process exited without starting a command.  Any other unreachable process
+    still gets a handle, whose connection is closed, so that callers need no special case.  Raises
+    OSError.
     """
     process, deadline = _Adopted(start), time.monotonic() + LISTEN_SECONDS
     process.wake()

@@ -54,8 +54,8 @@ each new node directory.
 
 
 class LeaseRecord(Struct, frozen=True):
-    """The identity and creator of a local node's directory (its lease), as stored in
-    `identity.json`.
+    """The contents of `identity.json`, which says which node a local directory belongs to and which
+    process created it.
     """
 
     identity: AttemptIdentity

@@ -121,11 +121,10 @@ class Lives:
         return identity in self._stopped
 
     def answered(self, identity: AttemptIdentity) -> Reporter | None:
-        """Return the `Reporter` for the node's latest start request if that request launched no
-        process, and otherwise None.
+        """Return an object that can tell the reconciler again why the node's latest start request
+        launched nothing.
 
-        No process is launched when the command has already ended or cannot start.  The `Reporter`
-        is the object that told the reconciler so.
+        For example, the command may have ended already.  Return None if there is no such report.
         """
         return self._answered.get(identity)
 

@@ -73,12 +73,12 @@ class OpenFiles:
             self._nodes.add((provider, node))
 
     def release(self, provider: Hashable, node: Hashable) -> None:
-        """Free the open files that were reserved for the node."""
+        """Cancel the node's reservation of file descriptors."""
         with self._lock:
             self._nodes.discard((provider, node))
 
     def release_all(self, provider: Hashable) -> None:
-        """Free the reservations of all nodes of a provider that has closed."""
+        """Cancel the reservations of file descriptors for all of this provider's nodes."""
         with self._lock:
             self._nodes = {reserved for reserved in self._nodes if reserved[0] != provider}
 

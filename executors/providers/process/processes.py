@@ -76,11 +76,11 @@ def hardware(state_dir: Path) -> Hardware:
 
 
 def is_this_machine(name: str, recorded: Hardware) -> bool:
-    """Return whether this is the computer that saved `name` and `recorded` before a reboot.
+    """Return whether a saved machine name and MAC address (in `recorded`) belong to this computer.
 
-    A different MAC address is normally ignored, because a laptop's address changes with its
-    network.  But if the state directory is on a network disk, a clone with the same name could have
-    written the record, so the address must match.
+    A matching name is normally enough, because a laptop's MAC address changes with its network.  If
+    they were saved on a network disk, the address must match too, because a clone could have the
+    same name.
     """
     own_name, address = machine_name(), hardware_address()
     if name and address and recorded.address == address:

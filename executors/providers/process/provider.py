@@ -224,7 +224,9 @@ class ProcessProvider:
         self._lives.unread = sink
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:  # noqa: ARG002
-        """Tell the GPU queue which nodes the run wants.  See `KeepsSlots`."""
+        """Tell the GPU queue which nodes the run still needs, so that it saves GPUs only for
+        those.
+        """
         self._gpus.watch_demand(demand)
 
     # -- leases -----------------------------------------------------------------------------------
@@ -346,12 +348,11 @@ class ProcessProvider:
         return record
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """List the run's node directories, and mark each as live or dead.
+        """List the run's node directories, and mark the abandoned ones as dead.
 
-        A directory is dead once both the provider that created it and the node's supervisor process
-        are gone.  The exception is a directory that is kept across restarts, such as a job's.  If a
-        command has ever started in it, it stays live, because its result and files are still
-        needed.
+        A directory is abandoned once its reconciler and its node's processes are gone.  One that is
+        kept across restarts, such as a job's, stays live if a command has started there, because
+        the results are still needed.
         """
         return [self._listed(path, record) for path, record in self._leases.listing(run_id)]
 
@@ -541,8 +542,8 @@ class ProcessProvider:
     def accept_convergence(
         self, identity: AttemptIdentity, session_id: BootstrapSessionId, swactor_id: SwactorId
     ) -> None:
-        """Do nothing when a node has finished starting, because its supervisor must keep
-        running.
+        """Acknowledge that a node has finished starting.  For a local node, there is nothing to
+        do.
         """
 
     def cancel_bootstrap(
@@ -602,7 +603,9 @@ class ProcessProvider:
         return self._exec_sessions.open(identity, request)
 
     def sync_node(self, identity: AttemptIdentity, request: Sync) -> socket.socket:
-        """Open a resumable `cp` session in the node, and return its socket."""
+        """Start a copy to or from the node that skips the files which the receiver already has.
+        Return the socket for the transfer.
+        """
         return self._exec_sessions.open(identity, request)
 
     def limit_stop_time(self, limit: timedelta, setting: str) -> None:
@@ -629,7 +632,7 @@ class ProcessProvider:
 
 
 def _is_held(record: LeaseRecord) -> bool:
-    """Return whether the provider that created the node's directory may still be running."""
+    """Return whether the reconciler that created the node's directory may still be using it."""
     if record.is_elsewhere:
         return True
     if record.owner.pid == own_pid():

@@ -72,9 +72,10 @@ class Reader:
         self._closing = False
 
     def add(self, session: Session) -> None:
-        """Start reading this session's reports.  This must not be called after `close`.
+        """Start reading messages from one more node's supervisor process.  Do not call this after
+        `close`.
 
-        Raises RuntimeError if the thread cannot be started, and the next call tries again.
+        Raises RuntimeError if the reading thread cannot be started.  The next call tries again.
         """
         with self._lock:
             assert not self._closing, "nobody is heard any more"

@@ -60,12 +60,11 @@ class Session(KeeperReports):
         *,
         is_kept: bool,
     ) -> None:
-        """Prepare to read messages from `keeper`, the process that supervises a local node's
-        command.  `order` says what that process is to run.
+        """Prepare to read messages from `keeper`, the process that supervises a local node.
+        `order` has the node's settings.
 
-        Pass `is_kept` for a node that keeps its directory between restarts or can outlive the
-        reconciler.  Such a node sends its heartbeats through `keeper`.  Other nodes send theirs to
-        the reconciler's membership server.
+        Pass `is_kept` if the node keeps its directory between restarts or can outlive the
+        reconciler.  Its heartbeats then arrive among these messages, instead of over the network.
         """
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
@@ -144,7 +143,8 @@ class Session(KeeperReports):
     def take_state(self, state: State) -> None:
         """Report the node's new state to the reconciler, and save its pids to disk.
 
-        For a command that may be short, such as a job, the pids are saved only once it is ready.
+        Commands such as jobs may end quickly, so their pids are not saved until their startup is
+        complete.
         """
         self.clean = state["clean"]
         if self.end is None and self.clean and "end" in state:
@@ -255,10 +255,9 @@ class Session(KeeperReports):
 
 
 def kept_hello(its_terms: bytes) -> bytes:
-    """Return the first messages to send to a node's supervisor process after connecting.
+    """Return the handshake that greets a node's supervisor process and asks it for heartbeats.
 
-    They greet the process, tell it how long the node may run without a reconciler, and ask it to
-    send heartbeats.  The caller supplies the second part, already encoded, as `its_terms`.
+    It includes `its_terms`, the encoded limit on how long the node may run without a reconciler.
     """
     beat = encoded({"t": "beat", "seconds": BEAT_SECONDS})
     return encoded(HELLO) + its_terms + beat
@@ -266,10 +265,10 @@ def kept_hello(its_terms: bytes) -> bytes:
 
 def terms(unattended: float, *, finishes: bool) -> bytes:
     """Encode the messages that tell a node's supervisor process how long the node may run without a
-    reconciler.  The limit is `unattended` seconds, or none if `finishes` is true.
+    reconciler.
 
-    `orphan_after` sets the general limit, and `hold` extends it for a job.  With `finishes`, both
-    are unlimited, because older supervisors ignore `hold` for a job that has no time limit.
+    The limit is `unattended` seconds, or none with `finishes`.  Lifting it takes two messages,
+    because older supervisors ignore the "hold" message for jobs without a time limit.
     """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}

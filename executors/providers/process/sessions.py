@@ -104,7 +104,7 @@ class Sessions:
         self._closed = False
 
     def get(self, identity: AttemptIdentity) -> Session | None:
-        """Return the attempt's latest session, or None if it has none."""
+        """Return the object that monitors the node's latest command, or None if there is none."""
         return self._latest.get(identity)
 
     def finish_jobs(self, finishes: bool) -> None:
@@ -265,8 +265,9 @@ def _kind_of(identity: AttemptIdentity, spec: Spec) -> Hashable:
 
 
 def _unheard(identity: AttemptIdentity) -> BootstrapContext:
-    """Return a context that discards all reports, for a node that is attached only to be
-    stopped."""
+    """Return callbacks that discard a node's status reports, for when we connect to the node only
+    to stop it.
+    """
 
     def drop(*_report: object) -> None:
         return

@@ -38,7 +38,7 @@ _SHARED = threading.Lock()
 
 
 class ProcessOptions(Options, frozen=True):
-    """The options in `shape.options` that configure a local node, apart from `GpuOptions`."""
+    """The settings that a user can choose for a group of local nodes, in `shape.options`."""
 
     opt_in = OF_PROCESS
 
@@ -64,7 +64,9 @@ class WorkingFolder:
         self.path = self.workdir or f"{lease}/work"
 
     def check(self) -> None:
-        """Raise ProviderError if `workdir` is invalid, or is combined with `copy`."""
+        """Raise ProviderError if the user's `workdir` option is not the absolute path of a folder,
+        or the `copy` option is set as well.
+        """
         if self.workdir and self._copy:
             raise ProviderError("shape.options has both workdir and copy; keep one")
         if self.workdir and not os.path.isabs(self.workdir):
@@ -73,14 +75,16 @@ class WorkingFolder:
             raise ProviderError(f"workdir {self.workdir} is no folder; create it")
 
     def gets_files(self, session: BootstrapSessionSpec) -> bool:
-        """Return whether `prepare` may have any files to copy for this session."""
+        """Return whether code or input files may have to be copied into the node's folder before
+        its command starts.
+        """
         life = session.life
         of_life = life and (life.code or life.copy or life.has_inputs or life.number > 1)
         return bool(self._copy or of_life)
 
     def prepare(self, session: BootstrapSessionSpec) -> None:
-        """Copy the session's code and inputs into the folder.  No process of the node may be
-        running.
+        """Copy code and input files into the node's working folder.  Call this only while the node
+        has no running processes.
         """
         life = session.life
         lifecycle = session.boot.lifecycle or Lifecycle()
@@ -107,10 +111,11 @@ class WorkingFolder:
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def bring(self, paths: Sequence[str], transfer: Transfer) -> Sequence[str]:
-        """Pass the node's output files to `transfer`, and return the patterns that matched nothing.
+        """Copy the output files that match `paths` out of the node's folder, and return the
+        patterns that match nothing.
 
-        A large file is hard-linked instead of copied if the original will be deleted with the
-        node's folder.
+        `transfer` stores the copies.  Large files are hard-linked instead if the originals will be
+        deleted with the node.
         """
         transfer.kept_on = THIS_MACHINE
         return transfer.until_steady(lambda as_it_is: self._copy_out(paths, transfer, as_it_is))
@@ -185,10 +190,10 @@ class WorkingFolder:
             code.until_steady(lambda: deliver(tree(), self._lease, self.path, "all", INPUTS))
 
     def _to_link(self, outputs: files.Outputs) -> set[Entry]:
-        """Return the output files that can be fetched by hard link instead of by copying, and add
-        their paths to `LINKED_FILE`.
+        """Return the output files to hard-link instead of copying: large ones that nothing outside
+        the node can change.
 
-        A file qualifies if it is large and nothing outside the node can change it later.
+        Their paths are saved, so that the links can be broken if the command runs again.
         """
         if self.workdir or outputs.work != self.path:
             return set()

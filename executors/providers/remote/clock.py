@@ -42,9 +42,9 @@ def monotonic() -> float:
 
 
 def wait_with(block: Callable[[float], bool], seconds: float) -> bool:
-    """Wait with a function that takes a timeout, such as `Condition.wait`.
+    """Call `block(seconds)` through this module's clock, so that tests can skip the wait.
 
-    Return False if the time has run out.
+    `block` is a function like `Condition.wait`.  Return False on a timeout.
     """
     return current.wait(block, seconds)
 

@@ -283,8 +283,10 @@ def send(
 def start_exec(
     connection: Connection, exec_id: str, seconds: float = ANSWER_S, *, has_terminal: bool = False
 ) -> HTTPResponse:
-    """Start an exec instance, whose streams the connection then carries.  Raises the errors of
-    `send`.
+    """Start the command that Docker has prepared as `exec_id`.  Its input and output then go
+    through `connection`.
+
+    Raises Refused, OSError or HTTPException.
     """
     return send(connection, f"POST /exec/{exec_id}/start", {"Tty": has_terminal}, seconds, _UPGRADE)
 

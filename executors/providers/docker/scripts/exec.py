@@ -132,11 +132,10 @@ def guard(key: str) -> str:
 
 def give(key: str, code: str) -> str:
     """Return shell code that saves `code` in the container, as the script for the `exec` session
-    with the id `key`.
+    `key`.
 
-    The script gets a preamble in case it starts just as the session is being cleaned up.  The
-    preamble writes a pid file, and then exits if the script's file is empty.  The cleanup empties
-    that file, and then reads the pid.  So either the script exits or the cleanup finds it.
+    A script that starts late must not escape the session's cleanup.  So it first saves its pid for
+    the cleanup to find, and then exits if the cleanup has already emptied the script's file.
     """
     file = job_file(key)
     begin = f"echo $$ >{file}.pid; [ -s {file} ] || exit; export {EXEC_VARIABLE}={key}"
@@ -152,9 +151,9 @@ def signal(name: str) -> str:
 
 
 def command(run: Run, setting: Setting, host_name: str) -> str:
-    """Return the script that runs an `exec` command in the node's environment.
+    """Return a script that runs the user's `exec` command with the node's environment variables.
 
-    It sets HOSTNAME, which Podman omits for an exec.  Raises ProviderError.
+    The script also sets HOSTNAME, because Podman does not.  Raises ProviderError.
     """
     env = {"HOSTNAME": host_name, **setting.variables(run)}
     spec, arguments = cast("Spec", {"env": env, "shell": setting.shell}), setting.arguments(run)
@@ -198,10 +197,9 @@ def is_folder(path: str) -> str:
 
 
 def stage(folder: str) -> str:
-    """Return shell code that creates a temporary folder for a copy, and reports the error if it
-    cannot.
+    """Return shell code that creates a temporary folder for the files that `cp` uploads.
 
-    The folder is deleted when the exec session ends.
+    The code answers with an error message if it fails.  The folder is deleted when the `cp` ends.
     """
     made = 'cr_x=$(mkdir "$cr_stage" 2>&1) || cr_answer=${cr_x##*: }'
     return f"cr_stage={quote(folder)}; {made}"

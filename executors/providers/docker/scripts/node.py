@@ -161,10 +161,11 @@ read cr_x <{FOLDER}/boot && [ "$cr_x" != {digest} ] && cr_answer=other"""
 
 
 def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -> str:
-    """Return shell code that writes the script with the node's checks and command.
+    """Return shell code that writes the node's startup script.  That script runs the user's
+    `verify` commands, and then the main command.
 
-    The lines in `first` run before the node's variables are set, and those in `last` just before
-    its command.  Raises ProviderError.
+    The lines in `first` run before the environment is set, and those in `last` just before the main
+    command.  Raises ProviderError.
     """
     opening = ["trap - INT QUIT", "exec 2>&3", "cr_apart=", *first, environment.prepare(spec)]
     lines = [f": >{FOLDER}/job", *opening]
@@ -202,11 +203,11 @@ def write_job(spec: Spec, first: Sequence[str] = (), last: Sequence[str] = ()) -
 
 
 def _write_before_stop(spec: Spec, opening: Sequence[str]) -> list[str]:
-    """Return shell lines that save the `before_stop` hook as a script in the container.  The
-    container's entrypoint runs that script when the node stops.
+    """Return shell lines that save the `before_stop` hook as a script, for the container to run
+    when the node stops.
 
-    The script begins with the lines in `opening`.  Containers made by an earlier release ignore the
-    hook, so there the returned lines also cause a warning.
+    The script begins with the lines in `opening`.  If the container is too old to support the hook,
+    the user gets a warning.
     """
     line, seconds = spec["before_stop"]["command"], spec["before_stop"]["seconds"]
     run = f"exec $cr_apart {environment.run(spec, line)} 3>&-"

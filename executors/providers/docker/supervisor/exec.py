@@ -47,8 +47,9 @@ class ExecSessions:
     def open(
         self, identity: AttemptIdentity, container: str, spec: Spec | None, request: Request
     ) -> socket.socket:
-        """Start a thread that serves the request in the container, and return the client's
-        socket."""
+        """Start a thread that serves an `exec`, `cp` or `port-forward` request in the container.
+        Return the socket for talking to that thread.
+        """
         check(request)
         try:
             ours, theirs = socket.socketpair()
@@ -212,8 +213,8 @@ class _ExecSession:
     def _write_by_engine(
         self, folder: str, pieces: Iterator[bytes], owner: tuple[int, int]
     ) -> None:
-        """Unpack a tar stream into `folder` through the engine's archive API, owned by this uid and
-        gid.
+        """Unpack a tar stream into the container's `folder`, using Docker's archive API.  The files
+        get the uid and gid in `owner`.
         """
         stream = TarStream(pieces)
 

@@ -172,7 +172,9 @@ class Reaper:
         return int(uid), int(gid)
 
     def run(self, code: str, terminal: Terminal | None) -> int:
-        """Run the script with all its streams connected to the client, and return its exit code."""
+        """Run the script `code` in the container, relaying the user's input and the script's
+        output.  Return its exit code.
+        """
         job = self._start(code, exec_scripts.SPARE, has_terminal=bool(terminal))
         if terminal:
             with suppress(ProviderError):  # It may have ended already.

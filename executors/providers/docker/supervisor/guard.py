@@ -81,8 +81,9 @@ class Guard:
             return None
 
     def close(self, seconds: float) -> None:
-        """Kill the registered containers, spending at most `seconds` on it.  The separate watchdog
-        process then kills any that are left.
+        """Kill the containers that must not outlive this process, spending at most `seconds` on it.
+
+        A helper process kills any survivors in the background.
         """
         for container in _kill(self._engine, self._held.copy(), seconds):
             self.release(container)

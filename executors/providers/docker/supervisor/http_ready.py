@@ -31,10 +31,11 @@ class Probe:
         """
 
     def fault(self, shell: Shell, seconds: float) -> str | None:
-        """Run the HTTP check, and return why it failed, or None if it passed.
+        """Send an HTTP request to test whether the node is ready.  Return None if it is, and
+        otherwise the reason.
 
-        Heartbeats go to the container through `shell` meanwhile.  Raises OSError if that shell
-        ends.
+        Meanwhile, heartbeats through `shell` keep the container from stopping itself.  Raises
+        OSError if that shell exits.
         """
         end = monotonic() + seconds
         try:

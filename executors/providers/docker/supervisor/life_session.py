@@ -108,10 +108,10 @@ class LifeSession:
     def conclude(self, container: Json | None, *, is_idle: bool = False) -> None:
         """If the node's command has ended, report its result to the reconciler.
 
-        The caller passes in what it has just observed.  `container` is the result of inspecting the
-        container, or None if it was removed.  `is_idle` means that no command was running.  This
-        method then reads the container's exit record afresh, so a command that has only just exited
-        is reported correctly.
+        `container` is Docker's description of the container, or None if it was removed.  Pass
+        `is_idle` if the container was seen running without a command.
+
+        The command's result is read after those observations, so an exit in between is not missed.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")
@@ -150,10 +150,10 @@ class LifeSession:
             self._output.finish()
 
     def end_in(self, latest: ContainerLife, container: Json, late: float = 0.0) -> LifeEnd:
-        """Build the report of how a command ended from `latest`, the record that was read from its
-        container `late` seconds ago.
+        """Describe how the container's command ended, quoting its last output if it exited or timed
+        out.
 
-        If the command exited by itself or timed out, add details from its last lines of output.
+        `latest` is the command's status, as read from the container `late` seconds ago.
         """
         end, session = latest.as_end(late), self.session
         if end.cause is EndCause.TIME_LIMIT:

@@ -143,7 +143,10 @@ class Output:
         self._since = self._started = seconds
 
     def follow(self, *, was_ready: bool) -> None:
-        """Start following the log, or reconnect if it is already being followed."""
+        """Start following the container's log, or reconnect to it.
+
+        Pass `was_ready` if the node was already up, so that its backlog of output is handled first.
+        """
         if self._thread.ident is None:
             self._is_behind = was_ready
             self.has_printed |= was_ready
@@ -165,7 +168,9 @@ class Output:
             self._thread.join(seconds)
 
     def finish(self) -> None:
-        """Stop following the log, and forward the lines that it has now."""
+        """Forward the container's remaining log lines to the reconciler, and stop watching for
+        more.
+        """
         self.stop()
         with self._finishing:
             if not self._thread.is_alive():

@@ -150,8 +150,8 @@ class Fetch:
         """The number of bytes fetched through each symbolic link, by its path."""
 
     def bring(self, patterns: Sequence[str]) -> list[str]:
-        """Fetch all files that match, and return the patterns that match nothing.  Raises
-        ProviderError.
+        """Copy the files that match `patterns` out of the container, and return the patterns that
+        match nothing.  Raises ProviderError.
         """
         if "inputs" in uploaded(self._disk) and record.read(self._disk) is None:
             return list(patterns)  # No command has begun; see `files.outputs_to_fetch`.
@@ -268,11 +268,10 @@ def declares_nothing(disk: Disk) -> bool:
 
 
 def _is_summary(disk: Disk, path: str) -> bool:
-    """Return whether a fetch of the single file `path` is for the job's summary file, and not for
-    its `outputs`.
+    """Return whether `path` is the job's summary file.
 
-    The container records the job's `outputs` at the start.  Any other path is assumed to be the
-    summary.
+    The summary is recognized by elimination: it is the only fetched file that is not listed in the
+    job's `outputs`.
     """
     if declares_nothing(disk):
         return True

@@ -59,8 +59,10 @@ class ContainerLife(Struct, frozen=True):
 
     @property
     def is_exit(self) -> bool:
-        """Return whether the container's command exited by itself, as opposed to being stopped.  A
-        failed check before the command also counts as an exit.
+        """Return whether the container's command exited by itself, as opposed to being stopped.
+
+        This is also True if a startup check, such as a `verify` command, kept the command from
+        running.
         """
         return self.end not in _ENDS
 

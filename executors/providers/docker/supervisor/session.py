@@ -62,7 +62,9 @@ class Session(Reporter):
     def __init__(
         self, disk: Disk, spec: Spec, context: BootstrapContext, uploader: Uploader, script: str
     ) -> None:
-        """Prepare the session.  `script` is the shell code that starts the command."""
+        """Prepare to run a node's command in its container.  `script` is the shell code that starts
+        the command.
+        """
         super().__init__(context, life=spec["life"]["number"] if "life" in spec else None)
         self.spec, self.uploader = spec, uploader
         self.output = Output(disk.engine, disk.container, spec, context)
@@ -280,7 +282,8 @@ def session_for(
     host: str,
     notices: Notices,
 ) -> Session:
-    """Build the session that runs a node's command in this container.  Raises ProviderError.
+    """Build the object that will start and monitor a node's command in its container.  Raises
+    ProviderError.
 
     `host` is the address at which other nodes reach the container.
     """

@@ -49,7 +49,9 @@ class Uploader:
     def __init__(
         self, disk: Disk, start: BootstrapSessionSpec, waits: Callable[[Wait | None], None]
     ) -> None:
-        """Prepare the upload.  `waits` is called to show a long copy in the node's status."""
+        """Prepare to upload a node's code and input files to its container.  The callback `waits`
+        shows progress in the node's status.
+        """
         life = start.life
         lifecycle = start.boot.lifecycle or Lifecycle()
         self._disk, self._waits = disk, waits
@@ -197,8 +199,8 @@ class Uploader:
         self._note(kind, name, paths, files)
 
     def _untouched(self, files: Sequence[Entry]) -> set[str]:
-        """Return the paths of the files that are unchanged in the container.  The set is empty if
-        the image lacks `stat`.
+        """Return the paths of the files that have not changed in the container since their upload.
+        The set is empty if the image lacks `stat`.
         """
         lines = {_line_of(file): file.path for file in files}
         words = [quote(f"./{file.path}") for file in files]

@@ -145,7 +145,7 @@ class NodeWatch:
         self.contact.wake.set()
 
     def finish(self) -> None:
-        """Forward the rest of the node's output."""
+        """Forward the container's remaining log lines to the reconciler."""
         if session := self.contact.session:
             session.output.finish()
 
@@ -206,8 +206,8 @@ class LifeWatch:
         self.thread.start()
 
     def begin(self, session: Session) -> None:
-        """Start the session's command or attach to it, and stop supervising any earlier command in
-        this container.
+        """Switch to monitoring the command that `session` describes, and start it in the container
+        if necessary.
         """
         self.let_go()
         self.contact.session, self.life = session, LifeSession(session)

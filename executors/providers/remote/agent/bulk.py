@@ -49,10 +49,10 @@ def open_bulk(link: Link, request: Message, cancelled: threading.Event) -> Itera
 
 
 class Bulk:
-    """A blocking connection to an agent that performs one file transfer.
+    """A blocking connection to a remote machine, used for a single file transfer.
 
-    Methods raise Fault if the connection breaks or stalls, AgentFailed if the agent reports an
-    error, and ProviderError after a cancel.
+    Methods raise Fault if the connection breaks or stalls, AgentFailed if the machine reports an
+    error, and ProviderError if the transfer is cancelled.
     """
 
     def __init__(
@@ -94,9 +94,9 @@ class Bulk:
             yield self._take(self._link.silence)
 
     def write(self, data: bytes) -> None:
-        """Send data, and return once most of it has been sent.
+        """Send data to the machine, and block until the send buffer has room again.
 
-        On a slow connection, the agent's heartbeats keep this from timing out.
+        A slow transfer does not time out as long as the machine keeps sending heartbeats.
         """
         with suppress(OSError):
             self._channel.write(data)

@@ -103,8 +103,9 @@ class _Sender(Struct):
 
 
 class Download:
-    """Downloads one node's output files.  It runs on a worker thread, so it must not modify the
-    `Link`.
+    """Downloads one node's output files on a worker thread.
+
+    It must not modify the machine's connection object, which belongs to another thread.
     """
 
     def __init__(
@@ -127,8 +128,9 @@ class Download:
         self._smallest_first = smallest_first
 
     def poll(self, fetches: Fetches, identity: AttemptIdentity, folder: str) -> FetchAnswer:
-        """Start the download unless the attempt has one running, and return its progress or
-        result."""
+        """Start or continue downloading the node's output files into `folder`, and return the
+        progress or result.
+        """
         return fetches.poll(identity, folder, self.bring)
 
     def bring(self, transfer: Transfer) -> Sequence[str]:
@@ -272,11 +274,10 @@ class Rescue(Struct):
     saved: Sequence[str] = ()
 
     def poll(self, fetches: Fetches, node: Node) -> Fetched | Fetching:
-        """Continue downloading the files that a job wrote but did not list in `outputs`.  Return
-        `Fetching` while that is in progress.
+        """Continue downloading the files that a job wrote but did not list in `outputs`.
 
-        At the end, return `self.fetched` unchanged: the extra files do not count as fetched
-        outputs.
+        Return the progress until that is done.  Then return the result of the regular fetch, which
+        does not count these extra files.
         """
         identity, size = node.identity, self.fetched.size
         if monotonic() > self.until:

@@ -39,7 +39,9 @@ class HostSite(Struct, frozen=True):
         return cast("Survey", self.links.run(self.link.ask("gpus")))
 
     def take(self, claim: Claim, uuids: Sequence[str]) -> bool:
-        """Try to take these GPUs for the claim, and return whether that succeeded."""
+        """Try to reserve the GPUs `uuids` for the node named in `claim`, and return whether that
+        succeeded.
+        """
         return bool(self._ask("take_gpus", claim=claim, uuids=uuids)["is_taken"])
 
     def lend(self, claim: Claim, uuids: Sequence[str]) -> None:
@@ -64,7 +66,9 @@ class HostSite(Struct, frozen=True):
 
 
 class NodeGpus(Struct, frozen=True):
-    """Tracks the GPUs assigned to one node.  Use it only on the event loop thread of `Links`."""
+    """Tracks the GPUs assigned to one remote node.  Use it only on the connections' event loop
+    thread.
+    """
 
     queue: GpuQueue
     identity: AttemptIdentity

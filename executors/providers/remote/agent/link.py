@@ -101,12 +101,15 @@ class Unreachable(ProviderError):
 
 
 class AgentFailed(ProviderError):
-    """Raised when the machine's agent answers a request with an error."""
+    """Raised when our helper program on a remote machine (the agent) answers a request with an
+    error.
+    """
 
 
 class Link:
-    """A connection to a machine's agent that reconnects by itself.  Use it on its event loop's
-    thread.
+    """A self-reconnecting connection to the agent, our helper program on a remote machine.
+
+    Use it only on its event loop's thread.
     """
 
     def __init__(
@@ -206,7 +209,7 @@ class Link:
         return self.dialer.run(self._python, is_bulk=True)
 
     def trouble(self) -> str:
-        """Return a message with the link's name and the reason why it is down."""
+        """Return a message that names the machine and says why it is unreachable."""
         return f"{self.name}: {self.fault or 'connection: no answer yet'}"
 
     def broken(self, cause: str, last_output: str = "") -> Fault:
@@ -223,9 +226,9 @@ class Link:
         return Fault(Phase.CONNECTION, f"{cause} ({last_output}); it is tried again")
 
     async def ask(self, what: str, **fields: object) -> Message:
-        """Send a request to the agent and return its answer.
+        """Send a request to our helper program on the machine (the agent), and return its answer.
 
-        Raises Unreachable if the link is down or breaks, and AgentFailed if the agent reports an
+        Raises Unreachable if the connection is down or breaks, and AgentFailed if the answer is an
         error.
         """
         answer = None
@@ -244,8 +247,9 @@ class Link:
         return answer
 
     async def ask_within(self, seconds: float, what: str, /, **fields: object) -> Message:
-        """Send a request like `ask`, but raise Unreachable if no answer arrives within
-        `seconds`."""
+        """Send a request to the machine and return its answer.  Raises Unreachable if none arrives
+        within `seconds`, and AgentFailed if the answer is an error.
+        """
         try:
             async with asyncio.timeout(seconds):
                 return await self.ask(what, **fields)
@@ -258,7 +262,9 @@ class Link:
             self._urged.set()
 
     def abandon(self, name: str) -> None:
-        """Remove the node directory when that is possible, and do not wait for it."""
+        """Have the node directory `name` deleted as soon as the machine is reachable.  This does
+        not block.
+        """
         self.abandoned.add(name)
         if self.up.is_set():
             self._send({"t": "remove", "id": name, "name": name})
@@ -286,8 +292,8 @@ class Link:
         await asyncio.wait([self._task])
 
     def _leave(self, seconds: float) -> Message:
-        """Build the message that tells the agent that this reconciler is leaving, and that the
-        nodes should keep running for `seconds`.
+        """Build the goodbye message to the machine, which lets its nodes run for `seconds` after we
+        disconnect.
         """
         machine = {"patience": self.settings.unattended or HANG_UP_S} if self.is_relayed else {}
         return {"t": "leave", "seconds": seconds, **machine}
@@ -340,7 +346,9 @@ class Link:
         self._changed(self)
 
     async def _serve(self, channel: Channel) -> Fault:
-        """Start the agent and exchange messages until the connection ends.  Return why it ended."""
+        """Start our helper program on the machine, and talk to it until the connection ends.
+        Return why the connection ended.
+        """
         self._channel, self._last_words, self._greeting = channel, b"", b""
         with suppress(OSError):
             channel.write(agent_program())

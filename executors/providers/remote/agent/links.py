@@ -96,7 +96,9 @@ class Links:
             self._thread.join(CLOSE_S)
 
     def login_of(self, host: str) -> Login:
-        """Return the `Login` that reaches this host with the provider's settings."""
+        """Return the details for connecting to `host`: its Python command, SSH config and state
+        directory.
+        """
         settings = self.settings
         return Login(host, settings.python, settings.ssh_config, settings.state_dir)
 
@@ -122,13 +124,15 @@ class Links:
         return self._links[address]
 
     def change_settings(self, settings: Settings) -> None:
-        """Replace the settings, for existing links as well as for new ones."""
+        """Apply new settings, such as timeouts, to all current and future connections to
+        machines.
+        """
         self.settings = settings
         for link in self._links.values():
             link.settings = settings
 
     def connected(self) -> list[Link]:
-        """Return the links that are up."""
+        """Return the connections to machines that are working right now."""
         return [link for link in self._links.values() if link.up.is_set()]
 
     async def try_now(self, link: Link | None = None) -> None:
@@ -149,7 +153,7 @@ class Links:
         link.abandon(name)
 
     async def give_back(self, link: Link) -> None:
-        """Release a link from `take`, and close it if it has no other user."""
+        """Release a shared connection to a machine, and close it if nobody else is using it."""
         self._users[link.address] -= 1
         if not self._users[link.address]:
             del self._users[link.address], self._links[link.address]

@@ -89,12 +89,10 @@ STARTS_MAX = 3
 
 
 def directory_of(machine_directory: str, machine: AttemptIdentity, user: AttemptIdentity) -> str:
-    """Return the remote directory of the node `user`, which runs on the machine that was created as
-    `machine`.
+    """Return a node's directory on its remote machine.  `user` identifies the node.
 
-    If the two identities are equal, the node has the machine to itself and uses
-    `machine_directory`.  Otherwise it is one of several tasks that take turns there, and gets a
-    subdirectory.
+    A node with a machine of its own (`user == machine`) gets `machine_directory`.  Tasks that take
+    turns on a machine each get a subdirectory.
     """
     return (
         machine_directory if user == machine else f"{machine_directory}/{TASK_PREFIX}{user.attempt}"
@@ -102,8 +100,8 @@ def directory_of(machine_directory: str, machine: AttemptIdentity, user: Attempt
 
 
 class Session(KeeperReports):
-    """Tracks one start of a node's command.  It uses the state saved on the machine to avoid
-    starting the command twice.
+    """Tracks one execution of a command on a remote machine, and keeps the command from starting
+    twice.
     """
 
     def __init__(
@@ -163,12 +161,11 @@ class Session(KeeperReports):
         self.is_clean = state["stage"] == "ended" and bool(state.get("clean"))
 
     def wait_for_log(self, report: Message) -> Wait | None:
-        """Track the download of a log whose command has already ended.  `report` is the latest
-        message from the machine.
+        """Return a progress message for the download of a finished command's log, or None if none
+        is due.
 
-        Now and then, return a status for the user with the size downloaded so far.  Otherwise
-        return None.  Each such status also restarts the node's `join_timeout`, so that a long log
-        does not make the node time out.
+        Call this with each `report` from the machine.  Progress also restarts the node's startup
+        timeout, so that a long log cannot make the node fail.
         """
         if report["t"] == "backlog":
             self._backlog = self._backlog or 0
@@ -197,14 +194,13 @@ class Session(KeeperReports):
         return verdict == "start" and self.end is None
 
     def is_new(self, answer: Message, boot: str, *, takes_over: bool) -> bool:
-        """Return whether a service's command must be started, given the machine's `answer` to an
-        `attach` request.
+        """Return whether a service's command still has to be started.  If it has already ended,
+        report the node as failed.
 
-        If the command has already run and ended, report the node as failed.  `boot` is the
-        machine's current boot id, used to detect a reboot.  `takes_over` means that an earlier
-        reconciler may have started the command.
+        `answer` is what the machine says about the command, and `boot` is the machine's boot id.
+        Pass `takes_over` if an earlier reconciler may have started the command.
 
-        For nodes with a `Lifecycle`, such as jobs, use `is_due` instead.
+        For jobs and other nodes that keep their directory between restarts, use `is_due`.
         """
         start = answer["start"]
         if answer["runs"]:
@@ -223,14 +219,14 @@ class Session(KeeperReports):
 
 
 def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
-    """Build the result of stopping a command that had not begun to run.  `life` is the sequence
-    number of that start.
+    """Build the result for a command that was stopped before it began.  `life` is the command's
+    sequence number.
 
-    The result is "stopped", unless the start had already failed.  In that case it is the failure,
-    which counts against `retries`.
+    If the command had already failed to start, the result is that failure, so that it counts
+    against `retries`.
 
-    If the machine could not record the stop, pass the error as `fault`.  The command might then
-    still start, so the result tells the reconciler to destroy the machine.
+    A non-empty `fault` says why the machine could not record the stop.  The result then asks for
+    the machine's destruction, because the command might still start.
     """
     end = session.life_end if session else None
     if end is None or end.life != life:
@@ -239,9 +235,9 @@ def unbegun_end(session: Session | None, life: int, fault: str) -> LifeEnd:
 
 
 class Node:
-    """Starts, monitors and stops one node's commands through the agent on its machine.
+    """Starts, monitors and stops one node's commands on a remote machine.
 
-    Use it only on the event loop thread of `Links`.  Methods raise ProviderError.
+    Use it only on the connections' event loop thread.  Methods raise ProviderError.
     """
 
     def __init__(
@@ -342,7 +338,9 @@ class Node:
             raise ProviderError(no_answer(link), Disposition.ATTEMPT_ENDING)
 
     async def enter(self) -> None:
-        """Create the current task's directory, unless it exists."""
+        """Create a directory on the reusable machine for the task now assigned to it.  Safe to
+        repeat.
+        """
         await self.link.ask("enter", name=self.name)
 
     async def leave(self) -> list[str]:
@@ -385,7 +383,11 @@ class Node:
                 self._planned = at
 
     def amend(self, lifecycle: Lifecycle) -> None:
-        """Send changed `outputs` and `fetch_timeout` to the machine as soon as it answers."""
+        """Tell the machine that the user has changed the job's `outputs` or `fetch_timeout`
+        setting.
+
+        The message is sent in the background, once the machine is reachable.
+        """
         self._amended = lifecycle
         self._pass_on(lifecycle)
 
@@ -545,10 +547,10 @@ class Node:
         await self.link.ask_within(UNREAD_S, "unread", name=self.name, key=key)
 
     async def _end(self, request: str, **fields: object) -> Message | None:
-        """Send a stop or remove request, and return the agent's answer.
+        """Ask the machine to stop or remove the node, as `request` says, and return the answer.
 
-        If the machine is unreachable and the node may still be running, raise Unreachable.  If the
-        machine is unreachable but the node has certainly stopped, return None.
+        If the machine does not answer, raise Unreachable, or return None if the node has certainly
+        stopped.
         """
         await self._stop_following()
         self.waits(None)
@@ -627,15 +629,17 @@ class Node:
                 self.session.fail(reason)
 
     async def host_is_gone(self) -> None:
-        """Stop waiting for the unreachable machine, although the node may still run there."""
+        """Stop waiting for the machine to become reachable again, although the node may still be
+        running there.
+        """
         self.timeout.give_up()
 
     async def show_silence(self) -> float:
-        """Show in the node's status that its machine is unreachable.  Return the number of seconds
-        after which to call this again.
+        """Show in the node's status that its machine is unreachable.  Return the seconds until the
+        next call is due.
 
-        Raises ProviderError when it is time to give up on the machine.  If a job may still be
-        running there, warn the user too.  For SSH hosts, other code gives that warning.
+        If a job may still be running on a machine of its own, also warn the user.  Raises
+        ProviderError when it is time to give up on the machine.
         """
         is_silent = self._may_run and self.link.fault is not None  # Else it is the first login.
         if is_silent and self.timeout.outlasts_period and not self._is_shared:

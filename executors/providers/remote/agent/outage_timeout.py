@@ -46,8 +46,8 @@ class OutageTimeout:
     """
 
     def __init__(self, link: Link, waits: Callable[[Wait | None], None]) -> None:
-        """Take the initial timeouts from the connection's settings.  `waits` is called to show in
-        the node's status what the node is waiting for.
+        """Prepare to time outages of `link`, the connection to the node's machine.  The callback
+        `waits` shows an outage in the node's status.
         """
         self._link, self._waits, self._is_inherited = link, waits, False
         self.stop_time, self._orphan_after = 0.0, link.settings.orphan_after
@@ -92,10 +92,9 @@ class OutageTimeout:
             self._job_time = max(self._job_time, job_time)
 
     def hold_of(self, asked: BootstrapSessionSpec) -> float:
-        """Return for how many seconds the job that `asked` starts may keep its machine from
-        shutting down automatically.  The result is 0 for a service.
+        """Return for how many seconds a job may delay the automatic shutdown of its machine.
 
-        The machine receives this value as `Spec.hold`.
+        `asked` is the request to start the job.  The result is 0 for a service.
         """
         life, job = asked.life, asked.boot.lifecycle
         if life is None or job is None or not job.is_job:
@@ -127,8 +126,9 @@ class OutageTimeout:
             self._job_time = max(self._job_time, time_to_finish(asked.boot))
 
     def keeper_has_answered(self) -> None:
-        """Record that the node's supervisor process has received this reconciler's timeouts for
-        lost contact.  They replace any that an earlier reconciler gave it.
+        """Record that the node now follows our limit on how long it may run while disconnected.
+
+        Until now, the node may have followed a limit from an earlier reconciler.
         """
         self._orphan_after = self._link.settings.orphan_after
         if not self._link.settings.finishes_jobs:
@@ -158,8 +158,8 @@ class OutageTimeout:
     def _lost_at(self) -> float:
         """Return the monotonic time at which to declare the unreachable node lost.
 
-        Normally the node has stopped itself by then.  The exception is a job on a machine with a
-        self-destruct timer, which may run until `stopped_at`.
+        Most nodes have stopped themselves by then, but a job on a machine with a self-destruct
+        timer may still be running.
         """
         link = self._link
         if self._given_up_outage == link.down_since:

@@ -95,7 +95,8 @@ class Runner:
         owner: str,
         account_keys: Callable[[], Sequence[str]] | None = None,
     ) -> None:
-        """Create a runner.  `account_keys` returns secrets to keep out of uploads.
+        """Prepare to run commands on remote machines.  The callback `account_keys` returns secrets
+        to keep out of uploads.
 
         Raises ProviderError.
         """
@@ -136,7 +137,9 @@ class Runner:
         return RemoteOptions.of(spec.shape.options if spec else {}, copy=self._copy)
 
     def tags(self, identity: AttemptIdentity, spec: LogicalNodeSpec | None) -> dict[str, str]:
-        """Return the tags for the attempt's machine and node directory."""
+        """Return the tags that mark a machine or directory as belonging to this node.  With `spec`,
+        they include a hash of the node's configuration.
+        """
         return self.ownership.tags(identity) | ({DIGEST: digest_of(spec)} if spec else {})
 
     def close(self) -> None:
@@ -190,7 +193,9 @@ class Runner:
         *,
         is_inherited: bool = False,
     ) -> Node:
-        """Create a `Node` without adding it to `nodes`.  Call this on the event loop thread."""
+        """Create the object that controls a remote node, without registering it in `self.nodes`.
+        Call this on the event loop thread.
+        """
         tags = self.tags(identity, spec)
         return Node(
             self.links, link, identity, name, tags, self._withheld, is_inherited=is_inherited
@@ -293,7 +298,9 @@ class Runner:
             self.links.notices.waits(identity, None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Drop the remaining state of an attempt that no longer has a machine."""
+        """Forget a node's updated settings, rescued files and assigned task, once its machine is
+        gone.
+        """
         self.amended.pop(identity, None)
         self._rescued.pop(identity, None)
         self.task_machines.drop_note(identity)
@@ -335,8 +342,8 @@ class Runner:
         context: BootstrapContext,
         host: str,
     ) -> Session:
-        """Build the `Session` for one start of a node's command, without starting it.  Raises
-        ProviderError.
+        """Build the object that will track one execution of a node's command.  Nothing is started
+        yet.  Raises ProviderError.
         """
         options = self._options_of(spec)
         join_after = join_after_of(options.join_after)
@@ -371,7 +378,7 @@ class Runner:
         return None
 
     def session(self, identity: AttemptIdentity) -> Session | None:
-        """Return the latest session that this runner has started for the attempt, if any."""
+        """Return the object that monitors the node's latest command, or None if there is none."""
         node = self.nodes.get(identity)
         return node.session if node else None
 
@@ -383,7 +390,7 @@ class Runner:
         return None if node is None else self.links.run(node.stop_command(life))
 
     def amend(self, identity: AttemptIdentity, lifecycle: Lifecycle) -> None:
-        """Record the attempt's changed lifecycle settings, and pass them on to its machine."""
+        """Apply changed settings, such as `outputs`, to an existing node without restarting it."""
         self.amended[identity] = lifecycle
         if (node := self.nodes.get(identity)) is not None:
             self.links.soon(partial(node.amend, lifecycle))

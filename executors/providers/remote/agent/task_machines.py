@@ -100,7 +100,9 @@ class TaskMachines:
         )
 
     def of(self, identity: AttemptIdentity, lease_id: str) -> tuple[AttemptIdentity, str]:
-        """Translate a task's identity and id into those of the reusable machine on which it runs.
+        """Find the reusable machine on which a task runs, and return the machine's `(identity,
+        lease_id)`.
+
         For a node with a machine of its own, return the arguments unchanged.
         """
         assignment = self._assignments.get(identity)
@@ -112,15 +114,17 @@ class TaskMachines:
         return assignment is not None and assignment.is_later
 
     def lease_of(self, task: AttemptIdentity) -> LeaseFacts:
-        """Return the task's lease.  Raises KeyError if the task has no machine."""
+        """Describe the task's reusable machine as if it belonged to this task alone.  Raises
+        KeyError if the task has no machine.
+        """
         return self._assignments[task].lease_of(self._kind, task.attempt)
 
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
-        """Extend a listing of machines with the tasks that occupy them: yield each machine's entry,
-        and then an entry for its task, if any.
+        """Yield each entry of `machines`, followed by an entry for the task on that machine, if
+        any.
 
-        If a file on disk records which task was assigned to a machine, put that record in the
-        machine's `turn` field.
+        Each machine's entry also gets the task assignment saved on disk, so that a restarted
+        reconciler can find the task.
         """
         assignments = self._assignments.copy()
         tasks = self.tasks.copy()

@@ -167,12 +167,14 @@ class _Line:
 class SharedCode:
     """Uploads each version of a run's code to a shared disk only once.
 
-    The remote side is in `node/trees/shared_code.py`.  Use it only on the event loop thread of
-    `Links`.
+    Use this class only on the connections' event loop thread.  Its remote counterpart is
+    `node/trees/shared_code.py`.
     """
 
     def __init__(self, ask: Callable[..., Awaitable[object]]) -> None:
-        """Create an empty cache.  `ask` sends a request to the login host."""
+        """Prepare to upload code to the shared disk.  `ask` sends a request to the cluster's login
+        host, which can write to that disk.
+        """
         self.line = _Line()
         self._ask = ask
         self._sent: dict[str, set[str]] = {}
@@ -248,7 +250,9 @@ class _Upload:
             raise ProviderError(f"{self._cargo.title} cannot be copied: {error}") from error
 
     async def _send_inline(self) -> bool:
-        """Upload the tree over the existing link.  Return False if it is too large for that."""
+        """Upload the files over the connection that is already open.  Return False if they are too
+        large for that.
+        """
         entries = self._tree.entries
         if len(entries) > INLINE_ENTRIES_MAX or self._tree.size > INLINE_TREE_BYTES_MAX:
             return False

@@ -12,11 +12,10 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, L
 
 
 def workdir_spec(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
-    """Collect what a remote machine needs to know to run a job directly in the user's folder
-    `workdir`.
+    """Collect what a remote machine needs to run a job directly in the user's folder `workdir`.
 
-    Inode numbers let the machine check that it sees the same folders as the reconciler.  The other
-    fields let it tell the job's files from unrelated ones.
+    With the result, the machine can check that it sees the same folder as we do, and can tell the
+    job's files from the user's.
     """
     life = session.life or LifeSpec(0)
     lifecycle = session.boot.lifecycle or Lifecycle()

@@ -107,7 +107,9 @@ class PendingExit:
         return replace(context, report=report, lost=lost)
 
     def release(self) -> None:
-        """Send the held-back reports of the command's end, if there are any."""
+        """Tell the reconciler that the command has ended, if that report was being delayed to learn
+        the cause.
+        """
         with self._lock:
             if (held := self.held) is not None:
                 self.held, self._is_running = None, False
@@ -121,12 +123,12 @@ class PendingExit:
         answers: bool,
         report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
-        """Tell the reconciler that the machine is lost, and return True.  If no command was ever
-        started there, tell it nothing and return False.
+        """Report the machine as lost, in place of any delayed report of its command's exit.  Return
+        False, reporting nothing, if no command was ever started there.
 
-        Any delayed report of the command's exit is discarded.  Pass `answers` if the machine is
-        still reachable.  If the command was last known to be running, the optional `report_end` is
-        called in place of the standard report.
+        Pass `answers` if the machine is still reachable, which means that it is being shut down.  A
+        caller that can look up a running command's result may pass `report_end` to make the report
+        itself.
         """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True

@@ -78,7 +78,9 @@ restarts each time the scheduler gives the same reason.
 
 
 class QueueRecord(LeaseRecord):
-    """The tracked state of one machine from a scheduler."""
+    """What we know about one machine requested from a batch scheduler, such as whether it is queued
+    or why it was lost.
+    """
 
     cause: str = ""
     """Why the machine is lost.  Empty until the loss is reported."""

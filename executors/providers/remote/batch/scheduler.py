@@ -125,10 +125,9 @@ class Scheduler:
         self._poller.inherit(record)
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease, or None if no machine is found.
+        """Look up the machine that was requested for this node, or return None if none is found.
 
-        Raises Throttled if it is not yet known whether the scheduler accepted the request for the
-        machine.
+        Raises Throttled while it is unknown whether the batch scheduler accepted the request.
         """
         record = self.records.of(identity)
         if not (record.machine or record.is_unconfirmed):
@@ -173,8 +172,8 @@ class Scheduler:
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
         """Look up the network address of a batch machine.  If it has none yet, the answer says why.
 
-        Raises ProviderError if the machine has ended.  When its job had already succeeded, the
-        error's message is `ENDED_AFTER_SUCCESS`, which is not shown to the user as a failure.
+        A machine that has ended has no address, so this raises ProviderError even if its job
+        succeeded.  In that case the message is `ENDED_AFTER_SUCCESS`, and the user sees no failure.
         """
         if (record := self.records.get(identity)) is None:
             record = self.records.new(identity, machine=machine)
@@ -225,11 +224,10 @@ class Scheduler:
         return replace(answer, wait=timedelta(seconds=self._poller.seconds_to_next_lookup(record)))
 
     def _without_login(self, record: QueueRecord) -> Lookup:
-        """Report whether a batch machine that we are not connected to is queued, starting or gone.
-        Raises ProviderError if it has stopped.
+        """Report whether a batch machine is queued, starting or gone, without connecting to it.
 
-        Machines in `self.records` are polled in the background, so the last poll supplies the
-        answer.  For others, the scheduler is asked now.
+        The answer comes from the last poll of the scheduler, or from a new one if the machine is
+        not being watched.  Raises ProviderError if the machine still exists but has stopped.
         """
         if record.identity in self.records:
             return self._in_queue(record)
@@ -352,12 +350,11 @@ class Scheduler:
         return end
 
     def _cut_off_by_server(self, record: QueueRecord) -> Node | None:
-        """Check whether this machine's job is unreachable because the scheduler's server went down.
-        Return the job's `Node` if so, and otherwise None.
+        """Return the job's `Node` if an outage of the scheduler has made the job unreachable, and
+        otherwise None.
 
-        The caller should wait for such a job: it may have succeeded, and no replacement can be
-        submitted during the outage anyway.  After the server returns, the answer stays the same
-        until the node has reconnected.
+        A job counts as cut off until it reconnects, even after the outage.  The caller should wait
+        for it: it may have succeeded, and no replacement can be submitted during an outage.
         """
         if self.leases.disk or record.answers or record.has_died or not record.lifecycle.is_job:
             return None

@@ -148,10 +148,11 @@ class StoredStarts:
         return record.identity in self._latest
 
     def prepare(self, record: QueueRecord, machine: str) -> bool:
-        """Create the machine's folder on the shared disk.  Return False if that fails for now.
+        """Create the folder on the shared disk in which a batch job will look for its command.
+        Return whether that succeeded.
 
-        The folder is created in advance, so that finding it unused later proves that the command
-        never ran.
+        A job that starts its command leaves traces there, so an untouched folder proves that the
+        command never ran.
         """
         with suppress(ProviderError):
             tags = self._runner.tags(record.identity, record.spec)
@@ -314,11 +315,10 @@ class StoredStarts:
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
-        """Register what `node` must do when it connects to a batch job that may have started by
-        itself.  Call this on the event loop thread.
+        """Prepare `node` to take over a batch job whose command was left for it on the shared disk.
 
-        On the first connection, it reports the machine's address and discards the start
-        instructions left on the shared disk.
+        Once connected, `node` reports the machine's address and discards that stored command.  Call
+        this on the event loop thread.
         """
 
         def has_attached() -> None:
@@ -425,7 +425,7 @@ class StoredStarts:
         return replace(end, is_last=False) if end and end.cause is EndCause.EXIT else end
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Drop the state of an attempt whose machine is gone."""
+        """Forget the requests to start this node's command, once its machine is gone."""
         self._latest.pop(identity, None)
         self._awaiting.pop(identity, None)
 
