@@ -152,8 +152,10 @@ class HasTimers(Protocol):
     """
 
     def left_alone(self, spec: LogicalNodeSpec) -> Alone | None:
-        """Describe how this job's machine shuts itself down when no reconciler is running.  Return
-        None if the node is a service, or its machine has no shutdown timer.
+        """Describe how this node's machine shuts itself down when no reconciler is running.
+
+        Return None if the node runs a service rather than a job, or if the machine has no shutdown
+        timer.
         """
 
 
@@ -187,7 +189,9 @@ class FindsNamesakes(Protocol):
         """
 
     def destroy_namesake(self, machine: str) -> bool:
-        """Destroy another owner's machine, and return whether it is gone."""
+        """Destroy a machine that has this run's name but another owner's tag, at the user's
+        explicit request.  Return whether it is gone.
+        """
 
 
 class Spending(Protocol):
@@ -318,10 +322,11 @@ class Rents(Protocol):
         """
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """Return the offers that fit the shape, in the order in which they would be rented.
+        """Return the machines for rent that meet the requirements in `shape`, in the order in which
+        they would be rented.
 
         Raise ProviderError if nothing fits.  An empty result means that this provider does not show
-        offers.
+        what is for rent.
         """
 
     def ends_after(self, spec: LogicalNodeSpec) -> timedelta | None:

@@ -40,17 +40,19 @@ _writing_locks: dict[str, threading.RLock] = {}
 
 
 def writing(folder: str) -> threading.RLock:
-    """Return the lock that must be held to change the snapshots in this folder."""
+    """Return the lock for changing the saved copies of the user's code in this folder."""
     return _writing_locks.setdefault(folder, threading.RLock())
 
 
 def has(snapshot: str) -> bool:
-    """Return whether the snapshot has been saved."""
+    """Return whether a copy of the user's code has been saved at the path `snapshot`."""
     return os.path.exists(_list_of(snapshot))
 
 
 def is_whole(snapshot: str) -> bool:
-    """Return whether the snapshot is saved, and none of its files is missing or truncated."""
+    """Return whether this saved copy of the user's code exists, with no file missing or
+    truncated.
+    """
     with suppress(OSError):
         entries, sources = load(snapshot)
         return all(
@@ -95,7 +97,7 @@ class Draft:
         return not os.path.exists(f"{self.scratch}/{entry.key}")
 
     def commit(self, name: str, entries: Collection[Entry]) -> None:
-        """Save the draft as a snapshot with this name, synced so that it survives a crash."""
+        """Save this copy of the user's code under `name`, and fsync it to survive a crash."""
         if is_whole(os.path.join(self._folder, name)):
             return  # Somebody may be reading it.
         records = zlib.compress(b"".join(listing.packed(entries)), 1)

@@ -176,7 +176,9 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
 
 
 def time_to_verify(boot: BootSpec) -> timedelta:
-    """Return the total time that the spec allows for all its verify commands."""
+    """Return the total time allowed for `verify_commands`, the checks that run before a node's
+    command.
+    """
     return NO_TIME if boot.verify_time is None else boot.verify_time * len(boot.verify_commands)
 
 
@@ -260,7 +262,10 @@ def expected_time(field: str, value: timedelta) -> str | None:
 
 
 def faults_of(boot: BootSpec) -> Iterator[str]:
-    """Yield an error message for each invalid value in a spec whose types are correct."""
+    """Yield an error message for each invalid startup setting of a node.
+
+    The caller must already have checked the fields' types.
+    """
     ready, lifecycle = boot.ready, boot.lifecycle
     for prefix, table in ("", boot), ("ready.", ready), ("", lifecycle):
         for field, value in asdict(table).items() if table else ():

@@ -176,7 +176,7 @@ _KINDS: dict[type[NodeManagerCommand], OperationKind] = {
 
 
 def kind_of(command: NodeManagerCommand) -> OperationKind:
-    """Return the kind of operation that runs this command."""
+    """Return the `OperationKind` of a request to a provider, such as creating a machine."""
     return _KINDS[type(command)]
 
 

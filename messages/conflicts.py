@@ -18,7 +18,9 @@ _MAKE_A_JOB = 'restart = "on-failure" or "never"'
 
 
 class Conflict(Struct, frozen=True, gc=False):
-    """A combination of a group's keys that cannot work.  `key` is the key to show in the error."""
+    """Describes settings of a group that cannot work together.  `key` names the setting to
+    blame.
+    """
 
     group: NodeGroupId
     key: str
@@ -27,7 +29,7 @@ class Conflict(Struct, frozen=True, gc=False):
 
 
 def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
-    """Yield every combination of keys that cannot work, within groups and between groups."""
+    """Yield every combination of settings that cannot work, within groups and between groups."""
     if not any(
         g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout or g.matrix
         for g in groups

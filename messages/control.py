@@ -78,7 +78,7 @@ class NodeObserved(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class Trigger(Struct, frozen=True, gc=False, tag=True):
-    """Asks the driver to plan the cluster's next steps, because something may have changed."""
+    """Asks the actor that manages the cluster to plan its next steps after a possible change."""
 
 
 @final
@@ -104,7 +104,9 @@ class DeadlineDue(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class SafetyTick(Struct, frozen=True, gc=False, tag=True):
-    """A periodic message that makes the driver plan again, in case it has missed a change."""
+    """A periodic request to compare the cluster with its desired state, in case a change was
+    missed.
+    """
 
 
 DriverMessage = (

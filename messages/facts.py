@@ -110,8 +110,9 @@ class LeaseMetadata(Struct, frozen=True, gc=False):
 
     @property
     def price(self) -> float | None:
-        """Return the full hourly price, None if the lease has none,
-        or 0 if the value is invalid."""
+        """Return the running machine's hourly price: None if the provider gave none, 0 if it is
+        invalid.
+        """
         return as_price(self.texts[PRICE]) if PRICE in self.texts else None
 
     @property

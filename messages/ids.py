@@ -20,7 +20,9 @@ BootstrapSessionId = NewType("BootstrapSessionId", int)
 
 
 class OperationId(Struct, frozen=True, order=True, gc=False):
-    """Identifies one provider call, by the node attempt that makes it and a sequence number."""
+    """Identifies one call to a provider.  `attempt` identifies one try at running a node, and
+    `sequence` numbers the calls of that try.
+    """
 
     attempt: NodeAttemptId
     sequence: int

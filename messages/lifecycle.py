@@ -84,14 +84,14 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """
 
     def __hash__(self) -> int:
-        """Return a hash that ignores the dict `inputs`, so that the class stays hashable as in
-        earlier releases.
+        """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
+        callers may need this class to be hashable.
         """
         return self.retries
 
     @property
     def time_to_set_up(self) -> timedelta:
-        """Return the time limit of `setup`: `setup_time`, or its default."""
+        """Return how long the node's `setup` command may run: `setup_time`, or its default."""
         return self.setup_time or SETUP_TIME
 
     @property
@@ -109,9 +109,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return how long to wait for a powered-off machine to boot, in order to read its job's
         result.
 
-        This is `fetch_timeout`, but at most 5 minutes for a job without outputs.  The reason is
-        that users cut the wait short by giving up on the outputs, which they cannot do for such a
-        job.
+        A job without outputs waits at most 5 minutes, because the user has no way to cancel its
+        wait.
         """
         return self.fetch_timeout if self.outputs else min(self.fetch_timeout, timedelta(minutes=5))
 
@@ -137,8 +136,9 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         return bool(self.without_summary(self.outputs))
 
     def without_summary(self, missing: Iterable[str]) -> tuple[str, ...]:
-        """Return these output paths without the job's `summary` file.  A missing summary is
-        reported separately, in the table of results.
+        """Remove the job's `summary` file from a list of missing outputs.
+
+        The table of results already reports a missing summary.
         """
         return tuple(path for path in missing if path != self.summary)
 
@@ -182,7 +182,11 @@ def tidy_name(name: str) -> str:
 
 
 def why_no_input(name: str, others: Iterable[str]) -> str | None:
-    """Return why an input's name is invalid or overlaps with `others`, or None if it is fine."""
+    """Return why an input file or folder cannot be placed at the path `name` on a node, or None if
+    it can.
+
+    `others` are the other inputs' paths.  No input may lie inside another.
+    """
     if not tidy_name(name):
         return "an input cannot be the working folder itself"
     if why := why_no_output(name):
@@ -198,7 +202,11 @@ def why_no_input(name: str, others: Iterable[str]) -> str | None:
 
 
 def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
-    """Yield an error message for each invalid value in a lifecycle whose types are correct."""
+    """Yield an error message for each invalid setting for a node's setup, retries, inputs or
+    outputs.
+
+    The caller must already have checked the fields' types.
+    """
     if lifecycle.retries < 0:
         yield f"retries must be at least 0, found {lifecycle.retries}"
     if "\0" in lifecycle.setup:

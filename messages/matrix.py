@@ -18,12 +18,12 @@ _RESERVED = "CLUSTER_RECONCILER_"
 
 
 def identity_of(row: Mapping[str, str]) -> frozenset[tuple[str, str]]:
-    """Return a hashable key for a matrix row that ignores the order of its variables."""
+    """Return a hashable key for one task's parameters, ignoring their order."""
     return frozenset(row.items())
 
 
 def extended(known: Rows, rows: Rows) -> Rows:
-    """Return the known rows in their order, followed by those of `rows` that are new."""
+    """Return a sweep's `known` parameter combinations, followed by the new ones in `rows`."""
     seen = set(map(identity_of, known))
     return (*known, *(row for row in rows if identity_of(row) not in seen))
 

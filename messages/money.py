@@ -47,7 +47,7 @@ before it rents again.
 
 
 class Budget(Struct, frozen=True, gc=False, omit_defaults=True):
-    """The limits for all rented machines of a run."""
+    """The spending limits for all rented machines of a run."""
 
     per_hour: float | None = None
     """The limit on the sum of all machines' hourly prices.  No machine is rented beyond it."""

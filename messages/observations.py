@@ -23,7 +23,7 @@ class OperationSucceeded(Struct, frozen=True, gc=False, tag=True):
 
 @final
 class OperationFailed(Struct, frozen=True, gc=False, tag=True):
-    """Reports that an operation has ended with an error."""
+    """Reports that a call to a provider, such as creating a machine, has failed."""
 
     operation: OperationId
     error: EffectError

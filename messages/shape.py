@@ -83,16 +83,18 @@ class ShapeError(ShapeRefused):
 
 
 class RunMismatch(ShapeRefused):
-    """Raised if a new shape has another `run_id` than the running cluster."""
+    """Raised if a new configuration has a different `run_id` from the running cluster."""
 
 
 class GenerationRegressed(ShapeRefused):
-    """Raised if a new shape has a lower version number (`generation`) than the current one."""
+    """Raised if a new cluster configuration has a lower version number (`generation`) than the
+    current one.
+    """
 
 
 class ContentChanged(ShapeRefused):
-    """Raised if a new shape differs from the current one, but has the same version number
-    (`generation`).
+    """Raised if the cluster's configuration has changed, but its version number (`generation`) has
+    not.
     """
 
 
@@ -359,7 +361,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return *self.groups, *filter(None, (group.pool for group in self.groups))
 
     def tasks_of(self, group: RunNodeGroupSpec) -> dict[LogicalNodeId, Row]:
-        """Return the ids of the group's nodes in index order, each with its matrix values."""
+        """Return the group's node ids in index order, each with its sweep parameters (`matrix`), if
+        any.
+        """
         if not group.matrix:
             return {node_name(group.group_id, index): {} for index in range(group.count)}
         known = extended(self.rows.get(group.group_id, ()), group.matrix)
@@ -388,7 +392,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
         return {group.group_id for group in self.groups}
 
     def references(self) -> dict[NodeGroupId, References]:
-        """Return the `address:` references in each group's `env`, skipping groups without nodes."""
+        """Return each group's environment variables that refer to a node's address, as
+        "address:db-0" does.  Groups without nodes are skipped.
+        """
         used = (group for group in self.groups if group.count and group.boot.env)
         ids = self.group_ids()
         return {

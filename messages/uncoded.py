@@ -139,8 +139,9 @@ def without_operation(text: str) -> str:
 
 
 def step_of(kind: str, text: str) -> Step:
-    """Derive an event's `Step` code from its message.  This is for events that lack a code, such as
-    those from older reconcilers.
+    """Derive a machine-readable code, such as `machine_created`, from an event's message.
+
+    This is for events that lack a code, such as those from older reconcilers.
     """
     steps = _STEPS.get(kind, {})
     return next((step for step, words in steps.items() if re.match(words, text)), Step.OTHER)
@@ -167,7 +168,9 @@ def cause_in_event(text: str) -> str:
 
 
 class Reason(NamedTuple):
-    """A node's failure message, split into the cause and the details about its command."""
+    """A node's failure message, split into the cause and the part that quotes the command and its
+    output.
+    """
 
     cause: str
     details: str

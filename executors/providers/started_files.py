@@ -39,11 +39,11 @@ def note(file: str) -> None:
 
 
 def recall() -> frozenset[str]:
-    """Load the saved list of configuration files from which this user has started runs, and return
-    their resolved paths.
+    """Load and return the resolved paths of the configuration files from which this user has
+    started runs.
 
-    As a side effect, this process stops treating those files as code, so editing one does not count
-    as a code change.
+    From then on, this process does not count an edit of those files as a change to the user's
+    source code.
     """
     with suppress(OSError, ProviderError):
         shape_files.update(_noted().values())

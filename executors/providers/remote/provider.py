@@ -89,28 +89,26 @@ class Source(Protocol):
 
     @property
     def records(self) -> Container[AttemptIdentity]:
-        """Return the attempts that have a machine, or may have one."""
+        """Return the identities of the nodes that have a machine, or may have one."""
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Start tracking an attempt that an earlier reconciler created."""
+        """Start tracking a node that an earlier reconciler process created."""
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float, /
     ) -> CreateDeferred | None:
-        """Return None if a machine may be requested now, or `CreateDeferred` if the attempt must
-        wait.
-        """
+        """Return None if the node may request a machine now, or else `CreateDeferred`."""
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Get a machine for the attempt unless it has one, and return its lease."""
+        """Get a machine for the node unless it has one, and return the machine's details."""
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease, or None if it has no machine."""
+        """Return the details of the node's machine, or None if it has no machine."""
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return all leases of the run, including those that earlier reconcilers created."""
+        """List all machines of the run, including those that earlier reconcilers created."""
 
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
         """Look up the address of a machine.  The result gives the address, or says that the machine
@@ -144,9 +142,10 @@ class Source(Protocol):
 
 
 class MachinesProvider:
-    """A `Provider` that runs nodes on the machines of a `Machines` plug-in.
+    """Runs nodes on remote machines, which a plug-in (`Machines`) creates and destroys.
 
-    It is thread-safe, provided that calls for one attempt do not overlap.
+    It implements `Provider`.  Any thread may call it, but calls with the same `identity` must not
+    overlap.
     """
 
     boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
@@ -260,19 +259,19 @@ class MachinesProvider:
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Start tracking an attempt that an earlier reconciler created."""
+        """Start tracking a node that an earlier reconciler process created."""
         self._source.expect(identity, spec, lease_id)
 
     def prepare_lease(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec, price_max: float
     ) -> CreateDeferred | None:
         """Return None if a machine may be requested now for at most `price_max` per hour, or
-        `CreateDeferred` if the attempt must wait.
+        `CreateDeferred` if the node must wait.
         """
         return self._source.prepare_lease(identity, spec, price_max)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Get a machine for the attempt.  Raises Throttled if the attempt has to wait."""
+        """Get a machine for the node.  Raises Throttled if the node has to wait."""
         self._runner.check(spec)
         return self._source.create_lease(identity, spec)
 
@@ -283,7 +282,7 @@ class MachinesProvider:
         self._runner.lend(Turn(identity, digest_of(spec), place))
 
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Return the attempt's lease, or None if it has no machine."""
+        """Return the details of the node's machine, or None if it has no machine."""
         created = self._source.find_lease(self._task_machines.machine(identity))
         is_task = created is not None and identity in self._task_machines
         return LeaseCreated(self._task_machines.lease_of(identity)) if is_task else created
@@ -458,7 +457,7 @@ class MachinesProvider:
         )
 
     def list_offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """Return the offers that may be rented for this shape, best first."""
+        """Return the machines for rent that meet the requirements in `shape`, best first."""
         return self.first_offers(shape, None)
 
     def first_offers(self, shape: DesiredNodeShape, count: int | None) -> Sequence[Offer]:
@@ -533,8 +532,8 @@ class MachinesProvider:
         return [Finding("listing", "ok", "it lists its machines")]
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the node's host, address, directory, code and remaining wall time, as far as
-        known.
+        """Return the node's host, address, directory, source code hash and remaining wall time,
+        where known.
         """
         machine = self._task_machines.machine(identity)
         details = self._runner.describe(machine)

@@ -162,13 +162,13 @@ def script(first: Sequence[str], comment: str, starters: Sequence[Starter], begi
 
 
 def size_of(tags: Mapping[str, str]) -> int:
-    """Return the number of gang members in the job with these tags, or 0 for an ordinary job."""
+    """Return how many nodes share the Slurm job with these tags, or 0 if it is not shared."""
     text = str(tags.get(GANG))
     return text.count(",") + 1 if re.fullmatch(r"-?\d+(,-?\d+)*", text) else 0
 
 
 def machine_id(job: str, index: int) -> str:
-    """Return the machine id of a gang member, such as "48-1" for member 1 of job 48."""
+    """Return the id of one machine in a multi-host Slurm job: "48-1" for host 1 of job 48."""
     return f"{job}-{index}"
 
 
@@ -313,13 +313,13 @@ class Allocations:
 
 
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
-    """Return the tags of one node in a Slurm job that several nodes share.
+    """Return the tags of node number `index` in a Slurm job that several nodes share.
 
-    The job's own `tags` describe the node that submitted it.  For the result, the node's number is
-    replaced by `index`, and `offset` is added to the attempt number.
+    The job's own `tags` describe the node that submitted it.  `offset` is the difference between
+    the two nodes' `ATTEMPT` tags.
 
-    The `DIGEST` tag, a hash for detecting configuration changes, is kept only for the submitting
-    node.  One is enough, because replacing that node ends the job for all.
+    Only the submitting node keeps `DIGEST`, the hash that reveals configuration changes.  That is
+    enough, because replacing that node ends the job for all.
     """
     member_tags = {
         NODE: node_name(group_of(tags[NODE]), index),

@@ -220,7 +220,7 @@ class Gangs:
         return starters if is_fit else ()
 
     def _count(self, identity: AttemptIdentity) -> int:
-        """Return the configured number of nodes in the attempt's group, or 0 if it is unknown."""
+        """Return the configured size of this node's group, or 0 if it is unknown."""
         demand = self.demands.get(identity.run_id)
         groups = demand.groups() if demand else ()
         return next(
@@ -317,13 +317,11 @@ class Gangs:
         return record
 
     def needs_cancel(self, left: QueueRecord, job: str) -> bool:
-        """Return whether the caller must now cancel a Slurm job that several nodes shared.
+        """Return whether a shared Slurm job must be cancelled, because it is unused but will not
+        end by itself.
 
-        Such a job ends by itself once our process on each host has exited.  It must be cancelled if
-        no node uses it any more, but one of those processes is not going to exit.
-
-        `left` is the record of the node that was just removed.  Call this right after the first try
-        to destroy that node's machine, because there may be no second try.
+        `left` describes the node that has just left the job.  Call this right after the first try
+        to destroy that node's machine, without counting on a retry.
         """
         is_alive = left.listed is None or left.listed.alive
         with self._lock:

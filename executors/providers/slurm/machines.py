@@ -405,8 +405,10 @@ class SlurmProvider(MachinesProvider):
         )
 
     def start_bootstrap(self, session: BootstrapSessionSpec, context: BootstrapContext) -> None:
-        """Start the node, unless its group was resized and therefore needs a new shared Slurm
-        job.
+        """Start the node's command.
+
+        If the node's group has been resized since its multi-host Slurm job was submitted, report
+        the command as stopped instead.  The group then gets a job of the right size.
         """
         if session.life and (end := self._gangs.refusal(context.identity, session.life)):
             context.report(CommandEnded(context.session_id, end))

@@ -18,7 +18,7 @@ _SLICE = re.compile(r"\d+g[._]\d+gb", re.IGNORECASE)
 
 
 class Hosts(NamedTuple):
-    """A set of identical hosts in one partition."""
+    """A set of identical hosts in one Slurm partition (job queue)."""
 
     partition: str
     is_default: bool

@@ -47,8 +47,10 @@ class Submission(msgspec.Struct):
 
 
 class Submissions:
-    """Stores one file for each job submitted to a cluster.  Shared by processes; not
-    thread-safe."""
+    """Saves the name, tags and id of each Slurm job that we submit, to recognise the job later.
+
+    Processes share the files, one per job.  This class is not thread-safe.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -69,7 +71,7 @@ class Submissions:
         return record
 
     def confirm(self, record: Submission, job: str) -> None:
-        """Add the job id that `sbatch` has returned to the record."""
+        """Save the job id that `sbatch` has returned for this submission."""
         record.job, record.latest = job, time.time() + SKEW_S
         self._keep(record)
 

@@ -34,7 +34,7 @@ NAMED_MAX = 3
 
 
 class Load(NamedTuple):
-    """How many slots of a host are taken."""
+    """The number of nodes that occupy a host."""
 
     nodes: int
     counted: int
@@ -75,12 +75,12 @@ class Host:
 
     @property
     def is_up(self) -> bool:
-        """Return whether the host's agent is connected."""
+        """Return whether we are connected to our helper process on the host."""
         return self.link.up.is_set()
 
     @property
     def was_seen(self) -> bool:
-        """Return whether the host's directories have ever been listed."""
+        """Return whether the host has ever told us which nodes it has."""
         return self.seen_at > -math.inf
 
     def taken(self) -> Iterator[tuple[str, NodeDirectoryInfo]]:
@@ -123,7 +123,9 @@ class Host:
         self._load = None
 
     def forget(self, name: str) -> None:
-        """Drop a removed directory, which frees its slot."""
+        """Drop a removed node's directory from our cache, so that the host can take another
+        node.
+        """
         self.directories.pop(name, None)
         self._load = None
         self.claimed.discard(name)

@@ -76,8 +76,9 @@ class NoSlot(Throttled):
 
 
 class Placement:
-    """Chooses a host for each node and claims a slot there.  Use it only on the event loop thread
-    of `Links`.
+    """Assigns each node to an SSH host that has spare capacity.
+
+    Use it only on the event loop that handles all connections (see `Links`).
     """
 
     def __init__(self, pool: HostPool, kind: str) -> None:
@@ -151,7 +152,8 @@ class Placement:
         return [(host, free_slots(host)) for host in hosts]
 
     async def claim_slot(self, request: PlacementRequest, only: str | None = None) -> str:
-        """Claim a slot on the best host, or on the host `only`, and return the machine id.
+        """Assign the node to the best host, or to the host `only`.  Return the node's location as
+        `HOST/DIRECTORY`.
 
         Raises NoSlot if the node has to wait, and ProviderError for other failures.
         """
@@ -191,8 +193,9 @@ class Placement:
         return f"{host} is {mark}; `hosts resume {host}` ends that" if mark else ""
 
     def has_slot(self, node: LogicalNodeId, name: str) -> bool:
-        """Return whether the node occupies or has reserved a slot on a host that still accepts
-        nodes.  Thread-safe.
+        """Return whether the node is on, or has a reservation on, a host that is still in service.
+
+        `name` is the name of the node's directory.  Thread-safe.
         """
         host = self._pool.hosts.get(self._last_hosts.get(node, ""))
         if host is None or not self._pool.is_in_use(host):
@@ -313,7 +316,7 @@ class Placement:
         return host.is_up and self._pool.is_in_use(host)
 
     def _free(self) -> Counter[str]:
-        """Return the number of slots that each usable host has left, as far as is known."""
+        """Return how many more nodes each usable host can take, as far as is known."""
         pool = self._pool
         claims = Counter(self._claiming.values())
         usable = (host for host in pool.hosts.values() if self._is_usable(host))

@@ -136,8 +136,8 @@ class SshProvider(MachinesProvider):
         return self._ownership.runs(machine.tags for machine in machines)
 
     def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Start consulting `demand`, which says which nodes the run still needs.  That lets a node
-        keep its room on a host while it restarts.
+        """Use `demand` to learn which nodes the run still needs, so that host capacity stays
+        reserved for them during restarts.
         """
         self._links.run(self._hosts.watch_demand(run_id, demand))
 
@@ -166,7 +166,7 @@ class SshProvider(MachinesProvider):
         return findings
 
     def describe_node(self, identity: AttemptIdentity) -> dict[str, str]:
-        """Return the node's host, address, directory, code and GPUs, as far as they are known."""
+        """Return the node's host, address, directory, source code hash and GPUs, where known."""
         machine = self._task_machines.machine(identity)
         return self._runner.describe(machine) | self._gpus.describe(machine)
 

@@ -114,7 +114,7 @@ class Cordons:
 
 
 class SlotRecord(Struct):
-    """Tracks the slot that one attempt occupies on an SSH host."""
+    """Tracks the SSH host and directory that one node was assigned to."""
 
     spec: LogicalNodeSpec | None = None
     machine: str | None = None
@@ -205,10 +205,10 @@ class Hosts:
         return self._cordons[run_id]
 
     async def watch_demand(self, run_id: RunId, demand: Demand) -> None:
-        """Start consulting `demand`, which says which nodes the run still needs.
+        """Use `demand` to learn which nodes the run still needs, so that host capacity stays
+        reserved for them during restarts.
 
-        That lets a node keep its room on a host while it restarts.  This also starts a background
-        task that frees the room of nodes that are no longer needed.
+        This also starts a background task that releases unneeded reservations.
         """
 
         async def tidy_often() -> None:
@@ -276,8 +276,8 @@ class Hosts:
         return PlacementRequest(identity, self._ownership.name(identity), tags, options, fitting)
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Claim a slot for the node on an SSH host, and return its lease.  Raises Throttled while
-        no slot is free.
+        """Assign the node to an SSH host, and return its location.  Raises Throttled while no host
+        can take the node.
         """
         self.serve(identity.run_id)
         if self._earlier_orphan_after and not any(map(self.records.get, self._expected)):
@@ -354,8 +354,9 @@ class Hosts:
         return leases
 
     def list_leases(self, run_id: RunId) -> Sequence[ListedLease]:
-        """Return the run's leases.  Also report dead nodes as failed, and release reserved slots
-        that no node needs.
+        """List the run's nodes on all hosts, each with its location and state.
+
+        Also report dead nodes as failed, and release reserved host capacity that no node needs.
         """
         listed = self._list(run_id)
         self._links.run(self.tidy(run_id))
@@ -365,7 +366,10 @@ class Hosts:
         return listed
 
     def destroy(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Remove the node from its host, first reserving its slot if the node will restart."""
+        """Remove the node from its host, and return True.
+
+        If the node will restart, capacity on the host stays reserved for it.
+        """
         self.serve(identity.run_id)
         session = self._runner.session(identity)
         was_ready = session.has_joined if session and (session.has_joined or session.end) else None
@@ -383,7 +387,7 @@ class Hosts:
         return True
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Remove a finished task's directory, so that the slot can take the next task."""
+        """Remove a finished task's directory from its host, to make way for the next task."""
         self._runner.take_back(identity, self._node(identity, machine))
         return True
 
@@ -412,8 +416,10 @@ class Hosts:
         return EndpointLookup()
 
     def _node(self, identity: AttemptIdentity, machine: str) -> Node | None:
-        """Return the attempt's `Node` object, creating it if needed.  Return None if the directory
-        that `machine` names, as `HOST/DIRECTORY`, does not exist.
+        """Return the object that controls this node on its SSH host, creating the object if needed.
+
+        Return None if the node's directory does not exist.  `machine` names it, as
+        `HOST/DIRECTORY`.
         """
         node = self._runner.nodes.get(identity)
         if node is not None and node.session is not None:
@@ -464,9 +470,8 @@ class Hosts:
         """Return the object that controls this node on its SSH host, or None if the node no longer
         exists.
 
-        `machine` says where the node should be.  If it is not there, all hosts are searched.
-        Raises ProviderError if that search finds the node alive, since it must not be reported as
-        gone.
+        Raises ProviderError if the node is alive but was not found at its expected location,
+        `machine`.
         """
         node = self._node(identity, machine)
         if node is None and (listed := self._find(identity)) and listed.state is LeaseState.LIVE:

@@ -214,8 +214,8 @@ class Api:
         """Build the exception for a failed API request from its HTTP status and its error message,
         `words`.
 
-        `is_no` is true if the response has Vast.ai's usual error format.  Without that, an
-        unrecognised error might come from a proxy, and the request may have taken effect.
+        Pass `is_no=False` if the response is not in Vast.ai's error format.  It may then come from
+        a proxy, so the request may still have taken effect.
         """
         if status == httpx.codes.PAYMENT_REQUIRED or re.search(_NO_CREDIT, words):
             text = "the account at Vast.ai has no credit"

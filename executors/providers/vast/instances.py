@@ -46,7 +46,7 @@ _WAITS = {
 
 
 class _Load(Struct):
-    """The progress of an instance that is still loading its image, by the monotonic clock."""
+    """Tracks an instance's download of its container image.  Timestamps are monotonic."""
 
     began: float
     progressed: float
@@ -77,8 +77,10 @@ class Instances:
         """
 
     def machines(self, rows: Sequence[Row]) -> list[Machine]:
-        """Convert a complete listing into machines, and update the progress of their image
-        loading."""
+        """Convert Vast.ai's complete list of our instances into `Machine` values.
+
+        Also note how far each instance has got with downloading its container image.
+        """
         started = {text(row, "id") for row in rows if text(row, "actual_status") not in _LOADING}
         self._loads = {id_: load for id_, load in self._loads.items() if id_ not in started}
         running = (row for row in rows if text(row, "actual_status") == "running")
@@ -87,7 +89,10 @@ class Instances:
         return [self._machine(row) for row in rows]
 
     def _label(self, row: Row) -> tuple[str, Mapping[str, str]]:
-        """Return the instance's name and tags, from memory if someone has overwritten its label."""
+        """Return the name and tags that we stored in a Vast.ai instance's `label` field.
+
+        If someone has overwritten that field, return the last known values.
+        """
         name, tags = parse_label(text(row, "label"))
         if tags.keys() >= {OWNER, RUN, NODE, ATTEMPT}:
             self.labels[text(row, "id")] = name, tags
@@ -185,7 +190,7 @@ class Instances:
 
 
 def _cannot_start(row: Row) -> bool:
-    """Return whether the status message shows a failed container start after its last retry."""
+    """Return whether Vast.ai's latest try to start this instance's container has failed."""
     return bool(_NO_START.search(_RETRY.split(text(row, "status_msg"))[-1]))
 
 

@@ -24,7 +24,10 @@ def label_of(name: str, tags: Mapping[str, str]) -> str:
 
 
 def parse_label(label: str) -> tuple[str, dict[str, str]]:
-    """Decode a label into a name and tags.  A hand-written label becomes a name without tags."""
+    """Decode the name and tags that we store in a Vast.ai instance's `label` field.
+
+    Text in any other format becomes a name without tags.
+    """
     name, *pairs = label.split(" ")
     if not all("=" in pair for pair in pairs):
         return label, {}

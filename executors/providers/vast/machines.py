@@ -122,7 +122,7 @@ class VastMachines:
         """
 
     def offers(self, shape: DesiredNodeShape) -> Sequence[Offer]:
-        """Return the offers that fit this shape, cheapest first."""
+        """Return the machines for rent that meet the requirements in `shape`, cheapest first."""
         return self.first_offers(shape, OFFERS_MAX)
 
     def first_offers(self, shape: DesiredNodeShape, count: int) -> Sequence[Offer]:
@@ -145,7 +145,9 @@ class VastMachines:
         return self.rent(Order(name, tags, shape, self.first_offers(shape, FEW_OFFERS)[0]))
 
     def rent(self, order: Order) -> str:
-        """Rent the order's offer and return the instance's id.  Raises OfferGone if it is taken."""
+        """Rent the machine that `order` names, and return the new instance's id.  Raises OfferGone
+        if someone else has rented it first.
+        """
         offer = order.offer
         path = f"/api/v0/asks/{order.offer.id}/"
         try:
@@ -251,9 +253,7 @@ class VastMachines:
         raise unclear("the listing of Vast.ai does not end")
 
     def _page(self, query: Row, tries: int) -> Row:
-        """Fetch one page of the listing, pausing first because each page counts against the rate
-        limit.
-        """
+        """Fetch one page of the account's instances, after waiting for the rate limit."""
         pause = self.traits.pace.list
         sleep(max(0.0, self._next_page_at - monotonic()))
         self._next_page_at = monotonic() + pause
@@ -364,7 +364,9 @@ class VastMachines:
 def _diagnose(
     api: Api, search: Callable[[DesiredNodeShape], list[Offer]], groups: Sequence[RunNodeGroupSpec]
 ) -> Iterator[Finding]:
-    """Check the API key, each group's offers, and the credit, without changing anything."""
+    """Check the API key, the account's credit, and that each group can find machines to rent.  This
+    changes nothing.
+    """
     try:
         with suppress(Throttled):  # A reconciler of this account is listing.
             answer = api.ask("GET", "/api/v1/instances/", query={"limit": 1}, penalty=0)

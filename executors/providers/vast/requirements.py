@@ -95,7 +95,9 @@ class Requirement(Struct, frozen=True):
     """
 
     def allows(self, actual: object) -> bool:
-        """Return whether an offer with this value in the field meets the requirement."""
+        """Return whether a machine's `actual` value, such as its CPU count, meets this
+        requirement.
+        """
         if isinstance(self.value, tuple):
             return actual is not None and (actual in self.value) == (self.operator == "in")
         if isinstance(self.value, str):
@@ -132,7 +134,9 @@ class Requirements(Struct, frozen=True):
 
 
 def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> Requirements:
-    """Convert a node shape into search requirements.  Raises ProviderError for an invalid key."""
+    """Convert a node's machine settings into conditions for a Vast.ai search.  Raises ProviderError
+    for an invalid setting.
+    """
     default = {"min_duration": str(FINISH_DURATION_S)} if finishes_jobs else {}
     options = VastOptions.of({**default, **shape.options})
     gpus = parse_gpus(options.gpu) if options.gpu else [(None, 0)]

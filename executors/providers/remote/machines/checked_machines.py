@@ -209,7 +209,7 @@ class CheckedMachines:
         return credit
 
     def account_keys(self) -> Sequence[str]:
-        """Return the secret keys of the plug-in's account."""
+        """Return the cloud account's secrets, such as its API keys."""
         keys = self._call("account_keys")
         return self._checked_list("account_keys", str, [keys] if isinstance(keys, str) else keys)
 

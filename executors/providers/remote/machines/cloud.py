@@ -106,7 +106,7 @@ class Cloud:
         self.start, self.fetch, self.take_back = leases.start, leases.fetch, leases.take_back
 
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
-        """Rent the attempt's machine."""
+        """Rent a machine for the node."""
         created = self.leases.create(identity, spec, partial(self.find_lease, identity))
         if self._guard.is_on:  # It may be the replacement that ends the guard's trial.
             self._wake()

@@ -71,8 +71,8 @@ LOGIN_PAUSE_MAX_S = 10.0
 class Leases(Generic[R]):
     """Creates, connects to and destroys machines, for both clouds and schedulers.
 
-    Any thread may call it, but calls for one attempt must not overlap.  The protocol `Source` in
-    `remote/provider.py` states what each method must guarantee.
+    Any thread may call it, but calls for the same machine must not overlap.  The protocol `Source`
+    in `remote/provider.py` states what each method must guarantee.
     """
 
     def __init__(self, records: LeaseRecords[R], listing: Listing) -> None:
@@ -112,7 +112,7 @@ class Leases(Generic[R]):
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
     ) -> None:
-        """Create the record for an attempt that is taken over from an earlier reconciler."""
+        """Start tracking a node that an earlier reconciler process created."""
         self.records[identity] = record = self.records.new(identity, spec=spec, machine=lease_id)
         record.keeps_disk = self.timers.keeps_disk(spec)
         listed = self.listing.newest(identity.run_id)
@@ -180,7 +180,9 @@ class Leases(Generic[R]):
         return LeaseCreated(self.records.lease(record.machine, record))
 
     def find(self, identity: AttemptIdentity) -> LeaseCreated | None:
-        """Look for the attempt's machine in a fresh listing, and return its lease or None."""
+        """Ask the provider for the node's machine, and return its details, or None if there is
+        none.
+        """
         listed = self.listing.fresh(identity.run_id)
         record = self.records.of(identity)
         entry = listed.find(identity, record.machine)
@@ -349,7 +351,7 @@ class Leases(Generic[R]):
         return False
 
     def _node_unless_gone(self, record: R, machine: str) -> Node | None:
-        """Return the machine's node, or None if the machine is gone.
+        """Return the object that controls the node on this machine, or None if the machine is gone.
 
         Raises ProviderError if the machine has no address but may still be running.
         """
@@ -463,8 +465,8 @@ class Leases(Generic[R]):
     def _resume(self, record: R, machine: str) -> bool:
         """Ask the cloud to power on a stopped machine, and return whether we can connect to it yet.
 
-        After False, the caller can test `record in self._resumptions`.  If that is true, it should
-        call again later.  Otherwise the machine no longer exists.
+        False may also mean that the machine no longer exists.  In that case `record` is removed
+        from `self._resumptions`, which tracks the machines that we are waiting for.
         """
         identity, node = record.identity, None
         if record not in self._resumptions and record.listed is not None:
@@ -514,11 +516,10 @@ class Leases(Generic[R]):
         return is_gone
 
     def rescues(self, record: R, machine: str) -> bool:
-        """Save a job's files before its machine is destroyed, if the job has no `outputs` setting
-        that says what to fetch.  Return True while the transfer is still running.
+        """Download the files of a job that declares no `outputs`, before its machine is destroyed.
 
-        Call this until it returns False, and only then call `remove_node`.  A node whose
-        configuration is unknown is treated as such a job, to be safe.
+        Return True while the download is running.  Call this until it returns False, and only then
+        call `remove_node`.
         """
         is_known = record.spec is not None or self._runner.session(record.identity) is not None
         if record.lifecycle.names_results or (is_known and not record.lifecycle.is_job):
@@ -534,8 +535,8 @@ class Leases(Generic[R]):
         """Clean up a machine after one task, so that the next task can use it.  Return True when
         that is done, or False if the call must be repeated.
 
-        Raises MachineSpoiled if the machine cannot be reused.  That includes a machine that was
-        powered back on just to read a result, because the budget no longer limits how long it runs.
+        Raises MachineSpoiled if the machine cannot be reused.  A machine that was powered on just
+        to read a result is never reused, because its shutdown timer ignores the budget.
         """
         record = self.records.of(identity)
         if self.rescues(record, machine):
@@ -604,7 +605,11 @@ class Leases(Generic[R]):
         }
 
     def finish(self, record: R, machine: str) -> bool:
-        """Clean up after a destroyed machine.  Return False if duplicate machines still remain."""
+        """Clean up after a node's machine was destroyed, and return True.
+
+        A retried request may have created extra machines for the node.  Until those are gone too,
+        do nothing and return False.
+        """
         if self._extra.get(record.identity):
             return False
         self._extra.pop(record.identity, None)

@@ -229,7 +229,7 @@ class Listing:
         return self.calls(run_id).newest
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Invalidate the cached machine list, because the attempt's machine has been destroyed."""
+        """Invalidate the cached machine list, because this node's machine has been destroyed."""
         with self._lock:
             calls = self.calls(identity.run_id)
             if not calls.is_running:
@@ -267,8 +267,8 @@ class Listing:
 
 
 class QueueListing(Listing):
-    """Lists a scheduler's machines.  If the rate limit does not allow a new listing soon, callers
-    get the newest one instead of waiting.
+    """Lists a scheduler's machines.  Callers get a cached list instead of a long wait for the rate
+    limit.
     """
 
     def __init__(
@@ -294,7 +294,7 @@ class QueueListing(Listing):
         return max(self._pacer.free_at, calls.began + self._pacer.seconds if calls.began else 0.0)
 
     def is_near(self, run_id: RunId) -> bool:
-        """Return whether the rate limit allows a new listing soon."""
+        """Return whether the rate limit allows asking the scheduler for its machines again soon."""
         return self.allowed_at(run_id) <= monotonic() + NEAR_S
 
     def is_pending(self, run_id: RunId) -> bool:
@@ -306,7 +306,7 @@ class QueueListing(Listing):
             return calls.next is not None or (calls.is_running and not calls.hangs)
 
     def trouble(self, run_id: RunId) -> str:
-        """Return why the latest listing failed, or an empty string if it succeeded."""
+        """Return why the latest request for the machine list failed, or "" if it did not fail."""
         with self._lock:
             calls = self.calls(run_id)
             if not calls.error and calls.hangs:
@@ -314,9 +314,10 @@ class QueueListing(Listing):
             return calls.error
 
     def fresh(self, run_id: RunId) -> Listed:
-        """Return a new listing if the rate limit allows one soon, or else the latest listing.
+        """Ask the scheduler for the run's machines, and return them.
 
-        Check `Listed.began` to see how old the result is.
+        If the rate limit would cause a long wait, return the previous answer.  `Listed.began` shows
+        its age.
         """
         answer = self._soon(run_id)
         timeout = self.calls(run_id).timeout + NEAR_S
@@ -352,10 +353,9 @@ class QueueListing(Listing):
         return self.newest(run_id)
 
     def refresh(self, run_id: RunId) -> None:
-        """Ask the scheduler for the run's machines to update the cache, and wait briefly for the
-        answer.
+        """Update the cached machine list, waiting only briefly for the scheduler's answer.
 
-        If the rate limit would delay a new request for long, the previous request is used instead.
+        No new request is sent if the rate limit would delay it for long.
         """
         wait_for_future(self._soon(run_id), SOON_S)
 

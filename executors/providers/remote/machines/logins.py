@@ -170,7 +170,7 @@ class Boots:
         raise error
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Drop the state of an attempt whose machine is about to be destroyed."""
+        """Forget the failed logins and the boot log of a machine that is about to be destroyed."""
         self.refused_since.pop(identity, None)
         self.raised.pop(identity, None)
         self._logs.pop(identity, None)
@@ -276,7 +276,9 @@ class Resumptions:
         return True
 
     def is_paused(self, record: LeaseRecord) -> bool:
-        """Return whether the machine should stay stopped for now."""
+        """Return whether the machine should stay powered off until the next try to fetch its
+        results.
+        """
         resumption = self._resumptions.get(record.identity)
         return resumption is not None and monotonic() < resumption.paused_until
 
@@ -326,13 +328,13 @@ class Resumptions:
             self._links.notices.warn(f"stopped machine of {identity}", warning)
 
     def end(self, identity: AttemptIdentity) -> None:
-        """Stop waiting for a machine that answers again or is given up, and clear its warning."""
+        """Stop waiting for this machine to power on, and clear the warning that it is stopped."""
         if self._resumptions.pop(identity, None) is not None:
             self._links.notices.waits(identity, None)
             self._links.notices.warn(f"stopped machine of {identity}", None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Drop the state of an attempt whose machine is about to be destroyed."""
+        """Stop trying to power on a machine that is about to be destroyed, and forget about it."""
         self.end(identity)
         self._stopped.discard(identity)
         self._efforts.pop(identity, None)

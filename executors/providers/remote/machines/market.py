@@ -76,7 +76,7 @@ class _Demand(Struct):
 
 
 class Market:
-    """Searches for offers, and tracks which are taken or unavailable.  Thread-safe."""
+    """Searches for machines to rent, and tracks which are taken or unavailable.  Thread-safe."""
 
     def __init__(self, machines: CheckedMachines) -> None:
         self._machines = machines
@@ -104,8 +104,8 @@ class Market:
         Hosts in `avoided` are a last resort.  `needs_price` rules out offers whose price is
         unknown.
 
-        The result may cost more than `price_max`.  That limit only says whether the offer is about
-        to be rented, which decides how old a cached search may be.
+        `price_max` is not a filter.  An offer above that price will not be rented yet, so it may
+        come from an older cached search.
         """
         demand = self._demand(shape)
         shunned = avoided | self.failed_hosts
@@ -172,7 +172,7 @@ class Market:
             search.ended = monotonic()
 
     def forget(self, shape: DesiredNodeShape) -> None:
-        """Discard the cached offers for this shape, so that the next request searches again."""
+        """Discard the cached search for rental machines that meet the requirements in `shape`."""
         with self._lock:
             self._demands.pop(_key(shape), None)
 
@@ -214,8 +214,9 @@ class Market:
         return sorted(free, key=lambda offer: offer.host in self.failed_hosts)
 
     def take(self, offer: Offer, shape: DesiredNodeShape) -> None:
-        """Record that an offer was chosen for rental.  If it can be rented only once, it stays
-        reserved until `give_back` is called.
+        """Record that we are going to rent the machine in `offer`.
+
+        If only one such machine exists, other nodes cannot choose it until `give_back` is called.
         """
         with self._lock:
             if offer.is_single:

@@ -91,8 +91,8 @@ class Throttle:
         """
 
     def ask(self, identity: AttemptIdentity) -> tuple[float, int] | None:
-        """Return None if the attempt may create its machine now.  Otherwise return the seconds to
-        wait, and the number of attempts ahead of it.
+        """Return None if the node's machine may be created now.  Otherwise return the seconds to
+        wait, and the number of nodes ahead in the queue.
         """
         now = monotonic()
         pace = self._pacer.seconds
@@ -150,8 +150,8 @@ class Refusals:
         self._lines: dict[tuple[RunId, str], _Line] = {}
 
     def ask(self, identity: AttemptIdentity) -> tuple[timedelta, Wait] | None:
-        """Return None if the attempt may request a machine now.  Otherwise return the delay before
-        it should ask again, and the status to show meanwhile.
+        """Return None if the node may request a machine now.  Otherwise return the delay before it
+        should ask again, and the status to show meanwhile.
         """
         with self._lock:
             now = monotonic()
@@ -172,23 +172,23 @@ class Refusals:
             return timedelta(seconds=seconds), line.wait
 
     def wait_reason(self, identity: AttemptIdentity) -> str | None:
-        """Return why the scheduler refuses machines to the attempt's group, or None if it does
+        """Return why the scheduler refuses machines to this node's group, or None if it does
         not.
         """
         line = self._lines.get(_key(identity))
         return None if line is None else line.wait.what
 
     def tries(self, identity: AttemptIdentity) -> None:
-        """Record that this attempt is requesting a machine now, so that the other nodes of its
-        group wait for the outcome.
+        """Record that this node is requesting a machine, so that the rest of its group waits for
+        the outcome.
         """
         with self._lock:
             if line := self._lines.get(_key(identity)):
                 line.trying, line.tried_at = identity, monotonic()
 
     def note(self, identity: AttemptIdentity, refusal: ProviderError) -> Wait:
-        """Record that the scheduler refused to create the attempt's machine, and return the status
-        to show while the node waits.
+        """Record that the scheduler refused to create the node's machine, and return the status to
+        show while the node waits.
         """
         with self._lock:
             line = self._lines.setdefault(_key(identity), _Line())
@@ -201,8 +201,8 @@ class Refusals:
             return line.wait
 
     def has_tried(self, identity: AttemptIdentity, *, has_machine: bool) -> None:
-        """Record that the attempt's request for a machine has finished, so that the group's next
-        node may try.
+        """Record that this node's request for a machine has finished, so that the group's next node
+        may try.
         """
         with self._lock:
             line = self._lines.get(_key(identity))

@@ -86,7 +86,7 @@ class Bill(Struct):
 
 
 class LeaseRecord(Struct):
-    """The tracked state of one attempt's machine, kept until the machine is confirmed gone.
+    """The tracked state of one node's machine, kept until the machine is confirmed gone.
 
     `CloudRecord` and `QueueRecord` add the fields for clouds and for schedulers.
     """
@@ -149,7 +149,9 @@ class LeaseRecord(Struct):
 
     @property
     def node(self) -> Node | None:
-        """Return the node on this machine, or None if the machine has no address."""
+        """Return the object that controls the node remotely, or None if its machine has no address
+        to connect to.
+        """
         return self.runner.nodes.get(self.identity)
 
     @property
@@ -168,7 +170,9 @@ class LeaseRecord(Struct):
 
     @property
     def lifecycle(self) -> Lifecycle:
-        """Return the node's most recent lifecycle settings, or the defaults if none are known."""
+        """Return the node's latest settings for setup, restarts and outputs, or else the
+        defaults.
+        """
         session = self.runner.session(self.identity)
         boot = session.asked.boot if session else self.spec and self.spec.boot
         return self.runner.amended.get(self.identity) or (boot and boot.lifecycle) or Lifecycle()
@@ -228,7 +232,9 @@ R = TypeVar("R", bound=LeaseRecord)
 
 
 class LeaseRecords(dict[AttemptIdentity, R]):
-    """The machine records by attempt.  Several threads use them, so iterate over a copy."""
+    """Holds the tracked state of each node's machine.  Threads share this dict, so iterate over a
+    copy.
+    """
 
     def __init__(self, new: type[R], machines: CheckedMachines, runner: Runner) -> None:
         self.machines, self.runner = machines, runner
@@ -237,15 +243,17 @@ class LeaseRecords(dict[AttemptIdentity, R]):
         self._lock = threading.Lock()
 
     def of(self, identity: AttemptIdentity) -> R:
-        """Return the attempt's record, or else a new empty record that is not stored."""
+        """Return the tracked state of the node's machine.  For an unknown node, return a blank
+        state without storing it.
+        """
         return self.get(identity) or self.new(identity)
 
     def of_run(self, run_id: RunId) -> list[R]:
-        """Return the records of one run."""
+        """Return the tracked state of each machine in this run."""
         return [record for record in self.copy().values() if record.identity.run_id == run_id]
 
     def held(self) -> list[R]:
-        """Return the records that have a machine which is not being destroyed."""
+        """Return the tracked state of each machine that was created and is not being destroyed."""
         return [
             record for record in self.copy().values() if record.machine and not record.is_ending
         ]
@@ -280,7 +288,7 @@ class LeaseRecords(dict[AttemptIdentity, R]):
         )
 
     def note(self, record: R, entry: Machine) -> None:
-        """Update a record from the machine's entry in a listing."""
+        """Update a machine's tracked state from `entry`, the provider's latest report on it."""
         is_silent = not record.answers
         record.listed, record.was_seen = entry, True
         # A disk with a result stays even if its machine cannot start: its user may copy from it.

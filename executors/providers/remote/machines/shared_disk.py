@@ -81,7 +81,10 @@ class DiskLink:
         self._keeping: asyncio.Task[None] | None = None
 
     async def link(self) -> Link:
-        """Return the connected link.  It closes when idle, so call this again for each use."""
+        """Return a connection to the host that has the shared disk.
+
+        The connection closes when idle, so call this again for each use.
+        """
         if self._link is None:
             self._link = self._links.take(self._address)
             self._keeping = asyncio.create_task(self._keep(self._link))
@@ -92,7 +95,9 @@ class DiskLink:
         return link
 
     async def ask(self, what: str, **fields: object) -> Message:
-        """Send a request to the agent on the disk's host, and return its answer."""
+        """Send a request to our helper process on the host with the shared disk, and return its
+        answer.
+        """
         async with self.used() as link:
             try:
                 async with asyncio.timeout(ANSWER_S):
@@ -103,7 +108,9 @@ class DiskLink:
 
     @asynccontextmanager
     async def used(self) -> AsyncIterator[Link]:
-        """Yield the connected link, and keep it open until the block ends."""
+        """Yield a connection to the host with the shared disk, and keep it open during the
+        block.
+        """
         link = await self.link()
         self._users += 1
         try:
@@ -169,7 +176,8 @@ class SharedDisk:
     # -- before the machine runs ------------------------------------------------------------------
 
     def folder_before_id(self, identity: AttemptIdentity) -> str:
-        """Return the path of the attempt's directory, without the machine id at its end.
+        """Return the path of the node's directory on the shared disk, minus the trailing machine
+        id.
 
         Raises ProviderError if the login host cannot be reached.
         """
@@ -327,7 +335,9 @@ class SharedDisk:
         folder: str,
         from_machine: Callable[[], FetchAnswer],
     ) -> FetchAnswer:
-        """Fetch the outputs from the machine if it answers and has them, or else from the disk."""
+        """Fetch the outputs from the machine if possible, or else from the cluster's shared
+        disk.
+        """
         identity = record.identity
         remains = self._remains[record.identity]
         answer = None
@@ -399,8 +409,10 @@ class SharedDisk:
         self._runner.lost_files.warn(identity, done.get("lost", ()))
 
     def directories(self) -> dict[str, Message]:
-        """Return each node directory's `tags` and `idle` seconds, by name.  Raises
-        ProviderError."""
+        """List the nodes' directories on the shared disk, by name.  Raises ProviderError.
+
+        Each entry has the node's `tags`, and in `idle` the seconds since its last heartbeat.
+        """
         return dict(self._links.run(self._host.ask("survey"))["places"])
 
     async def kept_of(self, run_id: RunId) -> list[str]:

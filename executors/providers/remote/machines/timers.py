@@ -297,12 +297,10 @@ class Timers:
             self._spent_at = max(now + left, min(self._spent_at, now + WIND_DOWN_S))
 
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
-        """Push back the deadline of the machine's self-destruct timer, now or as soon as we are
-        connected to the machine.
+        """Renew the machine's self-destruct timer as soon as we are connected to the machine.
 
-        The same request gives a running job permission to delay the timer until it finishes.  It
-        must not wait for the next periodic renewal: if the reconciler died before that, the machine
-        could destroy itself in mid-job.
+        A renewal also lets a running job delay the timer until the job ends.  If we left that to
+        the periodic renewal and crashed first, the machine could destroy itself in mid-job.
         """
         await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):
@@ -375,11 +373,10 @@ class Timers:
         self._warn(node, timer, warning)
 
     def _correct(self, timer: _Timer, off: int, *, is_unconfirmed: bool) -> None:
-        """Correct the cost counted for a machine, which has just reported that it was powered off
-        for `off` seconds in total.
+        """Correct the estimated cost of a machine that has spent `off` seconds powered off in
+        total.
 
-        `is_unconfirmed` means that the budget tracker is waiting for this report.  It is then told
-        even if nothing has changed.
+        Pass `is_unconfirmed` to report the cost to the budget tracker even if it is unchanged.
         """
         record = timer.record
         if off == timer.off and not is_unconfirmed:

@@ -49,7 +49,7 @@ class Allocation(Struct, frozen=True):
 
     @property
     def length(self) -> float:
-        """Return the length of the allocation in seconds."""
+        """Return the total number of seconds for which the node may use its machine."""
         return max(0.0, self.ends - self.began)
 
     @property

@@ -119,7 +119,7 @@ class Tail:
         self._changed = asyncio.Event()
 
     def feed(self, data: bytes) -> None:
-        """Append data.  Empty data marks the end of the stream."""
+        """Add a program's output to the buffer.  Empty `data` marks the end of the stream."""
         self.unread, self.has_ended = (self.unread + data)[-ERRORS_BYTES_MAX:], not data
         self._changed.set()
 

@@ -247,7 +247,9 @@ class RelayConnection:
         return self._programs[number]
 
     async def serve(self) -> None:
-        """Exchange frames until the connection breaks, and then fail all its programs."""
+        """Relay the remote programs' input and output until the connection breaks.  Then report a
+        connection error for each program.
+        """
         tasks = [*map(asyncio.create_task, (self._ping(), self._read(), self._write()))]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -357,7 +359,9 @@ class LoginHost:
             return _HOSTS[login]
 
     def give_back(self) -> None:
-        """Release an instance from `take`, and close its connections if it has no other user."""
+        """Release this shared object, which `take` returned.  The last release closes its
+        connections.
+        """
         with _LOCK:
             _USERS[self._login] -= 1
             if _USERS[self._login]:

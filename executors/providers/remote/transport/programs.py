@@ -203,11 +203,15 @@ class CommandDialer:
                 yield program.channel()
 
     async def pause(self, seconds: float) -> None:
-        """Wait before the next try, with jitter if many links reconnect through the same server."""
+        """Sleep before reconnecting.  If connections share a server, randomise the delay to spread
+        the load.
+        """
         await asyncio.sleep(seconds * (random.uniform(0.5, 1) if self._address.is_relayed else 1))  # noqa: S311
 
     def close(self) -> None:
-        """Release the login host, if any.  Call this once, after the last `run`."""
+        """Release the shared SSH connection, if one was used.  Call this once, after the last
+        `run`.
+        """
         if self._host is not None:
             self._host.give_back()
 

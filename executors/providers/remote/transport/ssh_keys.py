@@ -20,8 +20,11 @@ _LOCKED = re.compile(rb"ENCRYPTED|b3BlbnNzaC1rZXktdjEAAAAA(?!BG5vbmU)")
 
 @asynccontextmanager
 async def for_ssh(file: str | None) -> AsyncIterator[str]:
-    """Yield the key file's path, or that of a temporary copy that `ssh` accepts.  Raises
-    OSError."""
+    """Yield a path from which `ssh` can load this private key, or "" if `file` is None.
+
+    If `ssh` would reject the file's format or permissions, the path is that of a corrected
+    temporary copy.  Raises OSError.
+    """
     path = os.path.expanduser(file or "")  # noqa: ASYNC240 - it reads no file
     if not path or (key := await asyncio.to_thread(_mended, path)) is None:
         yield path
