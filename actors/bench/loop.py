@@ -64,7 +64,7 @@ class Loop:
         self.withdraw, self.expire = self.executors.withdraw, self.executors.expire
 
     def drive(self) -> None:
-        """Handle messages until the queue is empty."""
+        """Run the driver until it has handled every message in its mailbox."""
         mailbox, driver, clock = self.mailbox, self.driver, self._clock.now
         while mailbox:
             now = clock()
@@ -72,7 +72,9 @@ class Loop:
             carry_out(driver.handle(mailbox.popleft(), now), driver, now, self)
 
     def timed(self, *messages: object) -> float:
-        """Handle these messages and those that follow from them; return seconds of CPU time."""
+        """Send `messages` to the driver, run it until it is idle, and return the CPU seconds
+        used.
+        """
         self.mailbox.extend(messages)
         begun = thread_time()
         self.drive()
@@ -123,7 +125,7 @@ class Loop:
         """
 
     def tell_driver(self, message: object) -> None:
-        """Add a message to the queue."""
+        """Queue a message for the driver to handle later."""
         self.mailbox.append(message)
 
     def wake_at(self, _moment: datetime | None) -> None:

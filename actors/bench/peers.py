@@ -112,7 +112,9 @@ class Times(Struct):
     """
 
     def add(self, cluster: Side) -> None:
-        """Time the startup of this new cluster and several idle passes, and record the results."""
+        """Record how long `cluster` takes to start its nodes, and then to check them when nothing
+        has changed.
+        """
         self.converge.append(cluster.converge())
         self.steady += [cluster.steady() for _ in range(STEADY_PASSES)]
 

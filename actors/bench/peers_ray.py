@@ -78,8 +78,8 @@ class _World:
         self._requested.append((request_id, shape[WORKER]))
 
     def notify(self, events: Iterable[Any]) -> None:
-        """Handle Ray's instance status events: remember the names of new instances, queue those
-        that await installation, and count those that are running.
+        """Track each simulated instance as Ray reports its progress: allocated, installing Ray, or
+        running.
         """
         for event in events:
             if event.new_instance_status == self._status.ALLOCATED:

@@ -124,7 +124,7 @@ class StubExecutors:
         self.submit = submit or self.effects.append
 
     def take(self) -> list[PlannedEffect]:
-        """Return the effects that were submitted since the last call."""
+        """Return the provider calls that have been requested so far, and clear that list."""
         effects = self.effects.copy()
         self.effects.clear()
         return effects

@@ -123,8 +123,10 @@ class _Size:
 
     @cached_property
     def _in_batches(self) -> tuple[Ready, Work]:
-        """Start a simulated cluster, answering provider calls in batches, and return its snapshot
-        and the time taken.  The result is cached, so that several benchmarks can share the cluster.
+        """Start all nodes of a simulated cluster, and return its final state and the time taken.
+
+        Pending provider calls are answered together rather than one at a time.  The result is
+        cached, so that several benchmarks can share the cluster.
         """
         self._report("converges in batches, no limit")
         return self._least(self._unlimited, one_at_a_time=False)

@@ -510,7 +510,7 @@ class _Ignored(argparse.Action):
 
 
 def duration(text: str) -> timedelta:
-    """Parse a duration."""
+    """Parse a duration with units, such as "2m", or in seconds, such as "120"."""
     return parse_text(text)
 
 

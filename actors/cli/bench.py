@@ -139,7 +139,10 @@ def _profile_row(line: ProfileLine) -> tuple[str, ...]:
 
 
 def _shown(value: float) -> str:
-    """Format a number with `DIGITS` digits, without an exponent."""
+    """Format a number with `DIGITS` significant digits, or `DIGITS` decimals if it is below 1.
+
+    The integer part is always written in full.
+    """
     digits = max(0, DIGITS - len(str(int(value)))) if value >= 1 else DIGITS
     return f"{value:.{digits}f}"
 

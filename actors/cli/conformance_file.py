@@ -49,7 +49,10 @@ class ReportFile:
     """
 
     def __init__(self, *about: str) -> None:
-        """Create the file with a header.  Write errors are stored in `fault`, not raised."""
+        """Create the report file of `doctor --conformance`, with the lines `about` in its header.
+
+        A write error is stored in `self.fault`, not raised.
+        """
         now = datetime.now(UTC)
         self.path: Path = default_state_dir() / "conformance" / f"{now:%Y-%m-%dT%H%M%S}.txt"
         self.fault = ""

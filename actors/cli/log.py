@@ -67,7 +67,10 @@ def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
 
 
 def keep_log(path: Path, options: Options) -> None:
-    """Add a log file at this path, rotated at `KEPT_MAX` bytes with one older file kept."""
+    """Also write this process's log messages to the file at `path`.
+
+    The file is rotated at `KEPT_MAX` bytes, and one older file is kept.
+    """
 
     def append(text: str, _is_last: bool) -> None:
         with suppress(OSError):  # There may be room again later.

@@ -46,7 +46,9 @@ def run(options: Options, output: Output) -> int:
 
 
 def _rerun_text(options: Options, name: str) -> str:
-    """Describe how to rerun the failed jobs of this `run`."""
+    """Return a phrase that tells the user how to repeat a `run` subcommand for only its failed
+    jobs.
+    """
     flags = shlex.join([*(() if options.name else ("--name", name)), "--failed"])
     return "the same command" if options.failed else f"the same command with `{flags}`"
 
@@ -172,11 +174,10 @@ def _tasks(options: Options, words: list[str]) -> dict[str, object]:
     variable = re.compile(rf"(\$(?:{names})(?!\w)|\$\{{(?:{names})\}})")
 
     def quoted(number: int, word: str) -> str:
-        """Shell-quote `word`, the command's argument at index `number`, so that only its matrix
-        variables are expanded.
+        """Shell-quote `word`, the command's argument at index `number`.
 
-        Nothing is expanded in the script that follows `sh -c` or `python -c`, where a variable's
-        value would be run as code.
+        References to `--matrix` variables, such as `$lr`, stay expandable.  The exception is a
+        script after `sh -c` or `python -c`, where a variable's value would be run as code.
         """
         is_code = _RUNS_CODE.search(" ".join(words[:number]))
         parts = [word] if is_code else variable.split(word)

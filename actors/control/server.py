@@ -30,7 +30,10 @@ class Server:
     """Serves requests on a run's socket.  Only the holder of the run's lock may create one."""
 
     def __init__(self, folder: Path, handle: Callable[[Request], Answer | socket.socket]) -> None:
-        """Start listening.  Raises OSError, or RuntimeError if no thread can be started."""
+        """Listen on the Unix socket in the run's `folder`, and answer each request with `handle`.
+
+        Raises OSError, or RuntimeError if no thread can be started.
+        """
         self._handle = handle
         self._clients: dict[socket.socket, bool] = {}
         """Maps each connected client, oldest first, to whether it has sent its request."""

@@ -107,7 +107,10 @@ def _counted_up(shape: ClusterShape, accepted: ClusterShape) -> ClusterShape:
 def news_of(
     message: ExecutorResult | NodeObserved,
 ) -> tuple[LogicalNodeId, NodeAttemptId, NodeObservation]:
-    """Return a message's node, attempt and observation.  Raises ValueError if it is malformed."""
+    """Validate a message about a node, and return (node id, attempt id, what happened).
+
+    An attempt is a node's time on one machine.  Raises ValueError if the message is malformed.
+    """
     try:
         # The state must be writable, so a value that cannot be encoded must not get into it.
         written = _WRITER.encode(message)

@@ -310,7 +310,7 @@ class Driver:
 
     @property
     def now(self) -> datetime:
-        """Return the time of the latest message."""
+        """Return the time at which the driver last received a message or a new shape."""
         return self._now
 
     def status(self, now: datetime) -> ClusterStatus:

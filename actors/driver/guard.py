@@ -29,7 +29,10 @@ class InvariantBroken(AssertionError):
 
 
 class InvariantGuard:
-    """Checks the driver's invariants, and raises InvariantBroken if one does not hold."""
+    """Runs consistency checks on the cluster's state and on each change to that state.
+
+    A failed check raises InvariantBroken.
+    """
 
     def __init__(self) -> None:
         """Create the guard.  Raises RuntimeError if Python runs without assertions."""

@@ -103,7 +103,10 @@ class Hosts:
     def revisions(
         self, state: ClusterState, desired: ExpandedShape
     ) -> list[tuple[ManagedNode, str]]:
-        """Return the jobs that must move to another host, as pairs of new node state and reason."""
+        """Return the jobs that must leave their host because it looks faulty.
+
+        Each item is (updated node for the caller to store, explanation for the user).
+        """
         moves: list[tuple[ManagedNode, str]] = []
         changed, self._changed = self._changed, set()
         for group in sorted(changed):
@@ -158,11 +161,10 @@ class Hosts:
         return frozenset((*self._avoided.get(group, ()), *for_tasks, *suspected))
 
     def _of_tasks(self, group: NodeGroupId, state: ClusterState) -> Iterator[str]:
-        """Yield the hosts that are a bad choice for the group's next tasks, because tasks have
-        failed there.
+        """Yield the hosts that the group's next tasks should avoid, because tasks have failed
+        there.
 
-        A host is included if the whole group avoids it, or if even one task is waiting to be
-        retried away from it.
+        One failed task can be enough to list a host, while that task awaits its retry.
         """
         yield from self._avoided.get(group, ())
         if (judge := self._judges.get(group)) is not None:
@@ -171,8 +173,7 @@ class Hosts:
                     yield from judge.suspect_hosts(life)
 
     def groups_that_avoid(self, host: str) -> list[NodeGroupId]:
-        """Return the node groups that keep their jobs off this host, or that suspect the host of
-        making their jobs fail.
+        """Return the node groups for whose jobs this host is, or may be, faulty.
 
         This method is safe to call from any thread.
         """
@@ -196,11 +197,11 @@ def _evidence(node: ManagedNode) -> Life:
 def _leaving(
     pool: Collection[LogicalNodeId], avoided: dict[str, _Avoided], state: ClusterState
 ) -> Iterator[tuple[ManagedNode, str]]:
-    """Find the machines to give up because they are on an `avoided` host, where jobs keep failing.
+    """Find the nodes in `pool` that must give up their machine because jobs keep failing on its
+    host.
 
-    `pool` holds the node ids of machines that several tasks share.  For each affected machine,
-    yield its node flagged as leaving, and a message that says why.  A task already running there
-    may still finish.
+    Yield (node marked as leaving, explanation for the user).  A task already running on such a
+    machine may still finish.
     """
     for node in filter(None, map(state.nodes.get, pool)):
         life, host = node.life or Life(), hardware_of(node)

@@ -57,7 +57,9 @@ class DriverHost(Executor, Protocol):
         """Put a message at the end of the driver's mailbox."""
 
     def wake_at(self, moment: datetime | None) -> None:
-        """Send the driver a DeadlineDue at `moment`.  Replaces the moment that was set before."""
+        """Set a timer to wake the driver at `moment`, replacing any earlier timer.  None cancels
+        it.
+        """
 
     def happened(self, event: ClusterEvent) -> None:
         """Publish an event."""

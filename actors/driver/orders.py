@@ -35,7 +35,7 @@ NAMED_MAX = 5
 def ordered(
     order: OrderNodes, state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> tuple[ExpandedShape, str]:
-    """Apply a request to restart, stop, start or move nodes to the desired shape.
+    """Update the desired shape with `order`, a request to restart, stop, start or move nodes.
 
     Return the new shape and a message that describes the request.  Raises ShapeError.
     """
@@ -52,11 +52,10 @@ def ordered(
 def begun_anew(
     order: OrderNodes, state: ClusterState
 ) -> list[tuple[LogicalNodeId, ManagedNode | None]]:
-    """Return the node updates that prepare for the rerun of jobs which `order` requests.
+    """Return the changes that reset nodes before jobs are rerun, as (node id, new state) pairs.
 
-    Each update is (node id, new state), where a state of None means to forget the node.  Live nodes
-    listed in `order.stale` are updated so that they repeat their `setup` command.  If all jobs are
-    to start from scratch, nodes whose machines are gone are forgotten.
+    A live node with an outdated setup is marked to repeat its `setup` command.  For a rerun from
+    scratch, a job whose machine is gone gets None, which means to forget it.
     """
     changes: list[tuple[LogicalNodeId, ManagedNode | None]] = []
     for name, node in state.nodes.items():

@@ -43,7 +43,9 @@ class Withdraw(Struct, frozen=True, gc=False):
 
 @final
 class Expire(Struct, frozen=True, gc=False):
-    """An instruction to cancel an overdue operation, unless it has begun."""
+    """An instruction to cancel a provider call that has timed out, unless the call has already
+    begun.
+    """
 
     node: LogicalNodeId
     operation: OperationId
@@ -69,7 +71,9 @@ class Tell(Struct, frozen=True, gc=False):
 
 @final
 class WakeAt(Struct, frozen=True, gc=False):
-    """An instruction to send the driver a DeadlineDue at `moment`, replacing any earlier timer."""
+    """An instruction to set a timer that wakes the driver at `moment`, replacing any earlier
+    timer.
+    """
 
     moment: datetime | None
     """The time at which to wake the driver, or None to cancel the timer."""
@@ -130,11 +134,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """Return a warning if carrying out the driver's instruction raised an exception, or else
-        None.
+        """Return a warning if cancelling a provider call or cleaning up after a node raised an
+        exception.
 
-        The warning is (text, node id, attempt id).  A failed `Submit` instruction gives no warning,
-        because the `failure` property reports it.
+        The result is (text, node id, attempt id), or None if there was no such exception.
         """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
@@ -148,11 +151,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def failure(self) -> NodeObserved | None:
-        """Return a failure message for the driver if the provider call was never made, or else
-        None.
+        """Return a message that tells the driver that a provider call it requested was never made.
 
-        There are two such cases: submitting the call raised an exception, or a `Withdraw`
-        instruction cancelled it in time.
+        That happens if submitting the call raised an exception, or if the call was withdrawn before
+        it began.  Otherwise return None.
         """
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:

@@ -112,10 +112,10 @@ class Planning(IncrementalReconciler):
         return plan
 
     def groups(self, observed: ClusterState, desired: ExpandedShape, now: datetime) -> Groups:
-        """Return a per-group summary of how far the nodes have got: for example, which nodes have a
-        machine, and which have succeeded or failed.
+        """Return each group's progress, such as which nodes have a machine, have succeeded or have
+        failed.
 
-        The summary covers only nodes that have `Lifecycle` settings, as all jobs do.
+        This covers jobs, and services with job-like settings such as `setup` or `outputs`.
         """
         return (super().groups if self._trusted else Groups.of)(observed, desired, now)
 

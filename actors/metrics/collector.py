@@ -38,7 +38,7 @@ def sync_of(cluster: "Cluster | AsyncCluster") -> Cluster:
 
 
 class MetricsCollector:
-    """A collector for a registry of prometheus-client.  Its methods may be called from any thread.
+    """Supplies the metrics of clusters to a prometheus-client registry.  It is thread-safe.
 
     ```python
     prometheus_client.REGISTRY.register(MetricsCollector(cluster))

@@ -114,10 +114,10 @@ class CensusTaker:
     """
 
     def __init__(self, assembly: Assembly, why_stalled: WhyStalled | None = None) -> None:
-        """Prepare to count the nodes of the cluster that `assembly` runs.
+        """Prepare to count a cluster's nodes.  `assembly` gives access to the cluster's state.
 
-        `why_stalled(status)` may return a reason why the run is stuck.  The `stalled` metric is
-        then set, even if the status itself shows no problem.
+        `why_stalled(status)` is an extra check for a stuck run.  If it returns a reason, the
+        `stalled` metric is set.
         """
         self._assembly, self._why_stalled = assembly, why_stalled
         self._lock = threading.Lock()
@@ -199,7 +199,10 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
 
 
 def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[Value]:
-    """Yield a group's usage samples.  Unmeasured values are omitted, as zero would look idle."""
+    """Yield the Prometheus samples for a group's CPU, memory and GPU usage, and for its idle nodes.
+
+    Unmeasured values are omitted, because zero would look idle.
+    """
     yield Value("nodes_idle", labels, group.idle)
     yield Value("idle_dollars_per_second", labels, group.idle_per_hour / HOUR_S)
     if cores := [usage.cpu for usage in group.usage if usage.cpu is not None]:

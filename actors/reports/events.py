@@ -261,9 +261,10 @@ class NodeHistory:
         return events
 
     def _is_restart(self, old: ManagedNode, new: ManagedNode) -> bool:
-        """Return whether the node was restarted between its `old` and `new` states.
+        """Return whether the node was restarted on a new machine between its `old` and `new`
+        states.
 
-        A new attempt id means a restart, unless the previous attempt only ever waited in a queue.
+        A node that had only been waiting in a queue does not count as restarted.
         """
         if old.attempt == new.attempt:
             return False
@@ -276,9 +277,9 @@ def _exit_code(old: ManagedNode, new: ManagedNode, cause: NodeObservation | None
     """Return the exit code with which a node's command has just failed, or None if the node failed
     in another way.
 
-    `cause` is the report that changed the node from `old` to `new`, and normally holds the code.
-    However, an exit can be reported before the start is confirmed.  That early report is then found
-    in `old.kept`.
+    The code normally comes from `cause`, the report that changed the node from `old` to `new`.  If
+    the command exited before its start was confirmed, the code comes from an earlier, buffered
+    report.
     """
     if type(cause) is NodeLost or type(cause) is BootstrapFailed:
         return cause.exit_code
@@ -345,7 +346,9 @@ def late_report(reason: str | None) -> str:
 
 
 def queued_text(what: str) -> str:
-    """Return the event text for a node that has entered a queue."""
+    """Return the message that a node is queued until `what`, such as a free machine, is
+    available.
+    """
     return f"queued: it waits for {what}"
 
 

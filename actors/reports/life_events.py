@@ -84,11 +84,10 @@ def _turn_news(slot: Place) -> News:
 
 
 def _is_reported(was: Ending | None, now: Ending) -> bool:
-    """Return whether `now`, a report of why a command ended, is a duplicate that needs no new
-    event.
+    """Return whether the user has already been told why the node's command ended.
 
-    It is a duplicate if it gives the same cause as the previous report, `was`, and only adds that
-    the machine cannot be reused.
+    The same cause may arrive twice: first as `was`, and again as `now` when the machine turns out
+    to be unusable.
     """
     return bool(was and now.is_last and repeats_cause(was.reason, now.reason))
 

@@ -138,12 +138,11 @@ class Lives:
         return "setup" if life.is_setup and life.runs else None
 
     def wait(self, node_id: LogicalNodeId, group: NodeGroupId) -> Wait | None:
-        """Return the step of its lifecycle that the node is waiting for, such as an earlier job,
-        its setup, or the fetching of its outputs.
+        """Return what the node's work is waiting for, such as an earlier job, its setup, or the
+        fetching of its outputs.
 
-        Return `NO_WAIT` if the node has nothing more to do.  Return None if its lifecycle explains
-        no wait.  The node may then still be waiting for something else, such as a provider call,
-        which the caller must work out.
+        Return `NO_WAIT` if the node is finished or skipped.  Return None if this method cannot
+        tell.  The caller must then check other causes, such as a pending provider call.
         """
         node = self._state.nodes.get(node_id)
         conditions = self.groups.members[group].get(node_id, frozenset())

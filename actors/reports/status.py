@@ -563,11 +563,9 @@ def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
 
 
 def _is_leaving(node: NodeStatus) -> bool:
-    """Return whether anything is left to remove of this node, which the caller knows is no longer
-    wanted.
+    """Return whether this unwanted node is still being removed.
 
-    A stopped job stays listed for its result after its machine is destroyed, but has nothing left
-    to remove.
+    A job counts as removed once its machine is destroyed, although its result stays listed.
     """
     return node.attempt is not None and not (node.is_job and node.stage is NodeStage.DESTROYED)
 

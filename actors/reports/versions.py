@@ -51,7 +51,7 @@ class Versions:
 
 
 def command_digest(boot: BootSpec, image: str) -> str:
-    """Return a digest of the settings that affect a result: command, setup, image, env and
+    """Return a hash of the settings that affect what a job computes: command, setup, image, env and
     inputs.
     """
     lifecycle = boot.lifecycle or Lifecycle()

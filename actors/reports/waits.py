@@ -88,10 +88,11 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return the time that is `limit` after the start of a node's current wait.
+    """Return when `limit`, the time allowed for a node's command to start or stop, runs out.
 
-    The start is not stored, so it is recovered from the wait's deadline, which was set as `deadline
-    = start + timeout + more`.  Return None unless the result lies between `now` and `deadline`.
+    The time at which the wait began is not stored, so it is computed as `deadline - timeout -
+    more`.  `more` is the node's extra allowance on top of `timeout`.  Return None unless the result
+    lies between `now` and `deadline`.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

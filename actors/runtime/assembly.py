@@ -106,8 +106,7 @@ class Settings(Struct, frozen=True):
 def _dead_leftovers(takeover: Takeover) -> dict[AttemptIdentity, ListedLease]:
     """Return the dead machines of the previous reconciler process that can safely be cleaned up.
 
-    A dead machine is not included if it ran a job, or any other node with `Lifecycle` settings,
-    because its disk may still hold outputs and a result.
+    Machines whose disks may still hold outputs or a result, such as those of jobs, are left out.
     """
     earlier = takeover.resumed.first.attempts if takeover.resumed else ()
     in_use = {attempt.identity for attempt in earlier if attempt.node.life is not None}
@@ -295,9 +294,9 @@ class Assembly:
         return (*shown, *self._faults.warnings(self.driver.state.nodes))
 
     def state(self) -> ClusterState:
-        """Return a copy of the observed state, for reports only.
+        """Return a copy of the last known state of the cluster's nodes.
 
-        Its nodes may have been read at slightly different moments.
+        Use it only for reports, because the nodes may have been read at slightly different moments.
         """
         while True:
             state = self.driver.state
@@ -528,7 +527,10 @@ def assembled(
     takeover: Takeover,
     settings: Settings,
 ) -> Iterator[Assembly]:
-    """Create and yield the parts of a cluster, and close them again if the start fails."""
+    """Create a cluster's driver, executors and monitors, and yield them as an `Assembly`.
+
+    They are closed if the `with` block raises an exception.
+    """
     listener: SwarmListener | None = None
     assembly: Assembly | None = None
     try:

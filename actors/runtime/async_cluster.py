@@ -105,7 +105,7 @@ class AsyncCluster:
         return self.sync.story(node)
 
     def possibly_left(self) -> tuple[LeftLease, ...]:
-        """Return every machine of the run that exists or may exist."""
+        """Return the run's machines that are not known to be destroyed."""
         return self.sync.possibly_left()
 
     def unchecked(self) -> tuple[Unchecked, ...]:
@@ -115,7 +115,7 @@ class AsyncCluster:
         return self.sync.unchecked()
 
     def drain_timeout(self) -> timedelta:
-        """Return how long `drain()` would wait for all nodes to stop if it were called now."""
+        """Return the current default timeout of `drain()`, which deletes all nodes."""
         return self.sync.drain_timeout()
 
     def events(self, *, past: bool = False) -> AsyncIterator[ClusterEvent]:
@@ -238,7 +238,7 @@ class Starting(Coroutine[Any, Any, AsyncCluster]):
         return self._start.throw(*error)
 
     def close(self) -> None:
-        """Close the wrapped coroutine."""
+        """Close the coroutine that starts the cluster."""
         self._start.close()
 
     async def __aenter__(self) -> AsyncCluster:

@@ -53,7 +53,9 @@ def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
 
 
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
-    """Forward a subcommand for a running or ended run to its controller; return the exit code."""
+    """Forward the command line `words` to the remote host that manages `runs`, and return the exit
+    code.
+    """
     run = runs[0]
     verb = str(options.verb)
     overrides = dict[str, Any]()
@@ -221,7 +223,9 @@ def _refuse_options(options: Options) -> None:
 
 
 def run(words: list[str], options: Options, output: Output) -> int:
-    """Carry out `run -H`: build the shape from the options, and start it on the controller."""
+    """Carry out `run -H HOST`, which starts the user's command as a job that the remote HOST
+    manages.
+    """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.cli.run import declared
 
@@ -291,11 +295,11 @@ def _refuse_unless_own(run: Controlled) -> None:
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
     """Load a shape file, and work out which files and secrets to send to its controller host.
 
-    `earlier` is the run's existing record, if any.  `starts` means that the run is about to be
-    started, so it must not be active on this machine.
+    `earlier` holds the run's saved settings, if any.  With `starts`, raise RequestRefused if the
+    run is already active locally.
 
-    An invalid file raises RequestRefused here, before anything is uploaded.  A misspelled
-    `env_file` key, for example, would get the secrets file uploaded as ordinary code.
+    An invalid file raises RequestRefused too, because a typo in it could get secrets uploaded as
+    ordinary code.
     """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
@@ -335,7 +339,7 @@ def _recording() -> Iterator[None]:
 
 
 def _hand_over(link: Link, run: Controlled) -> None:
-    """Send the run's secrets to the controller, if it uses any."""
+    """Send any secrets that the run needs to the remote host that manages the run."""
     if run.variables or run.secret_files or run.clouds:
         from cluster_reconciler.actors.cli.controller.project import secrets_of
 
@@ -343,7 +347,7 @@ def _hand_over(link: Link, run: Controlled) -> None:
 
 
 def _hold(link: Link, project: "Project", output: Output) -> None:
-    """Lock the project's paths on the controller, waiting for other commands that use them."""
+    """Lock the remote copies of the project's files, waiting if another command is using them."""
     with requests.begin(link, requests.Hold([*project.code, *project.data])) as stream:
         while path := requests.reply_in(stream, str):
             cause = f"another command uses {path} on {project.run.host}"
@@ -418,7 +422,9 @@ def _download_outputs(
 
 
 def ps(runs: list[Controlled], options: Options, output: Output) -> int:
-    """List the runs started from this machine, or with -H all runs on that controller."""
+    """List the local and remote runs started from this machine, or with `-H HOST` all runs that
+    HOST manages.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from cluster_reconciler.actors.cli.running import tables

@@ -107,9 +107,10 @@ class _Host:
     def _hold(self, paths: list[str], stream: Stream) -> None:
         """Lock the uploaded copies of `paths`, so that no other command can change them.
 
-        Each path that has to be waited for is reported on `stream`, and an empty reply marks the
-        end.  Parent folders get a shared lock, because one project may be inside another.  Locks
-        are always taken in sorted order, to avoid deadlock.
+        Send each busy path on `stream` before waiting for it, and send "" when locking is done.
+
+        Parent folders get a shared lock, because one project may be inside another.  Locks are
+        taken in sorted order, to avoid deadlock.
         """
         above = {str(parent) for path in paths for parent in Path(path).parents}
         for path in sorted({*above, *paths}):
@@ -200,9 +201,9 @@ def _request_in(stream: Stream) -> requests.Request:
 
 
 def _own_id() -> str:
-    """Return the random id of this controller's state directory, creating it on first use.
+    """Return the random id by which clients recognize this host, creating the id on first use.
 
-    The id is empty if it could not be written, as on a full disk.
+    The id is kept in the state directory.  Return "" if it cannot be written, as on a full disk.
     """
     path = default_state_dir() / "controller/id"
     with suppress(OSError):

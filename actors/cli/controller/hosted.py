@@ -64,8 +64,8 @@ class _Standard(io.TextIOBase):
         self._descriptor = None if number else 0
 
     def lose_reader(self) -> None:
-        """Make `fileno` return a broken pipe, so that the running subcommand notices that nobody
-        reads its output any more.
+        """Simulate a closed pipe, so that the running subcommand notices that nobody reads its
+        output.
         """
         reader, writer = os.pipe()
         os.close(reader)

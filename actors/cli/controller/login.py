@@ -56,9 +56,10 @@ def repeated(host: str, opened: ExitStack) -> socket.socket:
 
 
 def _spawned(host: str) -> tuple[socket.socket, int]:
-    """Start the `ssh` command that last worked for this host, and return its socket and pid.
+    """Start the `ssh` command that last worked for this host.
 
-    The process has its own session, so it gets no Ctrl-C and cannot prompt on the terminal.
+    Return a socket connected to its stdin and stdout, and its pid.  The process has its own
+    session, so it gets no Ctrl-C and cannot prompt on the terminal.
     """
     line = [*json.loads(login_file(host).read_bytes()), COMMAND]
     environment = {**os.environ, "SSH_ASKPASS_REQUIRE": "never"}

@@ -87,22 +87,20 @@ def _copies_in(folder: str) -> list[str]:
 def _is_hidden(name: str) -> bool:
     """Return whether a folder with this name is hidden or temporary, as a leading dot indicates.
 
-    The exception is a name like `.train-0`, which holds the outputs of a node whose own name starts
-    with a dot.
+    A name that ends in `-NUMBER`, such as `.train-0`, is a node's name and does not count as
+    hidden.
     """
     return name.startswith(".fetching-") or (name[0] == "." and not re.search(r"-\d+$", name))
 
 
 def spare_results(records: str, work: str, tree: Tree, *, is_data: bool) -> None:
-    """Protect the job results on the controller host from being overwritten or deleted by an
-    upload.
+    """Keep an upload into the folder `work` from overwriting or deleting job results there.
 
-    `tree` lists the files about to be uploaded into the folder `work`.  Those that would land in a
-    result folder may be outdated copies, so they are removed from `tree`.  Result files are also
-    removed from the list of earlier uploads, which is kept in the folder `records`.
+    Files inside result folders are dropped from `tree`, the list of files to upload.  They are also
+    dropped from the upload history in `records`, which would otherwise get them deleted as stale.
 
-    `is_data` means that the upload is input data rather than code.  In that case, raise OSError if
-    a skipped file differs from the controller's copy.  Disk errors raise OSError too.
+    Raises OSError on a disk error, or if input data (`is_data`) differs from the result at the same
+    path.
     """
 
     @cache
@@ -154,9 +152,8 @@ def key_of(folder: str) -> str:
 def look(link: Link, run: Controlled) -> Found:
     """Ask the controller host whether the run is active, and which output folders can be fetched.
 
-    The controller's list may include folders that were uploaded from this machine.  So a folder is
-    dropped if it exists locally and has no record of a job that produced it.  Raises ControlError,
-    or Broken if the connection is lost.
+    Folders that appear to be this machine's own uploads, rather than a job's outputs, are left out.
+    Raises ControlError, or Broken if the connection is lost.
     """
     remote = requests.ask(link, requests.Look(run.file, run.names, run.outputs), Found)
     results = [
@@ -177,9 +174,8 @@ def awaits_fetch(link: Link, run: Controlled) -> bool:
 
     Call this before starting the run again, so that finished jobs are not repeated unnoticed.
 
-    The local record cannot tell a finished run from an interrupted start, so this asks the
-    controller host.  The controller forgets a run after a week, so its unfetched output folders
-    count as evidence too.
+    Only the remote host can tell a finished run from an interrupted start.  That host forgets runs
+    after a week, so its output folders are checked as well.
     """
     for last in controlled_runs():
         if last.is_open and (last.path, last.name) == (run.path, run.name):
@@ -195,11 +191,10 @@ def _is_success(result: Result) -> bool:
 
 
 def _download_marker(result: Result) -> Path:
-    """Return the path of a local file whose existence shows that the output folder `result` was
-    already fetched from the controller host.
+    """Return the path of the local file that marks the remote output folder `result` as downloaded.
 
-    The controller may itself fetch a node's outputs twice: partly at first, and completely later.
-    So the path depends on the time of that fetch, and the second version counts as new.
+    Each version of the folder has its own marker, so a partial folder is downloaded again once it
+    is complete.
     """
     text = ascii((result.key, result.origin and result.origin["fetched_at"]))
     return default_state_dir() / "controllers/home" / sha256(text.encode()).hexdigest()
@@ -242,12 +237,10 @@ def download_outputs(
 
 
 def _remove_older_copies(result: Result, kept: set[str]) -> None:
-    """Delete a job's older checkpoints from this machine, after the folder `result` has been
-    fetched.
+    """Delete a job's local checkpoints that the newly fetched folder `result` makes obsolete.
 
-    This happens only if `result` is a newer checkpoint, or holds the outputs of the job after it
-    succeeded.  A checkpoint is spared if its id is in `kept`, which lists the folders that the
-    controller host still has.
+    A newer checkpoint makes them obsolete, and so does the job's success.  `kept` has the ids of
+    checkpoints to spare, because the controller host still has them.
     """
     above, name = os.path.split(result.folder)
     home = above if _CHECKPOINT.search(result.folder) else f"{above}/{CHECKPOINTS}/{name}"
@@ -270,10 +263,7 @@ def _is_gone(result: Result) -> bool:
 
 
 class _Sender(Struct):
-    """Represents the controller host to the code that receives output files from it.
-
-    The receiver uses this object to ask for the checksums of the controller's files.
-    """
+    """Lets a download ask the remote host for the checksums of the files being downloaded."""
 
     stream: Stream
     reader: Reader

@@ -84,11 +84,11 @@ class Project(Struct, frozen=True):
             yield top, lister.tree
 
     def _code_in(self, top: str) -> list[str]:
-        """List the source files to upload from the folder `top`.
+        """List the source files to upload from the folder `top`, leaving out data, outputs and
+        secrets.
 
-        Data, outputs and secret files inside `top` are excluded.  So is any symbolic link on the
-        path to one of those, or to a nested source folder.  The controller host fills such paths
-        separately, and must not write through a link.
+        Those, and nested source folders, are transferred separately.  Symbolic links on their paths
+        are left out too, so that the remote host never writes through a link.
         """
         others = {*self.data, *self.run.outputs, *self.run.secret_files}
         below = [os.path.relpath(path, top) for path in others if path.startswith(f"{top}/")]
@@ -118,9 +118,9 @@ def _add_what_git_knows(lister: Lister, top: str, paths: list[str], scratch: str
 
 
 def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> Project:
-    """Work out which files, secrets and libraries the `loaded` shape needs on the controller host.
-    `files` are those read while loading it.  An absolute path may name a file on the controller,
-    except in a shape that the `run` subcommand generated.  Raises RequestRefused.
+    """Work out which files, secrets and libraries to upload so that a remote host can run `loaded`.
+    `files` are those read while loading that shape.  In a user-written shape file, an absolute path
+    to code or data refers to the remote host.  Raises RequestRefused.
     """
     file = full_name(loaded.file)
     tree = read_document(file).tree
@@ -192,11 +192,10 @@ def project_of(loaded: LoadedShape, files: tuple[str, ...], run: Controlled) -> 
 def _mounted_paths(
     group: RunNodeGroupSpec, controller: str, is_on_controller: Callable[[str], bool]
 ) -> set[str]:
-    """Return the paths that the group bind-mounts into its containers, for a run on the host
-    `controller`.
+    """Return the source paths of the bind mounts in the group's containers.
 
-    A path on the user's machine is only copied to the controller, so changes to it would never come
-    back.  Raises RequestRefused unless such a mount is read-only.
+    Raises RequestRefused if a path on the user's machine is mounted writable.  The container would
+    write to a copy on the remote host `controller`, and the changes would never come back.
     """
     paths = set[str]()
     for mount in (mount for mount in group.boot.mounts if mount.host_path[:1] == "/"):
@@ -214,10 +213,10 @@ def _runs_a_command(loaded: LoadedShape) -> bool:
 
 
 def _joined(new: list[str], old: tuple[str, ...]) -> tuple[str, ...]:
-    """Merge the `new` and `old` values of a run's setting, with the new values first and no
-    duplicates.
+    """Concatenate `new` and `old` without duplicates.
 
-    The old values are kept because nodes that are already running may still need them.
+    Callers keep old values, such as the names of secrets, because running nodes may still need
+    them.
     """
     return tuple(dict.fromkeys([*new, *old]))
 

@@ -43,7 +43,7 @@ class Begin(_Request, frozen=True):
 
 
 class Secrets(_Request, frozen=True):
-    """Passes the run's secrets to the controller.  It gets no reply."""
+    """A one-way message that passes a run's secrets to the remote host that manages the run."""
 
     variables: dict[str, str]
     files: dict[str, bytes]
@@ -69,14 +69,14 @@ class Hold(_Request, frozen=True):
 
 
 class Mirror(_Request, frozen=True):
-    """Announces the upload of the file or folder at `path`, which follows on the same stream."""
+    """Tells the remote host that an upload of the file or folder `path` follows this message."""
 
     path: str
     is_data: bool
 
 
 class Verb(_Request, frozen=True):
-    """Asks the controller to run a subcommand."""
+    """Asks the remote host that manages runs to execute a subcommand, such as `status`."""
 
     words: list[str]
     options: dict[str, Any] = {}
@@ -127,10 +127,9 @@ class Send(_Request, frozen=True):
 
 
 class Ask(_Request, frozen=True):
-    """A message that the controller host should relay to the reconciler of the run named `run`.
+    """Asks the controller host to relay the encoded `request` to the reconciler of `run`.
 
-    `request` is the encoded message.  If it is empty, nothing is relayed, and the controller only
-    replies with the run's name and shape file, in a `Chosen`.
+    An empty `request` only looks up the run's name, its shape file, and whether it has ended.
     """
 
     run: str | None
@@ -144,7 +143,9 @@ class Serve(_Request, frozen=True):
 
 
 class Visit(_Request, frozen=True):
-    """Asks the controller to connect this stream to the dashboard's port."""
+    """Asks the remote host for a tunnel to its dashboard, over the stream that carries this
+    request.
+    """
 
 
 Request = Begin | Secrets | Hold | Mirror | Verb | Runs | Look | Send | Ask | Serve | Visit
@@ -173,7 +174,7 @@ class Found(Struct, frozen=True):
 
 
 class Chosen(Struct, frozen=True):
-    """The run that the controller has selected for a subcommand."""
+    """The remote host's reply that says which run the user's subcommand refers to."""
 
     name: str
     file: str
@@ -217,6 +218,10 @@ def reply_in(stream: Stream, kind: type[T]) -> T:
 
 
 def ask(link: Link, request: Request, kind: type[T]) -> T:
-    """Send a request, and return the value of its reply.  Raises ControlError and Broken."""
+    """Send a request to the remote host at the other end of `link`, and return its reply as a
+    `kind`.
+
+    Raises ControlError if the request fails, and Broken if the connection is lost.
+    """
     with begin(link, request) as stream:
         return reply_in(stream, kind)

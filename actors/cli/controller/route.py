@@ -31,8 +31,9 @@ _SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 
 def verb_for(words: list[str], options: Options) -> Verb | None:
-    """Return a function that forwards the subcommand to a controller, or None if it runs
-    locally.
+    """Return a function that forwards the subcommand to the remote host that manages the run.
+
+    Return None if the subcommand should be executed locally.
     """
     if is_controller() or not ("run" in options or options.verb in _OF_NO_RUN):
         return None
@@ -96,10 +97,9 @@ def _work(words: list[str], options: Options, runs: list[Controlled]) -> Verb | 
 
 
 def _lacks_nodes_on(hosts: list[str]) -> bool:
-    """Return whether `hosts` is not empty, and this machine knows of no abandoned node on any of
-    these SSH hosts.
+    """Return whether `gc --forget` was given hosts that have no locally recorded leftover nodes.
 
-    An abandoned node is one that a run failed to remove and gave up on.
+    Return False if `hosts` is empty.
     """
     from cluster_reconciler.executors.providers.common.abandoned import given_up
 
@@ -125,10 +125,9 @@ def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Ver
 
 
 def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
-    """Raise RequestRefused if the project was moved while its run is on a controller.
+    """Raise RequestRefused if the project's directory has moved since its remote run began.
 
-    The controller knows the project by its old path, and would treat the new path as another
-    project.
+    The remote host identifies a project by its path, so it would see a different project.
     """
     for run in (run for run in runs if run.is_open and run.file and name in run.names):
         if file not in run.applied and not any(map(os.path.exists, (run.file, *run.applied))):

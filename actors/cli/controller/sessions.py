@@ -22,7 +22,9 @@ class HostedRun(Connection):
     """
 
     def __init__(self, link: Link, host: str, name: str | None) -> None:
-        """Look up the run on the controller.  Raises ControlError."""
+        """Look up the run called `name` on the remote `host` that manages it.  Raises
+        ControlError.
+        """
         self._link, self._host, self._given = link, host, name
         self.name = requests.ask(link, requests.Ask(name), requests.Chosen).name
 
@@ -35,7 +37,10 @@ class HostedRun(Connection):
         return requests.ask(self._link, requests.Ask(self._given), requests.Chosen).has_ended
 
     def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
-        """Send a request via the controller, and return the answer.  Raises ControlError."""
+        """Send a request to the run's reconciler on the remote host, and return the answer.
+
+        Raises ControlError.
+        """
         ask = requests.Ask(self._given, msgspec.json.encode(request))
         try:
             if not isinstance(request, protocol.Open):
@@ -67,7 +72,10 @@ class HostedDashboard:
         self.address = f"http://127.0.0.1:{self.port}/#{there.partition('#')[2]}"
 
     async def serve(self, stop: asyncio.Event) -> None:
-        """Forward connections until `stop` is set.  Raises Broken if the link is lost."""
+        """Forward connections from the local port to the remote dashboard until `stop` is set.
+
+        Raises Broken if the connection to the remote host is lost.
+        """
         in_background(self._accept)
         while not stop.is_set():
             if self._link.is_broken.is_set():

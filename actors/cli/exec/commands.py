@@ -34,7 +34,10 @@ _OF_A_SHELL = re.compile(r"[\s|&;<>$*`]")
 
 
 class _NotWritten(Exception):
-    """The command's output cannot be written.  The OSError is in `__cause__`."""
+    """Raised when `exec` cannot print the output that it receives from a node.
+
+    The OSError is in `__cause__`.
+    """
 
 
 @tidy

@@ -272,7 +272,7 @@ def _change(run: Run, call: Callable[..., RunStatus], options: Options, output: 
 
 @reported
 def wait(options: Options, output: Output) -> int:
-    """Wait until all nodes run, or until all jobs have ended."""
+    """Wait until the run's jobs have ended or, if it has no jobs, until all nodes are running."""
     run, _ = _run_and_words(options, output, most=0, results=True)
     folder = run._run.folder
     info = folder.info()

@@ -64,7 +64,9 @@ def hosts(options: Options, output: Output) -> int:
 
 
 def _parsed(options: Options) -> tuple[str | None, Request]:
-    """Parse the arguments into the run's name and the request to send."""
+    """Parse the arguments of the `hosts` subcommand into (run name, request to list or change
+    hosts).
+    """
     name = options.run
     words = list(options.names)
     is_action = bool(words) and words[0] in control.ACTIONS

@@ -398,7 +398,7 @@ def _idle_text(node: NodeView) -> str:
 
 
 def _idle_lines(nodes: Sequence[NodeView]) -> Iterator[str]:
-    """Yield one line about all idle nodes, if there are any."""
+    """Yield a warning that names any nodes doing no work, with their cost and how to stop them."""
     if not (idle := [node for node in nodes if node.is_idle]):
         return
     prices = [node.price for node in idle if node.price is not None]

@@ -90,10 +90,10 @@ class Entry(Change, frozen=True, gc=False, kw_only=True, tag="message", tag_fiel
     changes: tuple[Change, ...] = ()
 
     def __str__(self) -> str:
-        """Format this trace entry as one line for each node that its message affected.
+        """Format this trace entry as one line for each affected node.
 
-        The first line describes the message itself, followed by the changes to the node that the
-        message is about.
+        A line has the form `TIME NODE ATTEMPT message -> change -> change`.  Only the first line
+        includes the message.
         """
         description = super().__str__() if self.message != "DeadlineDue" else ""
         if any(change.reason for change in self.changes):

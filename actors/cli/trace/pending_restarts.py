@@ -74,8 +74,7 @@ def _replayed(log: Path, report: PlanReport) -> Replay:
 
 
 def _refuse_other_nodes(replay: Replay, report: PlanReport) -> None:
-    """Check that the replayed trace was recorded with the shape that the plan in `report` starts
-    from.  Raises TraceError if not.
+    """Raise TraceError unless the trace has the same nodes as the old shape file given to `plan`.
 
     Only node names are compared.  Node settings might not match, because secrets are redacted in a
     trace.

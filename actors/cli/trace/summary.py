@@ -78,7 +78,9 @@ class Summary:
         self._facts.close()
 
     def add(self, entry: Entry, changes: Iterable[NodeChange]) -> None:
-        """Add a message, and the nodes that it changed."""
+        """Count one entry of the trace file, and the node `changes` that it caused, in the
+        statistics.
+        """
         self._messages[entry.message] += 1
         self._refused += entry.refused is not None
         nodes: dict[str | None, NodeChange] = {change.node: change for change in changes}
@@ -89,7 +91,9 @@ class Summary:
                 self._facts.execute(_INSERT, row)
 
     def report(self, file: str) -> TraceSummary:
-        """Return the summary of all added messages."""
+        """Return the statistics of the trace entries added so far.  `file` is the trace file's
+        name.
+        """
         end = self._replay.status.at
         tables = {
             name: [dict(row) for row in self._facts.execute(query, {"end": end.timestamp()})]

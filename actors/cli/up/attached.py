@@ -120,11 +120,10 @@ class AttachedSession:
                 self._stop_if_due(run)
 
     def _stop_if_due(self, run: Connection) -> None:
-        """Ask the run to shut down if this process got a signal, lost the reader of its stdout, or
-        has exceeded `--timeout`.
+        """Ask the run to shut down after a signal, a closed stdout pipe, or an expired `--timeout`.
 
-        If the run is set to finish its jobs regardless, only Ctrl-C and the timeout stop it.  The
-        other causes then raise ControlError.
+        If the run is set to finish its jobs unattended, a closed pipe or a signal other than Ctrl-C
+        raises ControlError instead, and the jobs continue.
         """
         limit = self._options.timeout
         if self._signals:

@@ -164,7 +164,10 @@ class UpSession:
         return _CODES[ending]
 
     def _print_report(self, code: int) -> bool:
-        """Print the final report, and return whether all of stdout could be written in time."""
+        """Print the final report of `up`.
+
+        Return False if some of stdout was lost, because a write failed or the reader was too slow.
+        """
         report = replace(self._supervisor.report(), exit_code=code)
         return self._screen.end(report, self._supervisor.way_out())
 
@@ -203,7 +206,9 @@ class UpSession:
         self._screen.follow(desired.cluster.status, self._service.hint)
 
     def stopped(self) -> None:
-        """Close the metrics server, so that the next reconciler can use its port."""
+        """Close the metrics server once the cluster has stopped, so that a later `up` can use the
+        port.
+        """
         self._port.close()
 
     # -- interruptions ----------------------------------------------------------------------------

@@ -45,7 +45,10 @@ class LiveView:
         Thread(target=self._ask_on, name="live status", daemon=True).start()
 
     def draw(self, lines: str, *, is_last: bool) -> None:
-        """Print the lines, and redraw the table below them.  With `is_last`, remove the table."""
+        """Print the text `lines`, and redraw the live table of nodes below it.
+
+        With `is_last`, erase the table instead of redrawing it.
+        """
         width = self.console.width
         # If the terminal has become narrower, it has wrapped the lines.
         rows = sum(max(1, -(-cells // width)) for cells in self._shown)
@@ -79,7 +82,9 @@ class LiveView:
             time.sleep(min(2.0, max(0.25, 20 * (time.monotonic() - began))))
 
     def _suspend(self, number: int, _: FrameType | None) -> None:
-        """Handle Ctrl-Z: remove the table, then stop the process as usual."""
+        """Handle Ctrl-Z: erase the table of nodes from the terminal, then suspend the process as
+        usual.
+        """
         self._is_hidden.clear()
         self._is_suspended = True
         self._is_hidden.wait(0.5)  # The terminal may take no data.

@@ -161,7 +161,8 @@ class UpScreen(RunListener):
     def event(self, event: ClusterEvent) -> None:
         """Print the event, unless the verbosity settings hide its kind.
 
-        The first node failure and the first failed download of outputs are each followed by a hint.
+        After the first node failure, also say where the node's logs are.  After the first failed
+        download of outputs, say how to give them up.
         """
         self._print_event(event)
         if event.kind is EventKind.FAILED and self._status and not self._has_shown_log_hint:
@@ -260,7 +261,9 @@ class UpScreen(RunListener):
                 self.inform(line)
 
     def loaded(self, loading: Loading) -> None:
-        """Print the file's errors and warnings, and if it is valid, the run's name and size."""
+        """Print the shape file's errors and warnings, and for a valid file, the run's name and node
+        count.
+        """
         self.faults(loading.faults, () if self._is_command else loading.cautions)
         if (loaded := loading.loaded) is not None:
             file = "" if self._is_command else f"{printable(self._options.file)}: "

@@ -53,16 +53,17 @@ def with_rows_of(status: RunStatus, shape: ClusterShape) -> ClusterShape:
 
 
 def stopped_jobs(status: RunStatus) -> list[str]:
-    """Return the names of the jobs that `stop` has halted.  The run cannot finish without them."""
+    """Return the names of the jobs that the user has stopped.  Such jobs keep the run from
+    finishing.
+    """
     is_up = status.run.state == "running"
     return [node.node for node in jobs_of(status) if is_up and node.state == "stopped"]
 
 
 def ends_for_lack_of_jobs(status: RunStatus) -> bool:
-    """Return whether the run ends because it has nothing to do.
+    """Return whether the run ends because it has no jobs to execute: every group has a count of 0.
 
-    That is a run of jobs which is set to end when they do, and whose groups all have a node count
-    of 0.
+    This applies only to a run that is configured to end after its last job.
     """
     is_empty = not any(group.count for group in status.groups)
     return status.ends_with_jobs and is_empty and any(group.is_job for group in status.groups)
@@ -155,9 +156,8 @@ def _has_begun(job: NodeView) -> bool:
 
 
 def is_under_way(status: RunStatus) -> bool:
-    """Return whether any unfinished job has a machine.
-
-    If so, the run is making progress, and jobs without a machine may get that one later.
+    """Return whether any unfinished job has a machine, which shows that the run is making
+    progress.
     """
     return any(node.machine and not node.result for node in jobs_of(status))
 
@@ -181,7 +181,7 @@ def rerun_command(file: str, *, background: bool = False) -> str:
 
 
 class FetchProgress:
-    """Rate-limits the progress events of fetches, for each node.  Not thread-safe."""
+    """Limits how often the progress of downloading a node's outputs is shown.  Not thread-safe."""
 
     def __init__(self) -> None:
         self._last_shown: dict[str | None, datetime] = {}

@@ -32,7 +32,7 @@ NOT_UNDERSTOOD = "the reconciler does not understand the request"
 
 
 class Hello(Struct, frozen=True):
-    """The greeting with which the server announces its protocol version."""
+    """The reconciler's first message to a client, which announces its protocol version."""
 
     version: int
 

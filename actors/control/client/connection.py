@@ -111,7 +111,7 @@ class Connection:
         self.progress(RunEvent(datetime.now(UTC), "warning", None, None, text))
 
     def news(self) -> Cursor[RunEvent]:
-        """Return a cursor that reads the events from now on."""
+        """Return a reader of the run's event log that skips the events logged so far."""
         cursor = Cursor(self.folder.path / "events", RunEvent)
         cursor.read()
         return cursor

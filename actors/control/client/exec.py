@@ -98,9 +98,10 @@ class ExecSessions:
             raise NodeError(f"{node}: not begun, because the call was interrupted")
 
     def interrupt(self) -> bool:
-        """Send SIGINT to all commands without blocking, and refuse new sessions.
+        """Send SIGINT to the commands that this object has started on nodes, and refuse new
+        sessions.
 
-        Returns whether any command was running.
+        Return whether any command was running.  This does not block.
         """
         self._is_closed = self.is_interrupted = True
         for session in (running := self._sessions.copy()):

@@ -193,7 +193,7 @@ class _Moves:
 
 
 def waiting_for_capacity(status: RunStatus) -> list[str]:
-    """Return the names of the services that wait for a slot or for GPUs."""
+    """Return the names of the services that are waiting for a host with free capacity or GPUs."""
     return [n.node for n in status.nodes if n.is_service and n.wait_kind in FOR_CAPACITY]
 
 

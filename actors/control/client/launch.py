@@ -115,7 +115,10 @@ def take_secrets() -> None:
 
 
 class StartReport:
-    """Lets a new reconciler report its price quote and outcome to the process that launched it."""
+    """Lets a background reconciler tell the process that launched it whether startup succeeded.
+
+    The reconciler can also ask that process to confirm a price.
+    """
 
     def __init__(self, pipe: int | None) -> None:
         """Remember `pipe`, the file descriptor on which the launching process waits to hear whether

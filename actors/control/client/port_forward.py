@@ -45,7 +45,10 @@ class Forward:
         local_port: int,
         on_error: Callable[[str], None],
     ) -> None:
-        """Start listening.  Raises RequestRefused if a port is invalid or unavailable."""
+        """Start forwarding connections from `local_port` to the node's `port`.
+
+        Raises RequestRefused if a port is invalid or unavailable.
+        """
         for number, least in (port, 1), (local_port, 0):
             if type(number) is not int or not least <= number <= 65535:
                 raise RequestRefused(f"expected a port from {least} to 65535, found {number!r}")

@@ -354,7 +354,7 @@ class Run:
         return self._change(protocol.Scale(dict(counts)), wait, timeout)
 
     def restart(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:
-        """Replace these nodes or groups, a few at a time."""
+        """Restart the named nodes or groups, a few nodes at a time."""
         return self._change(protocol.Restart(names), wait, timeout)
 
     def rerun_failed(
@@ -536,13 +536,13 @@ class Run:
     def wait(self, timeout: Span | None = None) -> RunStatus:
         """Wait for the run's jobs to finish, and return the run's status.
 
-        There is no default timeout.  If the run shuts down after its last job, this waits for the
-        shutdown too.  Raises RunFailed unless all jobs succeeded, and OutOfBudget if the budget
-        stops the run.
+        For a run with jobs, there is no default timeout.  If the run shuts down after its last job,
+        this waits for the shutdown too.  Raises RunFailed unless all jobs succeeded, and
+        OutOfBudget if the budget stops the run.
 
-        If the run has no jobs, wait until all its nodes are running instead, and raise NotReady
-        after `timeout`.  Without a `timeout`, this wait gives up after ten minutes.  It then also
-        gives up early if a rolling update is stuck, or if a node fails five times in the same way.
+        For a run without jobs, wait until all nodes are running, and raise NotReady after
+        `timeout`.  If `timeout` is None, give up after ten minutes, or as soon as a rolling update
+        is stuck or a node fails five times in the same way.
         """
         return waiting.wait(self._run, timeout)
 
@@ -555,7 +555,7 @@ class Run:
         return teardown.complete_teardown(self._run)
 
     def news(self) -> Cursor[RunEvent]:
-        """Return a cursor that reads the events from now on."""
+        """Return a reader of the run's event log that skips the events logged so far."""
         return self._run.news()
 
     def wait_after(

@@ -51,7 +51,10 @@ def current_project() -> Path | None:
 
 
 def is_called(folder: RunFolder, name: str) -> bool:
-    """Return whether `name` is the run's name, id, number, or the id that `ps --all` shows."""
+    """Return whether `name` refers to the run in `folder`.
+
+    The accepted forms are NAME, NUMBER, NUMBER-HASH (the run's id), and NAME@HASH from `ps --all`.
+    """
     key = id_of(folder)
     names = folder.origin().name, key, key.rpartition("-")[0]
     return bool(name) and (name in names or is_exactly(folder, name))
@@ -200,8 +203,8 @@ def _has_unknown_directory(run: Origin) -> bool:
     """Return whether the run was started by release 0.2.0, which did not record the working
     directory.
 
-    An empty `directory` field is not proof of that.  Newer releases clear the field on purpose when
-    the run passes to another shape file.
+    Newer releases may clear `directory` too, but only if the run no longer uses its original shape
+    file.
     """
     return not run.directory and run.own_file == run.first_file
 

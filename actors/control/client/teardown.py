@@ -76,12 +76,10 @@ def _await_end(
     """Send the shutdown `request` to the run's reconciler, and wait up to `limit` for the run to
     end.
 
-    With `grows`, the deadline is pushed back whenever the events in `news` show progress in
-    fetching outputs or removing machines.
+    With `grows`, progress in fetching outputs or removing machines extends the deadline.
 
-    If no reconciler is running, this starts one.  However, if a `down` command has just told the
-    old reconciler to exit, only that command may start the replacement.  It identifies itself with
-    `is_next=True`.
+    If no reconciler is running, start one, unless another `down` command is about to do so.  Pass
+    `is_next=True` if the caller itself has just told the old reconciler to exit.
     """
     folder = run.folder
     record = run.folder.record()
@@ -124,7 +122,7 @@ def _await_end(
 
 
 def silent_hosts(status: RunStatus) -> list[str]:
-    """Return the warnings about unreachable hosts that nodes are waiting for."""
+    """Return those of the run's warnings that report an unreachable host."""
     if status.silent_hosts is None:
         return [text for text in status.warnings if names_silent_host(text)]
     return list(status.silent_hosts)

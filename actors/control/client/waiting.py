@@ -106,9 +106,7 @@ def _wait_for_jobs(
 ) -> RunStatus | None:
     """Wait up to `limit` for the run's jobs to finish or the run to end, and return its status.
 
-    If the run has no jobs, return None without waiting.  However, if such a run is shutting down
-    because it ran out of budget or could not get machines, wait for it to end.
-
+    Return None for a run without jobs, unless the run is ending for lack of money or machines.
     Each event read from the cursor `news` is passed to the progress callback.
     """
     deadline = time.monotonic() + (inf if limit is None else limit.total_seconds())
@@ -168,14 +166,13 @@ def wait_after(
     *,
     leaves_queues: bool = False,
 ) -> RunStatus:
-    """Poll the run after a change until its services are running and its jobs have begun.  Return
-    its status.
+    """Wait until the run's services are running and its jobs have begun, and return its status.
 
-    The wait is limited by `timeout`, or by `default` if `timeout` is None.  `news` is a cursor into
-    the run's event log, and each event read from it is passed to the progress callback.
+    Call this after a request such as `scale`.  The wait is limited by `timeout`, or else by
+    `default`.  Each event read from `news` is passed to the progress callback.
 
-    Nodes may spend a long time in the queue of a scheduler such as Slurm.  With `leaves_queues` and
-    no `timeout`, this returns without waiting for them.
+    With `leaves_queues` and no `timeout`, do not wait for nodes that are queued at a scheduler such
+    as Slurm.
     """
     from cluster_reconciler.actors.control.client.repeated_failures import Failures  # noqa: PLC0415 - slow
 

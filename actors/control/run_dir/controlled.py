@@ -78,17 +78,22 @@ class Controlled(Struct, frozen=True):
 
     @property
     def path(self) -> Path:
-        """Return the path of the file that stores this record."""
+        """Return the path of the local JSON file that describes this remote run."""
         text = ascii(self.file or (self.names, self.directory)).encode()
         return default_state_dir() / "controllers" / f"{crc32(text):08x}{adler32(text):08x}.json"
 
     @property
     def name(self) -> str:
-        """Return the run's latest name, which `--run` accepts."""
+        """Return the run's name, as `--run` accepts it.
+
+        If the user has edited the name in the shape file, this is the most recently used name.
+        """
         return self.names[0] if self.names else ""
 
     def is_called(self, name: str) -> bool:
-        """Return whether `name` is one of the run's names, or a NAME@HASH id from `ps --all`."""
+        """Return whether `name` is one of this run's names, ignoring any `@HASH` suffix from `ps
+        --all`.
+        """
         return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
 
     def is_of(self, file: str) -> bool:
@@ -100,7 +105,9 @@ class Controlled(Struct, frozen=True):
         return file == self.file or (file in self.applied and not os.path.exists(self.file))
 
     def save(self) -> None:
-        """Write the record atomically, and sync it to disk.  Raises OSError."""
+        """Save this remote run's settings to a local file, atomically and durably.  Raises
+        OSError.
+        """
         from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
 
         self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -151,7 +158,10 @@ def locked(path: Path, mode: int) -> Iterator[None]:
 
 
 def controlled_runs() -> list[Controlled]:
-    """Return the records of runs on controllers, latest first, and delete the expired ones."""
+    """Return the runs that this machine has started on remote hosts, latest first.
+
+    The saved records of runs that ended long ago are deleted along the way.
+    """
     records = []
     with suppress(Exception):  # There is no state directory, and so there are no records.
         for path in (default_state_dir() / "controllers").glob("*.json"):
@@ -165,10 +175,10 @@ def controlled_runs() -> list[Controlled]:
 
 
 def is_kept_elsewhere(run_id: int) -> bool:
-    """Return whether a run with this id may be active under a reconciler on another machine.
+    """Return whether another machine may be managing an active run with this id.
 
-    The user's machine knows about the runs that it started on controller hosts.  A controller host
-    knows about the local runs that the user's machine has told it of.
+    This works in both directions between the user's computer and the remote hosts on which it
+    starts runs.
     """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open

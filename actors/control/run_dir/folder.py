@@ -233,11 +233,11 @@ class Origin(Struct, frozen=True):
 
     @property
     def directories(self) -> set[Path]:
-        """Return the directories that the run is associated with.
+        """Return the directories from which a subcommand may find this run without being given its
+        name.
 
-        These are the directory of each of its shape files, and the root of any project that
-        contains such a file.  If there is no such project, the directory that the run was started
-        from is added.
+        These are the directories of its shape files, and the roots of their projects.  For a run
+        outside any project, the directory where it was started counts too.
         """
         parents = {file.parent for file in self.files}
         projects = {*filter(None, map(project_of, parents))}
@@ -681,7 +681,10 @@ def private(path: str, flags: int) -> int:
 
 
 def runs_dir() -> Path:
-    """Return the directory of run folders.  Raises ProviderError without a state directory."""
+    """Return the directory that holds a folder for each run.
+
+    Raises ProviderError if the location of this program's state files cannot be determined.
+    """
     return default_state_dir() / "runs"
 
 

@@ -120,7 +120,7 @@ class _Restart(Struct, frozen=True, array_like=True):
 
 
 def output_folder(run: Path, node: str) -> Path:
-    """Return the folder that stores this node's output."""
+    """Return the folder that stores the logs of this node's stdout and stderr."""
     return run.joinpath("output", _folder_name(node))
 
 
@@ -191,7 +191,7 @@ class _Unwritten:
 
 
 class _Position(Struct):
-    """Tracks how much of an attempt's output has been stored."""
+    """Tracks how many of a node's stdout and stderr lines have been written to its current log."""
 
     earlier: tuple[int, int] = (0, 0)
     """The last stdout and stderr line numbers that a previous reconciler wrote to the log.
@@ -427,7 +427,10 @@ class OutputReader:
         self._restarts: dict[str, tuple[Cursor[_Restart], dict[int, list[_Restart]]]] = {}
 
     def attempts(self, node: str) -> list[int]:
-        """Return the node's attempts that have stored output, oldest first."""
+        """Return the ids of the node's attempts that have a log, oldest first.
+
+        An attempt is a node's time on one machine.
+        """
         return sorted({attempt for attempt, _ in parts(output_folder(self.folder, node))})
 
     def starts(self, node: str) -> list[tuple[int, int]]:
@@ -462,7 +465,7 @@ class OutputReader:
         self._cursors[node] = Cursor(output_folder(self.folder, node), _OutputRecord, attempt)
 
     def read(self, node: str) -> list[LogLine]:
-        """Return the node's lines since the last read."""
+        """Return the lines that the node has printed since the last read."""
         return [*self.stream(node)]
 
     def stream(self, node: str) -> Iterator[LogLine]:

@@ -11,10 +11,9 @@ from cluster_reconciler.messages.lifecycle import folder_name
 
 
 def original_outputs_folder(view: NodeView) -> str:
-    """Return the path that the node's output folder had when it was fetched, even if the folder has
-    since been moved aside.
+    """Return the path to which the node's outputs were first fetched, or "" if none were fetched.
 
-    Return "" if the node has no fetched outputs.
+    A later run may have moved them since, to make room for its own outputs.
     """
     above, name = os.path.split(view.outputs or "")
     if view.origin and name and name != folder_name(view.node):

@@ -46,11 +46,11 @@ def project_of(directory: Path | None) -> Path | None:
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Return whether a run would belong to another project if its shape file changed from `owner`
-    to `file`.
+    """Return whether switching a run's shape file from `owner` to `file` moves the run to another
+    project.
 
-    A run in a project stays there if `file` is in no project.  If neither file is in a project, the
-    directory of `owner` counts as the run's project.
+    If `file` is in no project, the run normally stays.  It moves only if `owner` is in no project
+    either, and `file` lies outside the directory of `owner`.
     """
     old = project_of(owner.parent)
     new = project_of(file.parent)

@@ -221,6 +221,9 @@ def _flattened(tree: dict[str, Any], above: str, depth: int) -> Iterator[tuple[s
 
 
 def _text(text: str) -> str:
-    """Shorten the text, and escape lone surrogates, which JSON allows but UTF-8 cannot encode."""
+    """Shorten a key or value from a job's summary file to `TEXT_MAX` characters.
+
+    Lone surrogates are escaped, because JSON allows them but UTF-8 cannot encode them.
+    """
     text = shortened(text, TEXT_MAX)
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
