@@ -164,14 +164,14 @@ class Cluster:
     ) -> Self:
         """Start a cluster, which then creates the nodes of the shape.
 
-        Durations are timedeltas or seconds.  The cluster closes the providers and the swarm.
+        Durations are timedeltas or seconds.  The cluster closes `providers` and `swarm`.
 
         Args:
             providers: all providers that this shape or any later shape uses.
-            swarm: reports which nodes have joined and left; None: a listener on 127.0.0.1.
-            trace: a file for all messages of the driver, which `replay` reads.
+            swarm: tracks which nodes are alive; the default is a heartbeat listener on 127.0.0.1.
+            trace: a file that records every message that the cluster handles, for `replay`.
             drain_timeout: how long `close` waits for the nodes; the default grows with `stop_time`.
-            safety_tick: how often the state is compared with the shape when nothing happens.
+            safety_tick: how often an idle cluster rechecks that its nodes match the shape.
             lease_check: how often providers are asked whether the machines still exist.
             reclaim_leftovers: destroy an earlier process's machines even if they still run.
             debug_invariants: check the state after each message; slow.
@@ -459,10 +459,9 @@ class Cluster:
         return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
 
     def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Return True while there is no point in checking the jobs' results yet.
+        """Return whether to keep waiting for the jobs to finish.
 
-        Return False once `deadline` has passed, the driver has signalled that the jobs may be
-        finished, or the cluster has no jobs.
+        The wait ends at `deadline`, when the jobs may all have finished, or if there are no jobs.
         """
         self._calls.refuse_if_over()
         is_news = self._news.may_have_finished.is_set() or not self._has_jobs()

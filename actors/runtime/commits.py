@@ -46,7 +46,7 @@ def commit_in(folder: str) -> Commit | None:
 def _status(folder: str) -> bytes:
     """Return the output of `git status`, or empty bytes on failure.
 
-    Configured filters are disabled, because they would run arbitrary programs.
+    The `filter.*` commands in the git config are disabled, because they could run any program.
     """
     config = run_git(folder, "config", "-z", "--name-only", "--list", seconds=GIT_S)
     filters = [key for key in os.fsdecode(config.stdout).split("\0") if key.startswith("filter.")]

@@ -157,21 +157,22 @@ def _time_to_stop(nodes: Collection[LogicalNodeSpec], limits: Limits, more: time
 class DrainDeadline:
     """The deadline for a cluster's shutdown.
 
-    The default deadline moves back as long as outputs are still arriving or machines are being
-    destroyed, because that can take unpredictably long.  A timeout that the user chose is fixed.
+    The default deadline is extended while outputs are arriving or machines are being destroyed,
+    because that can take unpredictably long.  A timeout that the user chose is fixed.
     """
 
     def __init__(self, limit: timedelta, state: Callable[[], ClusterState] | None) -> None:
-        """Set the deadline to `limit` from now.
+        """Give the cluster's shutdown a deadline of `limit` from now.
 
-        `state` is polled for progress, which extends the deadline.  Pass None for a fixed deadline.
+        The deadline is extended while `state()` shows outputs arriving or machines being destroyed.
+        Pass None for a fixed deadline.
         """
         self._at, self._state = monotonic() + limit.total_seconds(), state
         self._fetched, self._next_look = 0, monotonic() + LOOK_S
         self._leases: int | None = None
 
     def left(self) -> float:
-        """Return the seconds until the deadline, which are negative once it has passed."""
+        """Return the seconds left for the shutdown, or a negative number if it is overdue."""
         if self._state is not None and (now := monotonic()) >= self._next_look:
             nodes = self._state().nodes.values()
             fetched = sum(node.life.fetched_most for node in nodes if node.life)

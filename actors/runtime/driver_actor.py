@@ -25,7 +25,10 @@ REMEMBERED_MAX = 10_000
 
 
 class DriverActor(ContainedActor):
-    """Runs a `Driver`.  After an exception it goes on with the next message."""
+    """Feeds messages to the cluster's state machine (`Driver`), one at a time.
+
+    After an exception, it goes on with the next message.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,10 @@ class DriverActor(ContainedActor):
         """The exception raised by the latest message, as text, or None if there was none."""
 
     def on_receive(self, message: object) -> None:
-        """Pass a message to the driver, execute its instructions, and then call `handled`."""
+        """Pass a message to the cluster's state machine, and carry out the actions that result.
+
+        The constructor's `handled` callback runs afterwards, even after an exception.
+        """
         self.raised = None
         assert self.delivery is not None, "a message that was not delivered"
         self._latest.append(self.delivery)

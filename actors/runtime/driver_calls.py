@@ -51,9 +51,10 @@ class DriverCalls:
         return True
 
     def ask(self, message: object) -> object:
-        """Send a message to the driver and return its answer.
+        """Send a request to the cluster's state machine (the driver), and wait for its answer.
 
-        Raises the error that the driver answers with, DriverDied or ClusterClosed.
+        An answer that is an error is raised.  Raises DriverDied or ClusterClosed if the driver has
+        stopped.
         """
         question: Future[object] = Future()
         with self._lock:

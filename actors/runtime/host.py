@@ -62,7 +62,7 @@ class PassNews:
             self.changed.notify_all()
 
     def die(self, reason: str) -> None:
-        """Record that the driver has died, and wake the waiting threads."""
+        """Record that the cluster has crashed, and wake the threads waiting for it to converge."""
         with self.changed:
             self.death = self.death or reason
             self.changed.notify_all()
@@ -75,8 +75,9 @@ class PassNews:
 
 
 class RuntimeHost:
-    """Executes the driver's instructions in a real cluster: it submits provider operations, sets
-    timers, publishes events and writes the trace.
+    """Performs side effects for the cluster's state machine (the driver).
+
+    It calls providers, sets timers, publishes events and writes the trace file for `replay`.
     """
 
     _driver: Driver
@@ -117,7 +118,7 @@ class RuntimeHost:
     # -- what the driver wants done ---------------------------------------------------------------
 
     def tell_driver(self, message: object) -> None:
-        """Put a message into the driver's mailbox."""
+        """Queue a message for the cluster's state machine (the driver)."""
         assert self._actor is not None, "the host is not connected"
         self._actor.tell(message)
 
@@ -134,10 +135,10 @@ class RuntimeHost:
             self._timers.schedule("deadline", moment, self._deadline_has_come)
 
     def _deadline_has_come(self) -> None:
-        """Tell the driver that its timer has expired.  This runs in the timer thread.
+        """Wake the cluster's state machine because its timer has expired.
 
-        No lock is needed.  A race with `wake_at` may leave the timer unset, but the driver sets it
-        again after handling this message.
+        This runs in the timer thread, without a lock.  A race with `wake_at` may leave the timer
+        unset, but the state machine sets it again after waking.
         """
         self._woken_at = None
         self.tell_driver(DeadlineDue())
@@ -198,7 +199,10 @@ class RuntimeHost:
     def _asked(
         self, call: ExecutorCall, operation: OperationId, ask: Callable[[OperationId], bool]
     ) -> bool:
-        """Return `ask(operation)`, and record the call and its answer if tracing is on."""
+        """Try to cancel a provider operation by calling `ask`, and return whether that worked.
+
+        If tracing is on, the result is recorded under the name `call`.
+        """
         return self._recording.ask(call, operation, ask) if self._recording else ask(operation)
 
     def retire(self, identity: AttemptIdentity) -> None:
@@ -210,9 +214,9 @@ class RuntimeHost:
         self._attempt_over(identity)
 
     def sent(self) -> dict[OperationId, timedelta]:
-        """Return how long ago provider operations were submitted, by operation id.
+        """Return the age of the latest provider call for each machine, by the call's id.
 
-        Only the latest operation of each attempt is included.  Any thread may call this.
+        Any thread may call this.
         """
         now = self._clock.now()
         return {operation: now - at for operation, at in tuple(self._sent.values())}
@@ -220,6 +224,6 @@ class RuntimeHost:
     # -- for the actor ----------------------------------------------------------------------------
 
     def handled(self, _message: object) -> None:
-        """Add the message that the driver has just handled to the trace."""
+        """If tracing is on, record the message that the cluster has just handled, for `replay`."""
         if self._recording and (actor := self._actor) and actor.delivery:
             self._recording.handled(actor.delivery, self._driver, actor.raised)

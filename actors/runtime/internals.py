@@ -15,7 +15,7 @@ from cluster_reconciler.messages.money import Spend
 
 
 class ClusterInternals:
-    """Gives the service and the metrics access to a cluster's internals.  This is not public API.
+    """Exposes a cluster's internal state to other modules of this package.  It is not public API.
 
     Any thread may use it, even after the cluster is closed.
     """
@@ -102,7 +102,7 @@ class ClusterInternals:
         return self.before_drain or now
 
     def succeeded(self) -> set[LogicalNodeId]:
-        """Return the jobs that have succeeded, even if their machines still exist."""
+        """Return the jobs that have succeeded, including those still being cleaned up."""
         results = results_of(self.state().nodes.values(), self._driver.desired, self._driver.now)
         return {name for name, result in results.items() if result.outcome is JobResult.SUCCEEDED}
 

@@ -79,8 +79,8 @@ class Provenance:
     def carry_out(self, provisioner: Provisioner, command: NodeManagerCommand) -> OperationOutcome:
         """Run a provider operation for a node, and return its outcome.
 
-        Before a start, find the node's input and checkpoint folders.  When files are downloaded,
-        label their folder with the run and node that produced them.
+        If the operation starts the node's command, first locate the node's inputs and checkpoints.
+        If it downloads files, label their folder with the run and node that produced them.
         """
         node = self._state().nodes.get(provisioner.identity.node)
         if node is None or (life := node.life) is None:
@@ -116,7 +116,10 @@ class Provenance:
         return outcome
 
     def close(self) -> None:
-        """Remove the temporary links to input folders.  No node may be started afterwards."""
+        """Delete the temporary symlinks through which nodes get input folders that were moved.
+
+        No node may be started afterwards.
+        """
         if self._links is not None:
             self._links.cleanup()
 
@@ -163,10 +166,10 @@ class Provenance:
             self.prune_copies(node, newest)
 
     def _set_aside(self, node: ManagedNode) -> None:
-        """Remove the checkpoints of an earlier run, for a job that is starting from scratch.
+        """Clear away an earlier run's checkpoints, for a job that is starting from scratch.
 
-        The newest checkpoint folder is only renamed, because it may be all that is left of that
-        run.
+        The newest is kept under another name, because it may be all that is left of that run.  The
+        others are deleted.
         """
         for folder in self._copies_of(node)[-1:]:
             home, name = os.path.split(folder)
@@ -279,14 +282,13 @@ class Provenance:
                         yield from filter(None, [self._locate(folder, name, fetch, member)])
 
     def _own_fetch_in(self, folder: str, node: ManagedNode, *, is_named: bool = True) -> str:
-        """Check whether `folder` holds outputs that this run fetched from `node`.  Return the id of
-        that fetch if so, and "" if not.
+        """Return the download id of the outputs in `folder` if they are from this run's `node`.
 
-        An older fetch counts too, because the user may have restored an old folder, or a crash may
-        have lost the latest id.
+        Otherwise return "".  The download need not be the latest: the user may have restored an old
+        folder, or a crash may have lost the latest id.
 
-        Runs are told apart by their name and shape file.  For a run that has neither, the result is
-        "" unless the caller passes `is_named=False` to match on the run id and node alone.
+        A run with no name and no shape file cannot be identified for certain, so it gets "".  Pass
+        `is_named=False` to trust its run id anyway.
         """
         origin = origins.read(folder)
         if origin is None or (is_named and not (self._run or self._file)):
@@ -305,10 +307,10 @@ class Provenance:
         )
 
     def _locate(self, folder: str, maker: str, fetch: str, node: ManagedNode) -> str | None:
-        """Return where the outputs once fetched to `folder` are now, or None if they are gone.
+        """Return the current path of a folder of downloaded outputs, or None if it is gone.
 
-        `maker` is the node that produced the outputs.  `fetch` is the id of that fetch, or "" if
-        unknown.
+        Another run may have moved it from its original path, `folder`.  `maker` is the node that
+        produced the outputs.  `fetch` is the download's id, or "" if unknown.
         """
         if fetch:
             return origins.find(folder, fetch)
@@ -380,12 +382,11 @@ class Provenance:
         )
 
     def _value(self, written: str, life: Life) -> str:
-        """Return the text to record for an environment variable in the metadata of a job's outputs,
-        without revealing secrets.
+        """Return an environment variable's value as it should appear in the metadata of outputs.
 
-        `written` is the value as the shape gives it.  "env:TOKEN" refers to a secret, and stays as
-        it is.  "plain-env:NAME" is replaced by the value of NAME, unless an earlier reconciler
-        started the job, whose environment may have differed.
+        `written` is the value in the shape.  A secret such as "env:TOKEN" is never resolved.
+        "plain-env:NAME" is resolved only if this process started the job, since another process may
+        have had a different value.
         """
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
             return environment().get(written.removeprefix(references.PLAIN_ENV), written)

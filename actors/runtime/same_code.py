@@ -48,14 +48,12 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy]) -> None:
-        """Keep a change in the set of shape files from looking like an edit of the source folders
-        `copies`.
+        """Record hash changes of the source folders `copies` that are not code edits.
 
-        A folder's hash skips the shape files that runs were started from.  Starting a run from
-        another file in the folder therefore changes the hash.  This method records the old and the
-        new hash as equivalent.
+        A folder's hash skips shape files that runs were started from, so starting a run from a new
+        file changes the hash.  The old and new hashes are recorded as equivalent.
 
-        Call it at startup, and before each hashing of the folders.
+        Call this at startup, and before each hashing of the folders.
         """
         if not copies:
             return

@@ -99,7 +99,7 @@ class Snapshots:
         return taken
 
     def prune(self, shape: ClusterShape, state: ClusterState) -> None:
-        """Remove the snapshots that no node uses or will use."""
+        """Delete the snapshots of source folders that no node uses or will use."""
         if self._folder is None or not os.path.isdir(self._folder):
             return
         used = {*shape.code.values(), *(n.life.code for n in state.nodes.values() if n.life)}
@@ -112,7 +112,7 @@ class Snapshots:
             snapshot_store.prune(self._folder, used)
 
     def remove(self) -> None:
-        """Remove all snapshots."""
+        """Delete all of the run's snapshots of source folders."""
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
 
@@ -128,10 +128,10 @@ def has_snapshots(group: RunNodeGroupSpec) -> bool:
 def with_later_steps(
     groups: Collection[str], shape: ClusterShape, nodes: Sequence[NodeStatus]
 ) -> set[str]:
-    """Return the groups that should get new code when `groups` are restarted with it.
+    """Return `groups`, plus the groups that depend on their jobs and have yet to run.
 
-    These are `groups` themselves, and the later steps of the pipeline that have yet to run.  Such a
-    step depends on a job in `groups`, and still has queued or skipped nodes.
+    A code update for `groups` should reach all of these.  A group has yet to run if it has queued
+    or skipped nodes.
     """
     needs = {group.group_id: {*group.after} for group in shape.groups}
     for name, references in shape.references().items():

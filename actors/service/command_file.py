@@ -25,8 +25,8 @@ case its run is still starting.
 def command_file(name: str, here: Path, content: str) -> Iterator[Path]:
     """Write and lock the shape file that the `run` subcommand has generated, and yield its path.
 
-    The path depends only on `name` and `here`, so repeating a killed command resumes its run.
-    Raises RequestRefused.
+    The path depends only on the run's `name` and the working directory `here`, so repeating a
+    killed command resumes its run.  Raises RequestRefused.
     """
     try:
         folder = commands_dir() / sha256(ascii((name, str(here))).encode()).hexdigest()[:16]
@@ -73,12 +73,10 @@ def _write(file: Path, content: str) -> None:
 
 
 def _refuse_taken(name: str, file: Path, content: str) -> None:
-    """Raise RequestRefused if `name`, given as `run --name`, is already used by another run or by
-    the current project.
+    """Raise RequestRefused if another run or the project's shape file already uses `name`.
 
-    `file` and `content` are the shape file that `run` is about to generate.  An existing run of
-    that same file is no conflict if the content is unchanged, or if the run is idle or has no
-    reconciler.
+    The caller is about to write `content` to the generated shape file `file`.  An earlier run of
+    that file is no conflict if it has the same content, is idle, or has no reconciler.
     """
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
     for folder in run_folders():

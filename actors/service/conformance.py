@@ -74,8 +74,9 @@ class Prepared(Struct, frozen=True):
     def report(
         self, file: str, laws: Sequence[str], verdicts: Sequence[Verdict]
     ) -> ConformanceReport:
-        """Build the conformance report from the results so far.  The checks in `laws` that have no
-        result are marked as not run.
+        """Report how the provider has done so far in the checks of `doctor --conformance`.
+
+        `laws` names all planned checks.  Those with no result in `verdicts` are marked "not run".
         """
         spent = self.meter.spent()
         stopped = self.run.stopped

@@ -52,7 +52,7 @@ _OfExec = protocol.Resolve | protocol.Open
 
 
 class ControlHandler:
-    """Answers control requests, and keeps the run's stored status and journal up to date.
+    """Answers commands such as `status` and `scale`, and saves the run's status, events and logs.
 
     It is thread-safe.  Disk access happens on separate threads, so a slow disk does not block the
     cluster.
@@ -172,7 +172,10 @@ class ControlHandler:
             self._desired = None
 
     def close(self) -> None:
-        """Flush the journal and close the socket.  Call it after the cluster is closed."""
+        """Flush the run's events and logs to disk, and stop accepting commands.
+
+        Call this after the cluster is closed.
+        """
         self._closed.set()
         self._started.set()
         for thread in self._threads:
@@ -452,9 +455,9 @@ class ControlHandler:
 
 
 class _QueueEvents:
-    """Derives events for queued jobs by comparing each status with the previous one.
+    """Creates events for jobs entering and leaving the queue, by comparing successive statuses.
 
-    The cluster itself emits no events for a job until it tries to start it.
+    The cluster itself emits no events for queued jobs.
     """
 
     def __init__(self) -> None:

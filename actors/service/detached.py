@@ -69,8 +69,9 @@ class DetachedStart:
             last_results(loaded, self.folder)  # The reconciler's refusal would lose its exit code.
 
     def run(self, arguments: Sequence[str], timeout: timedelta | None) -> RunStatus:
-        """Launch a reconciler with these `up` arguments if none runs, and wait for the run to
-        start.
+        """Launch a background reconciler unless the run has one, and wait for the run to start.
+
+        `arguments` are the command-line arguments for its `up` command.
         """
         was_up = self.folder.pid() is not None
         try:

@@ -84,10 +84,9 @@ def from_file(
 
 
 def _with_own_id(cluster: C) -> C:
-    """Make `cluster` put its own run id into the shapes that it is given later, and return it.
+    """Return `cluster`, set to fill in its run id on any later shape that lacks one.
 
-    An id that was derived from a run name or a shape file is not known to the user's program, so
-    the shapes that the program builds lack it.
+    The user's program cannot supply an id that was derived from a run name or a shape file.
     """
     cluster.internals.keeps_run_id = True
     return cluster
@@ -152,9 +151,8 @@ def started(
 def _locked(run_id: RunId, name: str, program: str, *, resumes: bool) -> StoredRun:
     """Lock and return the on-disk state of a run that is started through the Python API.
 
-    Raises RunLocked if another run has the same `run_id`.  Sharing an id is safe only with
-    different providers, and that cannot be checked here, because a program's provider settings are
-    not saved.
+    Raises RunLocked if another run has the same `run_id`.  The two runs might share providers, and
+    no saved settings exist to rule that out.
     """
     folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
     for other in folders_with_id(run_id):

@@ -86,14 +86,12 @@ class Search:
                 self.kept.update(try_hosts(self._untried()))
 
     def unchecked(self) -> list[Unchecked]:
-        """Return warnings about nodes that were left on unreachable hosts, and may still be running
-        there.
+        """Return warnings about nodes that may still be running on unreachable hosts.
 
-        Nodes that belong to one of the run's providers are skipped, because that provider reports
-        them.
+        Nodes that a provider already warns about are skipped.
 
-        For a run without a name, the warnings do not count as a failed cleanup.  All unnamed runs
-        share one id, so the nodes could be another project's.
+        The warnings count as a failed cleanup only if the run has a name.  Unnamed runs share one
+        id, so the nodes might be another run's.
         """
         nodes = given_up(self._run_id)
         others = (node for node in nodes if not any(p.owns(node) for p in self._providers))

@@ -54,7 +54,7 @@ class ListedOffer(Offer, frozen=True):
 
 
 class GroupOffers(Struct, frozen=True):
-    """The offers that match one group's requirements."""
+    """The machines for rent that match one group's requirements."""
 
     group: str
     provider: str
@@ -204,9 +204,9 @@ def _ask(
 
 
 def _checked_offers(search: Callable[[], Sequence[Offer]], timeout: timedelta) -> list[Offer]:
-    """Call `search` and validate the offers that it returns, retrying while it is rate-limited.
+    """Call `search` to list a provider's machines for rent, and validate its answer.
 
-    The rate limit may be shared with a running reconciler on the same account.
+    Retry while it is rate-limited, since a running reconciler may share the account's limit.
     """
     deadline = monotonic() + timeout.total_seconds() * _WAIT_SHARE
     while True:

@@ -189,11 +189,11 @@ class _Search(NoNotices):
             begin_call(timedelta(seconds=5), who, "close", provider.close)()
 
     def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
-        """Record the machines that `provider` has for `run_id` as orphans, and destroy them if the
-        user asked for that.
+        """Record the provider's machines for `run_id` as orphans, unless the run is known here.
 
-        Nothing happens if the state directory has this run at `place`, the provider's location.
-        Raises RunHeld if a live process holds the run's lock, because the machines are then in use.
+        They are destroyed if the user asked for that.  `place` says where the provider keeps its
+        machines, which tells apart runs with the same id.  Raises RunHeld if a live process has
+        locked the run.
         """
         who = f"provider {provider.kind}"
         listing = partial(checked_listing, provider, run_id)

@@ -41,9 +41,9 @@ class RunPhase:
         return self.now in {Phase.ENDING, Phase.SEALED}
 
     def advance(self, phase: Phase) -> bool:
-        """Move to this phase.
+        """Move the run on to `phase`, for example from RUNNING to ENDING.
 
-        Return False if the run is already in it or can no longer reach it.
+        Return False if the run is already in that phase or can no longer reach it.
         """
         with self._lock:
             if is_next := phase in _NEXT.get(self.now, ()):

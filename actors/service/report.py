@@ -19,7 +19,7 @@ from cluster_reconciler.executors.log import logger
 
 
 class UpReport(Struct, frozen=True, tag_field="type", tag="report"):
-    """The final report of `up --json`, which is its only output with `--once`."""
+    """The report that `up --json` prints at the end.  With `--once`, nothing else is printed."""
 
     file: str
     run_id: int | None = None
@@ -119,13 +119,13 @@ class Reporter:
         """
 
     def note(self, **fields: object) -> None:
-        """Set fields of the report without notifying the listener."""
+        """Set fields of the `up` command's final report, without showing anything to the user."""
         self.report = replace(self.report, **fields)
 
     def observe(self, status: ClusterStatus) -> None:
-        """Copy the nodes, counts and warnings of `status` into the final report.
+        """Copy the nodes, counts and warnings of `status` into the `up` command's final report.
 
-        If the run has no jobs, also pass `status` to the listener for display.
+        If the run has no jobs, also show the nodes to the user.
         """
         same = ("generation", "converged", "counts", "nodes", "warnings")
         self.note(**{name: getattr(status, name) for name in same})
@@ -133,7 +133,7 @@ class Reporter:
             self._listener.nodes(status)
 
     def failed(self, text: str) -> None:
-        """Add a cause of failure to the report, and warn the listener."""
+        """Show an error to the user, and add it to the `up` command's final report."""
         self._listener.warn(text)
         self.note(error=f"{self.report.error}\n{text}" if self.report.error else text)
 

@@ -223,7 +223,10 @@ class RunService:
         return self._handler
 
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
-        """Return the price quote for the start, or None if it is free.  Raises RequestRefused."""
+        """Estimate the run's price before it starts.  Return None if it rents no machines.
+
+        Raises RequestRefused, for example if the budget is too low.
+        """
         reruns, background = self._settings.only_failed, self._settings.background
         folder = self._run.folder if self._run else None
         stored = earlier_run.stored_in(folder) if folder else None
@@ -457,7 +460,7 @@ class RunService:
             self._run.update(left=names, error=error, keeps_trying=True, is_detached=is_detached)
 
     def leave(self, why: str | None) -> None:
-        """Report that the reconciler exits and leaves the nodes running."""
+        """Save a final status, and tell the user that the nodes stay up as the reconciler exits."""
         if self._handler is not None:
             self._handler.leave()
         self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")

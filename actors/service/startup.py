@@ -17,8 +17,9 @@ QUEUE_POLL_S = 5.0
 
 
 def once_timeout(shape: ClusterShape) -> timedelta:
-    """Return the default timeout of `--once` and `-d`: ten minutes, plus the slowest group's time
-    for setup and readiness checks.
+    """Return how long `up --once` and `up -d` wait by default for the nodes to start.
+
+    This is ten minutes, plus the slowest group's time for setup and readiness checks.
     """
     longest = timedelta(0)
     for boot in (group.boot for group in shape.groups if group.count):
@@ -34,8 +35,8 @@ def once_timeout(shape: ClusterShape) -> timedelta:
 class TimeLimit:
     """Tracks the deadline by which a run's nodes must have started, or its jobs must have finished.
 
-    If the user gives `up --once` no timeout, a default applies, but only to starting services.  The
-    default deadline keeps being postponed while a service is queued in a scheduler such as Slurm.
+    The default timeout of `up --once` limits only how long services take to start.  It is extended
+    while a service is queued in a scheduler such as Slurm.
 
     `hear()` may be called from another thread.
     """
@@ -58,18 +59,19 @@ class TimeLimit:
             self.lift()
 
     def lift(self) -> None:
-        """Cancel the deadline permanently, because the nodes have started or the jobs have ended in
-        time.
-        """
+        """Cancel the run's timeout for good, once its nodes have started or its jobs have ended."""
         self._seconds = self._deadline = inf
 
     def hear(self, event: ClusterEvent) -> None:
-        """Record which nodes have been ready.  Call this for every cluster event."""
+        """Remember each node that becomes ready, so that it counts as having started in time.
+
+        Call this for every cluster event.
+        """
         if event.kind is EventKind.READY:
             self._were_ready.add(event.node)
 
     def seconds_left(self) -> float:
-        """Return the seconds until the deadline, or 0 if it has passed."""
+        """Return the seconds left for nodes to start or jobs to finish, or 0 if time is up."""
         return max(0.0, self._deadline - monotonic())
 
     def has_just_passed(self, cluster: Cluster) -> bool:
@@ -86,10 +88,10 @@ class TimeLimit:
         return True
 
     def is_missed(self, status: ClusterStatus, shape: ClusterShape) -> bool:
-        """Decide whether to abort a run that has jobs, once its deadline has passed.
+        """Decide whether to abort a run with jobs once the `up` command's timeout has expired.
 
-        A timeout that the user set always aborts it.  The default timeout does not limit jobs, so
-        it aborts the run only if one of its services has not started.
+        A timeout that the user set always aborts the run.  The default timeout does so only if a
+        service has not started.
         """
         if not self.is_default:
             return True

@@ -29,7 +29,7 @@ from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
 def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
-    """Query the cluster, and return the status for clients.  The cluster's errors propagate."""
+    """Query the cluster for the status that commands such as `ps` show.  Its errors propagate."""
     status = desired.cluster.status(details=details)
     view = view_of_run(run, desired, desired.cluster.shape, status)
     return with_moves(view) if details else view
@@ -38,7 +38,7 @@ def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStat
 def view_of_run(
     run: RunInfo, desired: DesiredShape, shape: ClusterShape, status: ClusterStatus
 ) -> RunStatus:
-    """Build the status for clients from a snapshot of the cluster's shape and status."""
+    """Convert the cluster's shape and status to the `RunStatus` that commands such as `ps` show."""
     cluster, file = desired.cluster, desired.file.shape
     run = replace(run, spend=view_of(status.spend))
     stalls = *map(str, status.stalled), desired.provisioning.why_stalled(status)

@@ -341,8 +341,8 @@ class Supervisor:
     def _completes_earlier_run(self, loaded: LoadedShape) -> bool:
         """Finish shutting down the shape file's previous run.
 
-        Return True if that run has unseen results, which are then shown instead of starting a new
-        run.
+        Return True if the user has not yet seen that run's results.  The caller then shows the
+        results and starts no new run.
         """
         settings = self._settings
         if settings.only_failed and not has_jobs(loaded.shape):
@@ -449,10 +449,10 @@ class Supervisor:
             self._converging = self._submit(self._converged, self._cluster.wait_converged)
 
     def _jobs_may_be_gone(self) -> None:
-        """Handle a change of the shape that may have removed the run's last job.
+        """Start waiting for all nodes to be ready, unless such a wait is in progress.
 
-        A run with only services reports when all of its nodes are ready, so start waiting for that,
-        unless such a wait is in progress.
+        A shape change may have removed the last job, and a run without jobs must tell the user when
+        it is ready.
         """
         if self._converging is None:
             self._await_convergence()

@@ -121,7 +121,7 @@ def change_words(change: ValueChange) -> str:
 
 
 def _changed_fields(change: ValueChange) -> list[str]:
-    """Describe the fields that differ between two JSON values.
+    """Return a line for each field that differs between a setting's old and new JSON text.
 
     Invalid JSON gives an empty list.
     """
@@ -381,12 +381,10 @@ def _settings(old: LoadedShape, new: LoadedShape) -> tuple[ValueChange, ...]:
 def _changes(
     old: object, new: object, short: dict[Path, Path], live: Collection[Path] = ()
 ) -> tuple[ValueChange, ...]:
-    """Compare two versions of some settings, and return the values that differ, with secrets
-    redacted.
+    """Return the settings that differ between `old` and `new`, with secrets redacted.
 
-    `short` maps full key paths to the shorthand names under which to show them.  `live` lists
-    settings that take effect at once, although others in their table need a restart of the
-    reconciler.
+    `short` maps full key paths to the shorter names to show.  Each change says whether it needs a
+    restart of the reconciler.  The settings in `live` never do.
     """
     before, after = dict(_values(old)), dict(_values(new))
     for key_path, default in _CHECK_DEFAULTS.items():

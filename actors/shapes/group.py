@@ -52,11 +52,11 @@ if TYPE_CHECKING:
 else:
     # A subclass of a Struct can have no constructor, and would not equal the cluster's own copy.
     class Group(ABC):  # noqa: B024  # for `register`
-        """A group with the keys, defaults and checks of `[groups.NAME]` in a shape file.
+        """Defines a group of nodes, with the same settings as `[groups.NAME]` in a shape file.
 
             Group("worker", count=3, command="python3 serve.py", ready={"output": "listening"})
 
-        The result is a plain `RunNodeGroupSpec`.  Relative paths begin at the current folder.
+        The call returns a plain `RunNodeGroupSpec`.  Relative paths begin at the current folder.
         Faults raise `ShapeFileError`, and probable mistakes give a `UserWarning` or are logged.
         """
 

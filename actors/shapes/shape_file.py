@@ -115,7 +115,7 @@ class LoadedShape(keys.ShapeFile, frozen=True, kw_only=True):
 
 
 class Loading(Struct, frozen=True):
-    """The result of loading a file.  `loaded` is None if there are faults."""
+    """The result of loading a shape file.  `loaded` is None if the file has errors."""
 
     file: str
     loaded: LoadedShape | None
@@ -230,7 +230,10 @@ def next_generation(old: ClusterShape, new: LoadedShape) -> ClusterShape:
 
 
 def _loaded(document: Document, checked: Checked, *, starts: bool) -> LoadedShape | None:
-    """Build the `LoadedShape`.  If the shape is refused, add a fault and return None."""
+    """Build a `LoadedShape` from a shape file's validated settings.
+
+    If they do not describe a cluster that can run, add an error to `document` and return None.
+    """
     file, tables = checked.file, checked.groups.values()
     groups = [spec_of(document.file, table, checked.providers[table.provider]) for table in tables]
     try:

@@ -322,9 +322,8 @@ def _changes_in(content: bytes, name: object) -> Iterator[tuple[Stored, str] | N
 def _with_changes(stored: Stored, changes: Iterable[Stored | None]) -> Stored:
     """Replay the log of `changes` on top of the saved state `stored`, and return the result.
 
-    None in `changes` stands for a damaged entry.  The job results in it are recovered from the
-    previous entry, because each result is logged twice: before and after the job's machine is
-    destroyed.
+    None in `changes` stands for a damaged entry.  Job results survive such damage because each is
+    logged twice: before and after the job's machine is destroyed.
     """
     resting, specs, first = list(stored.resting), dict(stored.specs), stored.shape
     recovered: dict[LogicalNodeId, StoredAttempt] = {}

@@ -263,11 +263,10 @@ def _in_turns(
 def _overtaken(
     slots: Mapping[LogicalNodeId, InheritedNode], old: ExpandedShape, new: ExpandedShape
 ) -> dict[LogicalNodeId, InheritedNode]:
-    """Find the nodes that must run again because a job that they depend on was edited while no
-    reconciler was running.
+    """Find the nodes that must run again because a job that they depend on was edited.
 
-    `slots` has the nodes that are being taken over.  `old` and `new` are the shape before and after
-    the edit.  Return copies of the affected nodes, flagged for a rerun.
+    `slots` has the nodes that the previous reconciler left, and `old` is the shape that it ran.
+    Return copies of the affected nodes, flagged for a rerun.
     """
     nodes = {
         slot: replace(fresh_node(node.attempt, node.spec, END_OF_TIME), life=node.life)
@@ -375,9 +374,9 @@ def _with_end(
     """Correct the cost estimate for a machine that stopped or vanished while no reconciler was
     running.  Return the updated `earlier`.
 
-    Nobody saw when the machine stopped, so assume that it ran until its automatic shutdown timer
-    expired.  If the state file already recorded the stop, the hourly rate saved there still
-    applies.
+    Nobody saw when the machine stopped, so assume that it ran until its automatic shutdown.  If it
+    was last saved as ready or shutting down, charge its saved hourly rate instead of its full
+    price.
     """
     is_live = any(machine.state is LeaseState.LIVE for machine in machines)
     if (bill := earlier.node.bill) is None or listing is None or is_live:

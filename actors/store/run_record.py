@@ -24,7 +24,7 @@ BILLED_EVERY = timedelta(seconds=20)
 
 
 class StoredStateTracker:
-    """Tracks the part of the driver's state that must be stored, updating only what changed.
+    """Keeps the content for the run's state file up to date in memory as the cluster changes.
 
     It is not thread-safe.
     """
@@ -35,7 +35,10 @@ class StoredStateTracker:
         first: FirstState,
         to_wall_time: Callable[[datetime], datetime] = lambda moment: moment,
     ) -> None:
-        """Record the driver's initial state.  `to_wall_time` converts its times for storage."""
+        """Collect the first content of the state file from the cluster state that `driver` holds.
+
+        `to_wall_time` converts the cluster's monotonic times to wall-clock times.
+        """
         self._driver, self._to_wall_time = driver, to_wall_time
         self._account, self._billed_at = driver.state.account, driver.state.account.at
         self._found = first.leases

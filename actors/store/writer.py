@@ -78,7 +78,7 @@ class StoreWriter:
         self.flush()
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """Record the changes of these nodes, and schedule a write if one is needed."""
+        """Check the `touched` nodes for changes, and schedule a state file write if needed."""
         with self._lock:
             was_idle = self._record.version == self._written
             self._record.look(touched)

@@ -77,10 +77,10 @@ class FrameHandler(Protocol):
         """Record that these connections have sent a heartbeat in this round of the loop."""
 
     def leave(self, connection: ConnectionId, reason: str) -> None:
-        """Record that a member is leaving.  Its connection is closed afterwards."""
+        """Record that a node has said that it is leaving.  Its connection is closed afterwards."""
 
     def disconnected(self, connection: ConnectionId) -> None:
-        """Record that a member's connection has ended."""
+        """Record that a node's heartbeat connection has closed."""
 
     def is_judging(self) -> bool:
         """Return whether any node may still time out, in which case the event loop must keep waking
@@ -155,7 +155,7 @@ class ConnectionLoop:
         self._has_run = False
 
     def start(self) -> None:
-        """Start the thread."""
+        """Start the thread that serves the nodes' heartbeat connections."""
         self._thread.start()
         self._has_run = True
 

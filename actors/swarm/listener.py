@@ -69,19 +69,19 @@ class SwarmSource(Protocol):
         """
 
     def ticket(self, identity: AttemptIdentity) -> SwarmTicket:
-        """Return the address that this attempt's node must connect to, and its secret token.
+        """Return the address and secret token with which a node joins the cluster.
 
-        Repeated calls for one attempt return the same values.
+        The same `identity` always gets the same values.
         """
 
     def retire(self, identity: AttemptIdentity) -> None:
         """Disconnect a node whose machine has been removed, and refuse its token from now on."""
 
     def is_alive(self, identity: AttemptIdentity) -> bool:
-        """Return whether the attempt's node has joined the cluster and is still alive."""
+        """Return whether the node has joined the cluster with this identity and is still alive."""
 
     def close(self, timeout: timedelta) -> None:
-        """Stop within `timeout`, and report no membership changes afterwards."""
+        """Stop monitoring the nodes within `timeout`, and report no joins or losses afterwards."""
 
 
 def token_of(secret: bytes, identity: AttemptIdentity) -> str:

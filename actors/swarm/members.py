@@ -117,7 +117,7 @@ class Members:
     def __init__(
         self, grace: timedelta, reconnect_grace: timedelta, *, local: bool = False
     ) -> None:
-        """Start with no members.  `local` means that all members connect from this machine."""
+        """Start with no connected nodes.  `local` means that all nodes run on this computer."""
         self.timeout = timedelta(0)
         """The extra time, beyond the grace period, that a silent node gets before it counts as
         lost.
@@ -147,7 +147,7 @@ class Members:
         return len(self._members)
 
     def expect(self, identity: AttemptIdentity) -> None:
-        """Allow this attempt's node to join the cluster, unless the attempt has already ended."""
+        """Allow a node to join with this identity, unless `retire()` has revoked the identity."""
         if not self._is_retired(identity):
             self._expected.add(identity)
 

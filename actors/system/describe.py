@@ -105,7 +105,7 @@ _FAILED = {
 
 
 def described(message: object) -> str:
-    """Describe a message like `describe`, but without raising if it is malformed."""
+    """Summarise an actor message for logs.  A malformed message gives a note, not an exception."""
     try:
         return describe(message)
     except Exception as error:  # noqa: BLE001 - the rest of the story must stay readable

@@ -99,7 +99,7 @@ class HostDrain:
         self._hint, self._is_hurried = cache(hint), is_hurried
 
     def look(self) -> None:
-        """Check the hosts once, move the nodes that must move, and update the warnings."""
+        """Move nodes off unreachable, drained or removed hosts, and warn about those that stay."""
         with self._lock:
             warnings = self._look_at_silence()
             for topic in sorted(self.warnings | warnings):
@@ -168,11 +168,11 @@ class HostDrain:
     def _move_nodes(self) -> dict[str, tuple[LogicalNodeId, ...]]:
         """Move nodes off the hosts that the user has taken out of use.
 
-        On a host marked with `hosts drain`, a service moves only if another host has room for it.
-        Return the services that have to stay, by host.
+        After `hosts drain`, a service moves only if another host has capacity for it.  Return the
+        services that have to stay, by host.
 
-        On a host deleted from the configuration, nodes always leave.  The host may just have been
-        renamed, and then their leaving makes the room that they need.
+        Nodes leave a host that was deleted from the configuration without that check.  If the host
+        was only renamed, they would otherwise wait for capacity that they occupy themselves.
         """
         fleets, run_id = self._fleets.items(), self._driver.desired.shape.run_id
         removed = {(kind, host) for kind, fleet in fleets for host in fleet.removed_hosts()}

@@ -91,7 +91,7 @@ class Images:
                 self._pin(group, used)
 
     def latest(self, groups: Collection[str] | None = None) -> dict[NodeGroupId, Image]:
-        """Return the image that each group's tag points to now, where that is known."""
+        """Return the newest build of each group's container image, where that is known."""
         images = {}
         for group in self._shape().groups:
             if not group.count or (groups is not None and group.group_id not in groups):
@@ -117,11 +117,10 @@ class Images:
     def renewed(
         self, groups: Collection[str], nodes: Callable[[], Iterable[NodeStatus]]
     ) -> Iterator[tuple[LogicalNodeId, ...]]:
-        """Switch `groups` to the newest builds of their container images.  Use this as a context
-        manager.
+        """Switch `groups` to their newest container images, and undo that if the block raises.
 
-        The `with` block receives the ids of the nodes that still run an older build.  If the block
-        raises, the switch is undone.  Groups without `boot.lifecycle` are skipped.
+        The `with` block receives the ids of the nodes that still run an older image.  Plain
+        services, which have no `boot.lifecycle` settings such as `setup`, are skipped.
         """
         latest = {g: image for g, image in self.latest(groups).items() if self._command_of(g)}
         before = {group: self._pinned(group) or image.id for group, image in latest.items()}

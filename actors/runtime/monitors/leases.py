@@ -224,13 +224,12 @@ def _unknown_in(listed: Sequence[ListedLease], known: Known) -> list[ListedLease
 
 
 def _is_known(lease: ListedLease, known: Known, listed: Collection[ProviderLeaseId]) -> bool:
-    """Return whether the cluster knows about `lease`, a machine that the provider says exists.
+    """Return whether `lease`, a machine that the provider lists, belongs to one of the nodes.
 
-    `known` maps each attempt to start a node to the id of its machine.  `listed` has the ids of all
-    machines that the provider reported.
+    `known` has the machine id that each node expects.  `listed` has all ids in the provider's list.
 
-    A machine is matched by its attempt, not its id, because a provider may use two ids for one
-    machine.  But if the provider reports both ids, `lease` is a duplicate and counts as unknown.
+    An unexpected id is accepted, because a provider may have two ids for one machine.  But if the
+    expected id is listed as well, `lease` must be a second machine, and the result is False.
     """
     known_id = known.get(lease.identity)
     second = known_id is not None and known_id != lease.lease.lease_id and known_id in listed

@@ -39,7 +39,7 @@ class ProviderFaults:
         self._dropped: dict[LogicalNodeId, tuple[NodeAttemptId, str]] = {}
 
     def warnings(self, nodes: _Nodes) -> tuple[str, ...]:
-        """Return the warnings that still apply, given the currently observed nodes."""
+        """Return the warnings about provider bugs that still apply to the cluster's `nodes`."""
         with self._lock:
             dropped = [
                 text

@@ -100,9 +100,7 @@ class RunSpending:
         return price_share(self._shape(), spec, paid, alone, spent)
 
     def corrects(self, identity: AttemptIdentity, observed: RateObserved) -> None:
-        """Let a provider correct the cost that the cluster has counted for a node's machine.
-        `observed` has the new billing data.
-        """
+        """Correct a machine's estimated cost with new billing data from its provider."""
         self._observed(identity, observed)
 
     def doubts(self, identity: AttemptIdentity) -> bool:
@@ -113,8 +111,7 @@ class RunSpending:
         return bool(node and node.attempt == identity.attempt and node.bill and node.bill.doubt)
 
     def note_lag(self, lag: Callable[[], timedelta]) -> None:
-        """Add to the run's cost estimate the time that its rented machines ran while this computer
-        was asleep.
+        """Add what the rented machines cost while this computer was asleep to the run's spending.
 
         Costs are normally counted on a monotonic clock, which stops during sleep.  `lag()` returns
         how far that clock has fallen behind real time.

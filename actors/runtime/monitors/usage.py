@@ -143,9 +143,9 @@ class Sampler:
             return {}
 
     def shown(self, status: NodeStatus, node: ManagedNode, heard_at: float) -> NodeStatus:
-        """Return the node's status with its usage figures added, if they are current.
+        """Return the node's status with its resource usage added, if the figures are current.
 
-        `heard_at` is the time of the node's last output.
+        `heard_at` is when the node last printed output, which helps to tell whether it hangs.
         """
         start = _start_of(node)
         sample = self._samples.get(start) if start else None
@@ -250,7 +250,7 @@ class RunUsage:
             threading.Thread(target=run, args=[sampler], name=f"usage-{kind}", daemon=True).start()
 
     def heard(self, node: LogicalNodeId) -> None:
-        """Record that the node has just printed output."""
+        """Record that the node has just printed output, which shows that it is not hanging."""
         self._heard_at[node] = self._now()
 
     def look(self) -> None:

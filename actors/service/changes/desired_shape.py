@@ -180,10 +180,9 @@ class DesiredShape:
         return self._with_successes(live_settings.with_moves(report, displaced, shape))
 
     def _with_successes(self, report: PlanReport) -> PlanReport:
-        """Correct a plan for the jobs that have already succeeded.
+        """Return the plan with successful jobs marked "kept" if they need not run again.
 
-        Some edits do not make such jobs run again.  In that case, the returned plan lists them as
-        "kept" rather than "replaced".
+        A job keeps its result if the edit changes only its resources.
         """
         groups = {group.group_id: group for group in report.groups if group.keeps_successes}
         nodes = self.cluster.status(details=False).nodes if groups else ()
@@ -270,9 +269,9 @@ class DesiredShape:
         return [node for node in changed if new[node].boot.lifecycle is None]
 
     def scaled(self, counts: Mapping[str, int]) -> ClusterShape:
-        """Return the current shape with these counts, without applying it.
+        """Return a copy of the current shape with these node counts, by group name.
 
-        Raises RequestRefused.
+        The cluster is not changed.  Raises RequestRefused.
         """
         try:
             return scaled(self.cluster.shape, counts)
@@ -377,8 +376,10 @@ class DesiredShape:
         return overtaken(self.cluster.internals.state().nodes, old, expand_shape(shape, old))
 
     def cautions(self, shape: ClusterShape, report: PlanReport) -> list[str]:
-        """Return warnings about side effects of applying `shape`: jobs would run again, nodes would
-        lose their place in a scheduler's queue, or the run would end when its newly added jobs do.
+        """Return warnings about the side effects of applying `shape`.
+
+        Jobs may run again, and nodes may lose their place in a scheduler's queue.  Adding jobs to a
+        run that has only services may make it shut down once those jobs finish.
         """
         lines = []
         if repeated := self._repeated(report):
@@ -401,7 +402,10 @@ def _first(nodes: Sequence[str]) -> str:
 
 
 def _plan_lines(report: PlanReport, edited: Mapping[str, Edit]) -> Iterator[str]:
-    """Yield the plan's lines about nodes, and a line for each group whose code was edited."""
+    """Yield the lines that tell the user what applying a shape file would do to the nodes.
+
+    Each group whose source code was `edited` gets an extra line.
+    """
     quiet = {g.group_id for g in report.groups if g.group_id in edited and not g.changes}
     shown = (
         n for n in report.nodes if n.group_id not in quiet or n.change != "kept" or n.restarted

@@ -30,10 +30,10 @@ def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
 
 
 def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequence[str]) -> None:
-    """Raise RequestRefused if rerunning the failed jobs would be pointless: they are all stopped,
-    or the shape file has edits for them that are not applied yet.
+    """Raise RequestRefused if rerunning the failed jobs would be pointless.
 
-    `names` selects nodes or groups.  If it is empty, all failed jobs are checked.
+    That is so if the user has disabled them all with `stop`, or has edited their settings without
+    applying the edit.  `names` selects nodes or groups, and selects all if it is empty.
     """
     nodes = desired.cluster.status(details=False).nodes
     among = (n for n in nodes if not names or n.node in names or n.group in names)

@@ -102,8 +102,9 @@ class FileWatcher:
         """The event to set in order to stop watching."""
 
     def run(self, desired: DesiredShape, applied: Callable[[], None]) -> None:
-        """Watch the file and apply its edits until `ended` is set.  Call `applied` for each new
-        shape.
+        """Apply each edit of the shape file to the cluster, until `self.ended` is set.
+
+        `applied` is called after each change of the shape.
         """
         self._desired = desired
         if others := load(self._file).files:

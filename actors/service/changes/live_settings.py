@@ -36,14 +36,13 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 def update_finishing(
     cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
-    """Apply an edit that turns `unattended = "finish"` on or off to the running providers.  That
-    setting lets jobs run to completion without a reconciler.
+    """Tell the providers whether jobs may finish without a reconciler, after a shape file edit.
 
-    `old` and `new` are the shape file before and after the edit.  `start` holds the settings in
-    effect, and the result is `start` with the edit applied.
+    `old` and `new` are the file before and after the edit.  Return an updated copy of `start`, the
+    settings in effect.
 
-    One edit is not applied: replacing "finish" with a duration longer than `start.unattended`.  A
-    longer duration only takes effect once the reconciler restarts, so "finish" stays on.
+    The time that nodes survive without a reconciler cannot grow until the reconciler restarts.  So
+    if the edit replaces `unattended = "finish"` with a longer survival time, "finish" stays on.
     """
     if (old.finishes_jobs, old.unattended) == (new.finishes_jobs, new.unattended):
         return start
@@ -78,11 +77,11 @@ def refuse_to_move(
 
 
 def _moving_key(old: ProviderEntry, new: ProviderEntry) -> str | None:
-    """Check whether an edit points a provider somewhere else, where it would not find its existing
-    machines.  Return the name of the setting responsible, or None.
+    """Return the edited setting that would cut a provider off from its machines, or None.
 
-    A change of `kind` always counts.  Other settings count only for built-in providers that set
-    `machines_stay`.  For the rest, such edits wait until the reconciler restarts.
+    A change of `kind` always counts.  Settings such as a region count only for built-in providers
+    whose machines outlive the reconciler (`machines_stay`).  Other providers ignore such edits
+    until the reconciler restarts.
     """
     if old.kind != new.kind:
         return "kind"
@@ -103,7 +102,7 @@ def update_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> No
 
 
 def displaced(cluster: Cluster, started: LoadedShape, new: LoadedShape) -> Displaced:
-    """Map each host that the new file removes to the nodes that run on it."""
+    """Return, by host, the nodes running on hosts that the edited shape file `new` drops."""
     before = _hosts(started)
     after = _hosts(following(started, new))
     by_host = defaultdict(list)

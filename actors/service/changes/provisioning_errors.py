@@ -27,11 +27,10 @@ class _ProvisioningError(Struct, frozen=True):
 
 
 class ProvisioningErrors:
-    """Tracks the nodes for which no machine can be created, and decides whether to abort the run or
-    carry on without them.
+    """Decides whether to abort a run when some of its nodes cannot get a machine.
 
-    One thread may call `hear()`, and one thread may call `look()`.  Any thread may call
-    `why_stalled()`.
+    `hear()` collects the errors and `look()` decides.  They may run on different threads, but each
+    on only one.  Any thread may call `why_stalled()`.
     """
 
     def __init__(self) -> None:
@@ -45,7 +44,10 @@ class ProvisioningErrors:
         self._next_look = 0.0
 
     def hear(self, event: ClusterEvent, cluster: Cluster) -> None:
-        """Record a cluster event.  Call this for every event."""
+        """Record whether the event shows a node failing to get a machine, or a node working.
+
+        Call this for every cluster event.
+        """
         if event.kind in {EventKind.READY, EventKind.SUCCEEDED}:
             self.goes_on = True
         elif event.kind is EventKind.BLOCKED and event.node is not None:
@@ -57,10 +59,9 @@ class ProvisioningErrors:
             )
 
     def why_stalled(self, status: ClusterStatus) -> str | None:
-        """Explain why some nodes cannot get a machine, in a run that carries on without them.
+        """Explain why some nodes cannot get a machine, or return None if there are no such nodes.
 
-        Return None if no node is blocked, or if the run may still be aborted because of these
-        errors.
+        The result is also None until the run has decided to carry on despite such errors.
         """
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
@@ -120,10 +121,9 @@ def _why(blocked: dict[str, _ProvisioningError]) -> str:
 
 
 def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
-    """Return whether a "this machine will never start" error no longer applies, because the node
-    has abandoned that machine.
+    """Return whether a "machine will never start" error is out of date.
 
-    For any other kind of error, return False.
+    It is once that machine is being removed or has been replaced.  Other errors give False.
     """
     is_kept = node.attempt == error.attempt and node.intent is NodeIntent.ACTIVE
     return error.step is Step.NEVER_STARTS and not is_kept

@@ -87,7 +87,7 @@ class Need(Struct, frozen=True):
 
     @property
     def kept_price(self) -> float:
-        """Return the total hourly price of the machines that the group keeps."""
+        """Return the total hourly price of the group's existing machines that will stay in use."""
         return sum(filter(None, self.kept))
 
 
@@ -274,7 +274,7 @@ def _has_succeeded(life: Life | None) -> bool:
 def _needs_of(
     shape: ClusterShape, groups: Iterable[RunNodeGroupSpec], known: Sequence[_Known]
 ) -> Iterator[Need]:
-    """Yield, for each group, which machines it keeps and which nodes need a new one."""
+    """Yield what each group needs for `shape`: existing machines to keep, and new ones to rent."""
     by_node = {node.spec.logical_node_id: node for node in known}
     stopped = {*shape.stopped}
     for group in groups:
@@ -350,21 +350,20 @@ class _Bill:
         self._rate = self._wanted and max(kept, min(self._wanted, self._budget.per_hour or 1e18))
 
     def _price(self, wanted: Sequence[tuple[Need, int]]) -> float | None:
-        """Return the total hourly price of some groups' existing and new machines, or None if it is
-        unknown.
+        """Return what the groups would cost per hour after adding machines, or None if unknown.
 
-        Each pair in `wanted` describes a group and gives the number of machines to add to it.
+        `wanted` pairs each group with the number of machines to add.
         """
         groups = [(need.group, number) for need, number in wanted]
         more = estimates.per_hour_of(groups, self._offers)
         return None if more is None else more + sum(need.kept_price for need, _ in wanted)
 
     def refuse_unavailable(self) -> None:
-        """Raise RequestRefused if a group has no offers, or if a budget is set and its price is
-        unknown.
+        """Raise RequestRefused if there is no machine to rent for one of the groups.
 
-        A group that waits for other groups (`after`) may lack offers, because some may appear
-        before it starts.
+        Groups that start later (`after`) are exempt, because machines may be available by then.
+
+        Also raise if the run has a budget but a machine's price is unknown.
         """
         for name, row in self._rows.items():
             if row.error and not self.needs[name].group.after:
@@ -423,7 +422,7 @@ class _Bill:
         )
 
     def quote(self, spent: float) -> Quote:
-        """Build the quote, given the dollars that the run has `spent` so far."""
+        """Build the price estimate to show the user, given the dollars already `spent`."""
         machines = sum(need.machines for need in self.needs.values())
         uploads = upload_lines([n.group for n in self.needs.values() if n.machines], self._shape)
         lines = []
@@ -505,8 +504,8 @@ class _Bill:
     def _low_credit(self, wanted: float) -> Iterator[str]:
         """Yield a warning for each provider whose prepaid balance would run out during the run.
 
-        The balance must cover `wanted`, the dollars left in the budget.  If that is 0, it must last
-        for `CREDIT_HOURS_MIN` hours.  A provider whose balance cannot be read is skipped.
+        The balance must cover `wanted`, the dollars left in the budget.  Without a budget, pass 0
+        to require enough for `CREDIT_HOURS_MIN` hours.  Unreadable balances are skipped.
         """
         for name, answer in self._credits.items():
             credit = None

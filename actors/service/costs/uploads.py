@@ -49,7 +49,7 @@ class _Count:
 
 
 def upload_lines(groups: Sequence[RunNodeGroupSpec], shape: ClusterShape) -> dict[str, list[str]]:
-    """Map each group to lines that describe the files and variables sent to its machines."""
+    """Return, by group, the lines of a price quote that say what is uploaded to the machines."""
     until = time.monotonic() + COUNT_S
     counts = {
         group.group_id: [(label, _Count(paths, until)) for label, paths in _sources(group, shape)]

@@ -135,10 +135,9 @@ class Alerts:
             yield Alert("crash_loop", lines, counts, (*looping,))
 
     def of_kept(self, status: RunStatus) -> Iterator[Alert]:
-        """Yield an alert with the jobs' results if all jobs have ended, but the run is not shutting
-        down.
+        """Yield an alert with the job results of a run that stays up after its jobs have ended.
 
-        A run that does shut down gets that alert from `of_end()` instead.
+        A run that shuts down gets this alert from `of_end()` instead.
         """
         if (status.finished and not status.ends_with_jobs) or warm_machines(status):
             yield self._outcome(status, None)

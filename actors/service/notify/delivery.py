@@ -47,7 +47,7 @@ class Failure(Struct, frozen=True):
 
 
 def name_of(target: NotifyTarget, file: LoadedShape) -> str:
-    """Return a label for the target that reveals neither its URL nor its command."""
+    """Return a label for a notification target that reveals neither its URL nor its command."""
     if secret_references.is_read(target.url):
         return f"the webhook {target.url}"
     keys = [other.key for other in file.notify]
@@ -58,7 +58,7 @@ def name_of(target: NotifyTarget, file: LoadedShape) -> str:
 
 
 def masking(file: LoadedShape) -> Callable[[str], str]:
-    """Return a function that masks the file's secrets and webhook URLs in a text."""
+    """Return a function that masks the shape file's secrets and webhook URLs in a text."""
     secrets: list[str] = []
     for group in file.shape.groups:
         with suppress(ReferenceUnresolved):  # Then no node has got them from this process.
@@ -134,10 +134,10 @@ def _as_written(target: NotifyTarget, file: str) -> NotifyTarget:
 
 
 def _run_elsewhere(run_in: Callable[[str], tuple[int | None, str]], gone: str) -> Failure | None:
-    """Run a notification command in an empty temporary folder, because its working directory `gone`
-    was deleted.
+    """Run a notification command in a temporary folder, because its own folder `gone` was deleted.
 
-    Return None on success, or a failure if the command fails or leaves files there.
+    Return None on success.  Leaving files in the temporary folder counts as a failure, because they
+    will be lost.
     """
     with TemporaryDirectory(ignore_cleanup_errors=True) as empty:
         if run_in(empty)[0] == 0 and not os.listdir(empty):

@@ -93,11 +93,10 @@ def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:
 
 
 def _lacking(stored: Stored, successes: dict[str, _Success]) -> dict[str, _Success]:
-    """Return the jobs in `successes`, taken from the event log, that the saved state does not show
-    as finished.
+    """Return the job successes that the event log has but the saved state lacks.
 
-    A job is left out if its outputs may still be waiting on its machine, so that they still get
-    fetched.
+    Jobs whose outputs may still be on their machines are skipped.  Marking them as finished would
+    prevent the download.
     """
     known: dict[str, int] = {entry.node: entry.attempt for entry in stored.resting}
     for entry in stored.attempts:

@@ -55,11 +55,9 @@ def _stored_run_of(file: str) -> RunFolder | None:
 
 
 def may_be_up_here() -> bool:
-    """Return whether the current project may have an active run that cannot be traced to it for
-    certain.
+    """Return whether an active run of unknown origin might belong to the current project.
 
-    That happens if the run did not record the directory it was started in, or if its shape file
-    cannot be found.
+    A run's origin is unknown if it recorded no start directory, or if its shape file is gone.
     """
     if selection.may_have_started_here():
         return True
@@ -215,20 +213,17 @@ def is_same(stored: LoadedShape, given: LoadedShape) -> bool:
 
 
 def places_of(loaded: LoadedShape) -> tuple[str, ...]:
-    """Return, sorted, a string for each of the shape file's providers that identifies where it
-    creates machines.
+    """Return the sorted locations where the shape file's providers keep their machines.
 
-    These strings distinguish runs that happen to have the same run id.
+    A location is a string such as a directory path.  It tells apart runs that have the same run id.
     """
     return tuple(sorted(entry.place(name) for name, entry in loaded.providers.items()))
 
 
 def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
-    """Return how long outputs can still be fetched from abandoned Kubernetes pods, for each group
-    that has outputs.
+    """Return, by group, how long a Kubernetes pod without a reconciler keeps its output files.
 
-    A pod that loses its reconciler eventually stops its command.  It then keeps the files for this
-    much longer.
+    The time counts from when the pod stops its command.  Groups without outputs are left out.
     """
     pods = {name for name, entry in loaded.providers.items() if entry.kind == "kubernetes"}
     return {

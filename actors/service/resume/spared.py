@@ -78,10 +78,10 @@ def _same_work(earlier: RunStatus, shape: ClusterShape, taken: set[_Task]) -> li
 
     A job qualifies if all of these hold:
 
-    - Its code and command are unchanged, and its outputs are still where they were fetched to.
+    - Its code and command are unchanged, and its downloaded outputs have not moved.
     - The jobs that it waits for, or must run together with, qualify too.
     - Its group has a `matrix`, or the same `count` as before.
-    - It is not in `taken`, the tasks for which a later run has a result or files.
+    - No more recent run has superseded it.  `taken` lists the superseded jobs.
     """
     groups = {group.group_id: group for group in shape.groups}
     reusable: list[NodeView] = []

@@ -63,7 +63,7 @@ class StoredRun:
     """Holds the lock on a run's folder, and keeps its `run.json` up to date.  It is thread-safe."""
 
     def __init__(self, folder: RunFolder, *, create: bool = True) -> None:
-        """Lock the folder.  Raises RequestRefused or OSError."""
+        """Lock the run's folder against other reconcilers.  Raises RequestRefused or OSError."""
         if why := folder.why_too_new():
             raise RequestRefused(why)
         if not folder.acquire(create=create):
@@ -292,9 +292,10 @@ class StoredRun:
         self.update(finishes_jobs=finishes, **({"version": 3} if finishes else {}))
 
     def _new_owner(self, file: Path) -> dict[str, object]:
-        """Work out whether applying the shape file `file` transfers the run to that file's project.
+        """Return the changes to `run.json` that assign the run to the project directory of `file`.
 
-        If so, return the fields to change in `run.json`.  Otherwise return an empty dict.
+        `file` is a shape file that the user is applying.  The result is empty if the run stays with
+        its current project.
         """
         origin = msgspec.convert(self.record, Origin, from_attributes=True)
         if not origin.is_displaced and not projects.changes_hands(Path(origin.own_file), file):
@@ -310,8 +311,9 @@ class StoredRun:
         }
 
     def update(self, **fields: object) -> None:
-        """Set these fields, and write the record if it changed.  The next call retries a failed
-        write.
+        """Set these fields of `run.json`, and write the file if its content has changed.
+
+        A failed write is retried at the next call.
         """
         with self._lock:
             self.record = replace(self.record, **fields) if self.record else None
@@ -334,8 +336,9 @@ class StoredRun:
         self.folder.release()
 
     def abandon(self) -> None:
-        """Undo a failed start: restore the old record or remove the new folder, and release the
-        lock.
+        """Clean up and unlock the run's folder after the run has failed to start.
+
+        A new folder is deleted.  An existing folder gets its previous `run.json` back.
         """
         if self._is_new:
             self.folder.remove()
@@ -357,19 +360,19 @@ def _shown(boot: BootSpec) -> str:
 
 
 def _version_for(*states: Stored | None) -> int:
-    """Return the format version for `run.json`: 1 if release 0.2.0 can read all these saved states,
-    and otherwise 2.
+    """Return the format version for `run.json`, which keeps old releases away from newer runs.
+
+    It is 1 if release 0.2.0 can read all these states of the run, and otherwise 2.
     """
     return min(2, max(version_of(state) for state in states if state))
 
 
 def _background_unattended(loaded: LoadedShape) -> timedelta:
-    """Choose how long the nodes of a background run (`up -d`) keep running if its reconciler dies.
-    This is the default for the `unattended` setting.
+    """Return how long, by default, the nodes of a background run outlive a dead reconciler.
 
-    Return one hour or the longest `time_limit` of a job, whichever is longer.  Jobs on rented
-    machines are left out: they are allowed their full time limit anyway, and a longer default would
-    only pay for idle machines.
+    This is the longest `time_limit` of a job, and at least one hour.  Jobs on rented machines do
+    not count: they get their full time limit regardless of this value, so raising it would only pay
+    for idle machines.
     """
     unrented = {name for name, entry in loaded.providers.items() if not kind_of(entry.kind).rents}
     lifecycles = (

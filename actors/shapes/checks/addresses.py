@@ -73,7 +73,10 @@ def _values(path: Path, group: GroupTable) -> dict[Path, str]:
 
 
 def _nearest(node: LogicalNodeId, port: int, counts: Mapping[NodeGroupId, int]) -> str | None:
-    """Return a valid `address:NODE` value to suggest in place of the unknown `node`, or None."""
+    """Suggest a fix for a reference to the address of a node that does not exist.
+
+    Return a reference to the most similar node, such as "address:server-0", or None.
+    """
     group = group_of(node)
     if group not in counts:
         group = NodeGroupId(nearest(group, counts) or "")

@@ -17,9 +17,9 @@ _PATH_KEYS |= {"ssh_key", "kubeconfig"}
 def judge_controller(document: Document, checked: Checked) -> None:
     """Check a shape file whose `controller` setting puts the reconciler on a remote host.
 
-    It is an error for a group to name no provider.  The group would run on that host, which is
-    often a shared login node.  This also reports `workdir` and `outputs_to` values that would leave
-    results on the host.
+    Every group must name a provider, because the default would run its nodes on that host, often a
+    shared login node.  Also report `workdir` and `outputs_to` values that would leave results on
+    the host.
     """
     if not (host := checked.file.controller):
         if checked.file.controller_python and not document.has_fault(("controller",)):

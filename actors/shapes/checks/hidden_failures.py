@@ -96,9 +96,9 @@ def _advice(line: str, shell: str, *, has_shell_key: bool) -> str | None:
 
 
 def _script_in(line: str) -> tuple[str, str] | None:
-    """Return the script and its shell if the line is just `sh -c SCRIPT`, or else None.
+    """Return `(script, shell)` if the command line is just `sh -c SCRIPT`, or else None.
 
-    Users pass a pipeline to `run` in this form.
+    This is how users pass a shell pipeline to the `run` subcommand.
     """
     with suppress(ValueError):
         *words, script = shlex.split(line)

@@ -95,14 +95,13 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
 def judge_output_folders(
     document: Document, checked: Checked, *, refuses: bool, is_stored: Callable[[], bool]
 ) -> None:
-    """Check that each group's outputs can be fetched into its `outputs_to` folder, without
+    """Check that each group's outputs can be downloaded into its `outputs_to` folder, without
     disturbing any `workdir`.
 
     It is an error if `outputs_to` is a file.  A folder that cannot be written gets a notice, or an
     error if `refuses` is true.
 
-    If `is_stored()` says that the run already exists, all these errors become notices.  Otherwise
-    the user could not resume or end that run.
+    An existing run (`is_stored()`) gets only notices, so that the user can still resume or end it.
     """
     for path, group in checked.groups.items():
         _judge_moved_workdir(document, checked, path, is_stored)
@@ -137,13 +136,13 @@ def judge_output_folders(
 def _judge_moved_workdir(
     document: Document, checked: Checked, path: Path, is_stored: Callable[[], bool]
 ) -> None:
-    """Report a group whose `workdir` lies inside a folder that a job's files are fetched to.
+    """Report a group whose `workdir` could be moved or deleted when a job's files are downloaded.
 
-    A checkpoint folder may be deleted, which is an error.  An outputs folder is only moved to
-    `earlier/`, which gets a notice.  That is an error too if other nodes write outputs there.
+    A `workdir` inside a checkpoint folder is an error, because it may be deleted.  Inside an
+    outputs folder it may be moved, which is an error only if other nodes write outputs there.
 
-    There are two exceptions.  A group may work in the folder of a job that it waits for.  And if
-    `is_stored()` says that the run already exists, errors become notices.
+    A group may work in the folder of a job that it waits for.  An existing run (`is_stored()`) gets
+    notices instead of errors.
     """
     group = checked.groups[path]
     key_path, workdir = folder_of("workdir", checked, path)
@@ -229,8 +228,9 @@ def _judge_shared_outputs(document: Document, checked: Checked) -> None:
 
 
 def _judge_step_in_workdir(document: Document, checked: Checked, path: Path) -> None:
-    """Add a notice if a group runs in a remote `workdir`, where it will not receive the output
-    files of the jobs that it waits for.
+    """Warn if the group at `path` will lack the output files of the jobs that it waits for.
+
+    That happens in a remote `workdir`, because nothing is copied into such a folder.
     """
     group, workdir = checked.groups[path], folder_of("workdir", checked, path)[1]
     provider = checked.providers[group.provider]

@@ -54,7 +54,10 @@ def judge_providers(document: Document, checked: Checked) -> None:
 
 
 def _judge_known(document: Document, checked: Checked) -> None:
-    """Report provider names and kinds that are neither defined, built in nor installed."""
+    """Report each unknown provider name or kind in the shape file.
+
+    Known providers are those that the file defines, the built-in ones, and installed plug-ins.
+    """
     file, texts = checked.file, checked.texts
     used = texts["provider"] | {("limits", name): name for name in file.limits}
     names = {path: name for path, name in used.items() if name not in file.providers}

@@ -65,7 +65,7 @@ def judge(document: Document, checked: Checked) -> None:
 
 
 def judge_groups(document: Document, checked: Checked) -> None:
-    """Run the checks of groups that do not depend on the rest of the shape file."""
+    """Validate the groups' own settings, skipping checks that need the rest of the shape file."""
     for path, group in checked.groups.items():
         judge_kind_keys(document, path, group, checked.providers[group.provider])
         _judge_short_forms(document, path, group)
@@ -103,16 +103,16 @@ def _judge_short_forms(document: Document, path: Path, group: GroupTable) -> Non
 
 
 def _judge_names(document: Document, names: Mapping[Path, str]) -> None:
-    """Check that each name can be used as a file name."""
+    """Check that each group name can be used as a file name."""
     for path, name in names.items():
         if not (_PLAIN_NAME.fullmatch(name) and name.isprintable()):
             document.fault(path, "a short name without spaces and slashes", quoted(name))
 
 
 def _judge_texts(document: Document, texts: Mapping[Path, str], lenient: Collection[Path]) -> None:
-    """Check string values for invalid variable names, odd characters and exposed secrets.
+    """Check a shape file's strings for mistakes such as invisible characters or exposed secrets.
 
-    The groups in `lenient` may have variable names such as `a.b`.
+    The names of `env` variables are checked too.  Groups in `lenient` may use names such as `a.b`.
     """
     for path, text in texts.items():
         *above, name = path

@@ -224,9 +224,10 @@ def _meaning(name: str, value: object, wanted: type, keys: Keys) -> tuple[str | 
 
 
 def _by_value(name: str, value: object, wanted: type) -> tuple[str | None, str | None] | None:
-    """Guess from its value what an unknown key was meant to be, such as `run_id` for `run = 3`.
+    """Use the value of an unknown shape file key to guess what the user meant.
 
-    Return `(suggested_key, None)` or `(None, hint)`.  Return None if there is no guess.
+    For example, `run = 3` suggests the key `run_id`, because run ids are integers.  Return
+    `(suggested_key, None)`, `(None, hint)`, or None if there is no guess.
     """
     if wanted is ShapeFile and name == "run" and isinstance(value, int):
         return "run_id", None

@@ -317,10 +317,10 @@ def _has_keys(key: Key, value: object) -> bool:
 
 
 def _form(key: Key, value: object) -> tuple[type, Key]:
-    """Work out how to validate `value`, which a shape file gives for the setting `key`.
+    """Return the type that a setting's `value` must convert to, and the rules for its contents.
 
-    Return the expected type, and the `Key` to check the contents against.  For example, a list of
-    strings gives `(tuple, Key(types=(str,)))`, and a plain string gives `(str, key)`.
+    `key` holds the rules for the whole setting.  A list (stored as `tuple`) or a dict gets new
+    rules that apply to each entry.
     """
     is_group_list = key.name == "groups" and type(value) is list
     wanted = key.types[1 if is_group_list else 0]

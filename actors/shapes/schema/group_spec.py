@@ -49,11 +49,10 @@ _OUTSIDE_LIFECYCLE = {name: key for name, key in SHORT_FORMS.items() if name not
 
 
 def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
-    """Disable the entries of `shape.options` that older releases ignored, so that old shape files
-    behave as they always did.
+    """Return a copy of the group without the `shape.options` that older releases ignored.
 
-    Return a copy of the group with those entries moved to its `ignored` field.  An option stays
-    enabled if the user also sets it the new way, directly in the group's or the provider's table.
+    This keeps old shape files behaving as they did.  The options move to the `ignored` field.  An
+    option stays if the user also sets it directly in `[groups.NAME]` or `[providers.NAME]`.
     """
     if provider.kind not in kinds.BUILT_IN or not (options := group.shape.options):
         return group
@@ -114,10 +113,10 @@ def spec_of(
 
 
 def _kind_keys(group: GroupTable, provider: ProviderEntry) -> Keys:
-    """Return the declarations of the provider-specific settings to process for this group.
+    """Return the declarations of the group's provider-specific settings, such as `gpu`.
 
-    The caller normalises the values of these settings and fills in their defaults.  Anything else
-    in `shape.options` reaches the provider unchanged.
+    Only these settings are normalised and given defaults.  Anything else in `shape.options` reaches
+    the provider unchanged.
     """
     kind = kinds.kind_of(provider.kind)
     used = {*group.short, *kind.provider_keys()} - group.ignored.keys()
@@ -201,9 +200,10 @@ def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]
 def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:  # noqa: ANN401
     """Return the effective value of a group setting that can be written in three places.
 
-    `short` is the value set directly in the group, as in `gpu`.  It overrides `long`, the nested
-    form, as in `shape.options.gpu`.  That in turn overrides `default`, from the provider's table.
-    For mounts, the three lists are merged by their path in the container.
+    In order of precedence, these are `short` (such as `gpu` in the group), `long` (such as
+    `shape.options.gpu`) and `default` (in the provider's table).
+
+    Lists of container mounts are combined, and the precedence applies to each mount point.
     """
     if key.to == MOUNTS:
         mounts = (
@@ -227,7 +227,10 @@ def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:
 
 
 def _with(table: Any, path: Sequence[str], value: object) -> Any:  # noqa: ANN401
-    """Return a copy of the table with the value set at `path`.  None removes a dict entry."""
+    """Return a copy of a nested struct or dict, with `value` set at `path`.
+
+    Setting a dict entry to None removes the entry.
+    """
     name, *below = path
     if isinstance(table, dict):
         return {key: item for key, item in (table | {name: value}).items() if item is not None}

@@ -78,7 +78,10 @@ def _of_all_kinds(name: str, tables: Schema) -> Schema | None:
 
 
 def _add_providers(tables: Schema) -> None:
-    """Add a schema for each built-in provider kind.  A plug-in may have any keys."""
+    """Add JSON schemas for `[providers.NAME]` to `tables`, one for each built-in provider kind.
+
+    A plug-in provider may have any keys.
+    """
     keys = {"kind": KIND_KEY, **plug_in.KIND.provider_keys()}
     entry = _add_table("ProviderEntry", "`[providers.NAME]`: a provider.", keys, tables)
     entry["properties"]["kind"]["examples"] = [*kinds.BUILT_IN]

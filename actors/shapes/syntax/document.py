@@ -135,13 +135,13 @@ class Document(Struct, dict=True):
         self.fault(path, "each key only once", found, hint=hint)
 
     def caution(self, path: Path, text: str, kind: type[Caution] = Caution) -> None:
-        """Add a warning at this path."""
+        """Add a warning about the shape file key at `path`."""
         line, column = self._line_and_column(path)
         if line not in self.unread:
             self.cautions.append(kind(self.file, text, format_path(path), line, column))
 
     def notice(self, path: Path, text: str) -> None:
-        """Add a warning at this path that does not fail `--strict`."""
+        """Add a mild warning about the shape file key at `path`.  It does not fail `--strict`."""
         self.caution(path, text, Notice)
 
     def has_digits(self, path: Path, number: int) -> bool:
@@ -153,7 +153,10 @@ class Document(Struct, dict=True):
         return not self.text or bool(written and written[1] == str(number))
 
     def spelling(self, path: Path, number: float) -> str | None:
-        """Return the number at this path as the file spells it, without `_`, or None if unknown."""
+        """Return a setting's number as the user typed it, such as "3.10" for 3.1.
+
+        Underscores are dropped.  Return None if the number is not found at the key `path`.
+        """
         if not self.text:
             return repr(number)
         key = "" if isinstance(path[-1], int) else r"[^:=\n]*[:=]"
@@ -165,12 +168,12 @@ class Document(Struct, dict=True):
         return None
 
     def caution_at(self, at: int, text: str) -> None:
-        """Add a warning at this position of the text."""
+        """Add the warning `text`, pointing at character offset `at` in the shape file."""
         line = bisect_right(self.starts, at)
         self.cautions.append(Caution(self.file, text, "", line, at - self.starts[line - 1] + 1))
 
     def line_of(self, path: Path) -> int | None:
-        """Return the line of the path, or of its nearest parent with a known position."""
+        """Return the line number of the key at `path`, or else of its nearest enclosing table."""
         return self._line_and_column(path)[0]
 
     def _position(self, path: Path) -> int | None:
@@ -178,7 +181,7 @@ class Document(Struct, dict=True):
         return next((self.positions[prefix] for prefix in around if prefix in self.positions), None)
 
     def _line_and_column(self, path: Path) -> tuple[int | None, int | None]:
-        """Return the line and column, which start at 1."""
+        """Return the line and column of the key at `path`, counted from 1, or None for both."""
         if (at := self._position(path)) is None:
             return None, None
         line = bisect_right(self.starts, at)

@@ -34,7 +34,7 @@ _TOKEN = re.compile(
 
 
 def read_document(file: str) -> Document:
-    """Read the file and report syntax errors.  The values are not checked here."""
+    """Parse a shape file, recording any syntax errors in the result.  Values are not checked."""
     document = Document(file)
     suffix = os.path.splitext(file)[1].lower()
     if suffix not in SUFFIXES:
