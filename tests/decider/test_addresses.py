@@ -74,7 +74,7 @@ def test_a_node_that_needs_a_servers_address_waits_until_the_server_is_ready_and
     assert action(READY, node) is not None
 
 
-def test_waiting_for_a_dependencys_address_does_not_delay_asking_the_provider_about_a_nodes_machine():
+def test_a_nodes_machine_is_still_looked_up_while_its_dependency_is_down():
     retry = d.RetryState(ambiguous_operation=words.op(2, 1), ambiguous_since=T0)
     found = replace(NEW, retry=retry, next_operation_sequence=2)
     assert isinstance(action(DOWN, found).effect.command, m.CreateLease)
@@ -98,9 +98,7 @@ def test_the_concurrent_repair_limit_does_not_apply_to_a_lost_node_whose_depende
 
 
 @pytest.mark.parametrize(("said", "check"), BROKEN_ADDRESSES)
-def test_invariant_checks_report_plans_that_mishandle_a_node_needing_another_nodes_address(
-    said, check
-):
+def test_invariant_checks_catch_plans_that_violate_address_dependencies_between_nodes(said, check):
     with pytest.raises(AssertionError, match=said):
         check()
 
@@ -116,7 +114,7 @@ def test_moving_a_node_does_not_restart_a_dependent_node_that_was_never_given_it
     assert action(MOVED, node) is None
 
 
-def test_the_request_to_reconnect_to_a_node_includes_the_addresses_it_needs_even_if_a_restart_is_due():
+def test_reconnecting_to_a_node_due_for_restart_still_passes_its_dependencies_addresses():
     asked = d.expand_shape(replace(DESIRED.shape, restarts={"w-0": 2}))
     found = replace(LEASED, attach_until=d.END_OF_TIME)
 

@@ -50,7 +50,7 @@ def test_a_nodes_startup_deadline_allows_extra_time_for_its_remaining_startup_ch
     assert node(cluster).progress.deadline == at(600) + hours * HOUR
 
 
-def test_a_node_that_never_becomes_ready_fails_after_the_sum_of_its_ready_check_and_join_timeouts():
+def test_the_startup_timeout_is_extended_by_the_timeout_of_the_readiness_check():
     cluster = cluster_of(**READY)
 
     assert cluster.advance(4199) == []

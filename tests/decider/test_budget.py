@@ -189,7 +189,7 @@ def test_a_rate_limited_machine_request_is_retried_without_counting_as_a_failure
     assert not world.told("retry")
 
 
-def test_a_drain_removes_a_node_at_once_when_the_provider_postpones_creating_its_machine():
+def test_shutdown_does_not_wait_for_a_machine_whose_creation_was_postponed():
     cluster = SteppingCluster(shape(group("g", 1)))
     [create] = cluster.drive()
     cluster.tell(msg.Drain())
@@ -529,7 +529,7 @@ def test_the_price_limit_for_a_machine_is_its_share_of_the_remaining_budget(budg
     assert price_share(run, run.expand()["own-0"], {"cloud"}, 10 * HOUR, spent=1.0) == share
 
 
-def test_the_total_budget_does_not_cap_the_hourly_price_of_a_machine_without_a_shutdown_timer():
+def test_the_total_budget_sets_no_hourly_price_cap_without_a_minimum_run_time():
     rented = msg.RunNodeGroupSpec(1, "rented", count=2, provider="cloud")
     run = msg.ClusterShape(run_id=1, groups=(rented,), budget=Budget(total=41.0))
 

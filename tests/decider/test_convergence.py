@@ -30,7 +30,7 @@ def test_a_cluster_is_converged_when_all_wanted_nodes_are_ready_and_no_other_nod
         but(ready(), logical_node_id="x-0"),
     ],
 )
-def test_a_starting_stopping_or_outdated_node_prevents_convergence(node):
+def test_a_cluster_with_a_starting_stopping_or_outdated_node_is_not_in_its_desired_state(node):
     assert is_converged(state_of(node), shape(group())) is False
 
 

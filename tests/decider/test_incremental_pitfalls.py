@@ -106,7 +106,7 @@ def test_the_incremental_planner_repeats_its_plan_if_the_plan_was_not_carried_ou
     assert life.plan(1) == first
 
 
-def test_the_incremental_planner_renumbers_cached_actions_when_the_attempt_counter_has_advanced():
+def test_a_cached_plan_does_not_reuse_ids_that_have_since_been_taken():
     life = Life(named(destroyed(), 1), count=2, next_attempt=5)
     insert, restart = life.plan().actions
     assert (insert.attempt, restart.new_attempt) == (5, 6)

@@ -39,7 +39,7 @@ def test_a_crashed_service_can_be_moved_to_another_machine_while_it_waits_to_res
     assert (attempts(world), world.states) == ([2], {"g-0": "running"})
 
 
-def test_nodes_move_one_at_a_time_and_remaining_moves_can_be_cancelled():
+def test_nodes_move_to_new_machines_one_at_a_time_until_the_request_is_cancelled():
     world = World(group("g", 3))
     world.provider.script.create().fail(ProviderError("no room"), times=None)
 
@@ -90,7 +90,7 @@ def test_a_job_that_succeeds_as_it_is_evicted_does_not_run_again():
 
 
 @pytest.mark.parametrize("services", [group("g", 3), service(count=3)])
-def test_evicted_services_are_all_replaced_at_once(services):
+def test_services_evicted_from_their_machines_are_all_replaced_at_once(services):
     world = World(services)
     world.provider.script.create().fail(ProviderError("no room"), times=None)
 

@@ -59,7 +59,7 @@ def digest_of_many_traces():
 
 
 @pytest.mark.process
-def test_decisions_do_not_depend_on_the_python_hash_seed(repository):
+def test_planning_does_not_depend_on_the_python_hash_seed(repository):
     found = {digest_of_many_traces()}
     script = "from tests.decider.test_random import digest_of_many_traces as d; print(d())"
     for seed in ("0", "77"):

@@ -78,7 +78,7 @@ def test_reconcile_assigns_attempt_ids_in_node_order_and_does_not_mutate_its_inp
     assert reconcile(state, expand_shape(desired), T0) == plan
 
 
-def test_all_public_decider_structs_are_frozen():
+def test_all_public_structs_in_the_decider_package_are_immutable():
     structs = [v for v in vars(decider).values() if isinstance(v, type) and issubclass(v, Struct)]
 
     assert [struct for struct in structs if not struct.__struct_config__.frozen] == []

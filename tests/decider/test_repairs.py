@@ -96,7 +96,7 @@ def test_a_failed_repair_of_one_lost_node_does_not_block_the_repair_of_the_next(
     assert "g-1" in begun(life.plan(seconds))
 
 
-def test_lost_nodes_keep_waiting_for_repair_while_another_has_been_in_cleanup_for_under_a_minute():
+def test_cleaning_up_a_lost_node_holds_back_other_repairs_for_the_first_minute():
     still_there = answered(dispatched(REPAIRED), m.LeaseDestroyed(confirmed=False), at(59))
 
     assert begun(of_three(still_there).plan(59)) == []
@@ -126,7 +126,7 @@ def test_lost_nodes_waiting_for_repair_are_replaced_as_soon_as_the_concurrent_re
     assert begun(life.plan()) == ["g-1", "g-2"]
 
 
-def test_the_planner_keeps_the_timeout_of_a_provider_call_whose_node_is_lost_and_awaits_repair():
+def test_a_provider_call_can_still_time_out_while_its_node_awaits_repair():
     overtaken = w.fold(w.handing_over(), w.CLOSED)  # ready, but its hand-over is pending
     life = Life(named(REPAIRED, 0), named(lost(overtaken), 1), next_attempt=3)
     life.dispatch(life.plan())
@@ -138,9 +138,7 @@ def test_the_planner_keeps_the_timeout_of_a_provider_call_whose_node_is_lost_and
 
 
 @pytest.mark.parametrize(("ids_left", "cleaned"), [(1, []), (0, ["g-1", "g-2"])])
-def test_lost_nodes_are_cleaned_up_at_once_when_no_ids_are_left_for_their_replacements(
-    ids_left, cleaned
-):
+def test_lost_nodes_that_can_never_be_replaced_are_cleaned_up_at_once(ids_left, cleaned):
     nodes = named(GONE, 0), named(LOST, 1), named(LOST, 2)
 
     life = Life(*nodes, next_attempt=ATTEMPT_ID_MAX - ids_left)

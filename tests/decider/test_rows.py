@@ -154,7 +154,7 @@ def test_deleting_a_node_keeps_asking_an_unresponsive_provider_whether_its_machi
     assert row_of(node, None, at(10_000)).name == "adopt create"
 
 
-def test_the_decider_picks_the_same_next_step_when_a_nodes_spec_is_replaced_by_an_equal_copy():
+def test_replacing_a_nodes_spec_with_an_equal_copy_does_not_change_its_next_step():
     extra_machine = replace(SPEC, shape=replace(SPEC.shape, options={}))
 
     for node in (

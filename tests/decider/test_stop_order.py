@@ -112,7 +112,7 @@ def test_a_node_stops_last_in_its_group_if_the_other_members_use_its_address():
     assert stops(world) == {"head-1": 0, "head-0": 3}
 
 
-def test_nodes_that_run_together_stop_only_after_a_worker_that_depends_on_one_of_them_has_stopped():
+def test_a_whole_gang_stops_after_a_worker_that_depends_on_one_of_its_members():
     world = World(service("head", 2, together=True), plain("w", env=HEAD))
     takes(world, 3, "w-0", "head-1")
 
@@ -183,7 +183,7 @@ def test_the_head_node_stops_without_waiting_for_a_workers_output_fetch():
     assert stops(world) == {"w-0": 0, "head-0": 2}
 
 
-def test_repeating_a_shutdown_request_with_a_timeout_stops_the_head_node_by_then_despite_slow_workers():
+def test_a_second_shutdown_request_can_shorten_the_wait_for_slow_workers():
     world = World(plain("head"), plain("w", env=HEAD, stop_time=600))
     takes(world, 100, "w-0")
     world.cluster.tell(Drain())

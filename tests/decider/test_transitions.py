@@ -149,7 +149,7 @@ def test_a_provider_call_with_an_unknown_outcome_is_checked_but_not_repeated_whi
     [w.starting(), ready(), w.unsure_create(), w.answered(w.creating(), w.failed())],
     ids=["start pending", "ready", "unknown outcome", "backing off"],
 )
-def test_deleting_a_node_clears_its_retry_delay_unless_a_provider_call_has_an_unknown_outcome(
+def test_deleting_a_node_skips_its_backoff_unless_a_provider_call_needs_rechecking(
     before,
 ):
     unsure = before.retry.ambiguous_operation is not None

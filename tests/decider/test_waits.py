@@ -163,7 +163,7 @@ def test_a_node_past_its_deadline_for_getting_an_address_fails_unless_the_pendin
 # -- the deadline for the join --------------------------------------------------------------------
 
 
-def test_a_nodes_deadline_to_join_is_extended_when_starting_it_succeeds_but_not_on_each_retry():
+def test_a_successful_start_request_extends_the_startup_deadline_but_a_retry_does_not():
     node = dispatched(w.reachable(), at(10))
     assert node.progress == join_wait(610)
 
@@ -176,7 +176,7 @@ def test_a_nodes_deadline_to_join_is_extended_when_starting_it_succeeds_but_not_
 @pytest.mark.parametrize(
     "answer", [w.AMBIGUOUS, BootstrapAbsent(), BootstrapAbsent(conclusive=False)], ids=str
 )
-def test_an_inconclusive_start_request_fails_the_node_only_once_its_deadline_to_join_has_passed(
+def test_inconclusive_start_requests_are_tolerated_until_the_nodes_startup_deadline(
     answer,
 ):
     node = dispatched(answered(w.starting(), w.AMBIGUOUS, at(1)), at(599))
@@ -200,7 +200,7 @@ def test_a_nodes_startup_deadline_is_extended_by_startup_progress_but_not_by_pri
     assert fold(node, w.JOINED, at(30)).progress == join_wait(630)
 
 
-def test_a_node_that_does_not_join_in_time_fails():
+def test_a_node_that_does_not_join_the_cluster_in_time_fails():
     assert reconcile_node(bootstrapping(), SPEC, at(1)).requeue_at == at(600)
 
     over = expire(bootstrapping(), at(600), POLICY)
@@ -208,7 +208,7 @@ def test_a_node_that_does_not_join_in_time_fails():
     assert (over.record.failed_reason, over.retry.restart_at) == (JOIN_OVER, at(601))
 
 
-def test_the_error_for_a_node_that_does_not_join_in_time_omits_errors_from_its_earlier_machines():
+def test_a_startup_timeout_message_omits_errors_from_the_nodes_earlier_machines():
     # else each reason would contain the one before
     node = w.but(bootstrapping(), last_error="boot check failed", last_error_attempt=7)
 
@@ -237,7 +237,7 @@ def test_a_node_counts_one_failure_when_its_provider_call_and_its_startup_time_o
         assert over.record.failed_reason.startswith(JOIN_OVER)
 
 
-def test_telling_the_provider_that_a_node_has_joined_is_retried_only_until_the_startup_deadline():
+def test_confirming_a_nodes_startup_to_the_provider_is_retried_until_the_startup_deadline():
     node = answered(w.handing_over(), w.failed("busy"), at(5))
     assert reconcile_node(node, SPEC, at(5.5)).requeue_at == at(6)
 
@@ -251,9 +251,7 @@ def test_telling_the_provider_that_a_node_has_joined_is_retried_only_until_the_s
 
 
 @pytest.mark.parametrize(("begun", "wakes"), [(100, 220), (479, 599), (480, 600), (500, 600)])
-def test_a_starting_node_is_checked_again_when_its_provider_call_or_its_startup_would_first_time_out(
-    begun, wakes
-):
+def test_a_starting_node_is_checked_again_at_its_earliest_deadline(begun, wakes):
     assert reconcile_node(w.joined(), SPEC, at(begun)).requeue_at == at(600)
 
     node = dispatched(w.joined(), at(begun))

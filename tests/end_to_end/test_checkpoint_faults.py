@@ -166,7 +166,7 @@ def test_a_checkpoint_folder_that_has_no_files_yet_is_not_copied(new):
     assert "may be incomplete" in job.run("down")[1] + job.said()
 
 
-def test_a_partial_checkpoint_left_by_a_crash_is_not_copied_during_the_retry(new):
+def test_a_checkpoint_left_half_written_by_a_crash_is_never_downloaded(new):
     (job := new()).lab.host()
     job.write(
         "date +%N >ckpt/args.json; if [ -e ckpt/last ]; then sleep 9; echo whole >ckpt/last\n"

@@ -40,7 +40,7 @@ sys.exit(run())
 """The command line, in which the timeout of `up` passes when the file `expired` appears."""
 
 
-def test_plain_text_secrets_are_detected_in_a_nodes_command_arguments_and_verify_commands():
+def test_plain_text_secrets_are_detected_in_a_nodes_commands_and_arguments():
     boot = BootSpec(
         verify_commands=("test -w .", "curl -H 'Authorization: Bearer bbbb12345' localhost"),
         start_swactor_command="serve --password hunter2secret --port 8080",
@@ -60,7 +60,7 @@ def test_references_to_variables_are_not_treated_as_literal_secrets():
 
 @pytest.mark.process
 @pytest.mark.parametrize("form", [[], ["--json"]], ids=["for_people", "for_programs"])
-def test_a_secret_written_in_the_shape_file_appears_in_no_output_log_or_state_file(
+def test_a_secret_in_the_cluster_file_appears_in_no_output_log_or_state_file(
     tmp_path, command, form
 ):
     # given nodes that fail, when all that there is about them is printed

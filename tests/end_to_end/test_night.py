@@ -145,7 +145,7 @@ def night(kind, tmp_path, monkeypatch):
         ),
     ],
 )
-def test_an_unattended_job_runs_to_completion_after_its_reconciler_is_killed(
+def test_a_job_in_unattended_mode_finishes_after_its_reconciler_is_killed(
     night, kind, number, morning
 ):
     night.write()

@@ -218,7 +218,7 @@ def freeze_keeper(box):
 
 
 @ON_VAST
-def test_a_rented_machine_does_not_power_off_under_a_running_job_whose_supervising_keeper_is_suspended(
+def test_a_rented_machine_stays_on_when_the_process_supervising_its_job_is_suspended(
     cloud,
 ):
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}")
@@ -236,7 +236,7 @@ def test_a_rented_machine_does_not_power_off_under_a_running_job_whose_supervisi
 
 
 @ON_EC2
-def test_a_rented_machine_powers_off_at_the_jobs_time_limit_even_if_the_jobs_supervising_keeper_hangs(
+def test_a_rented_machine_enforces_the_time_limit_even_if_job_supervision_hangs(
     cloud,
 ):
     began_at = time.time()
@@ -276,9 +276,7 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
 @pytest.mark.parametrize(
     ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
 )
-def test_a_machine_that_sat_powered_off_for_a_long_time_leaves_enough_budget_for_the_next_job(
-    cloud, clock, how
-):
+def test_a_powered_off_machine_is_not_charged_to_the_budget_as_if_running(cloud, clock, how):
     top = f"budget = {{ total = 0.80, margin = {5 * CENT_S} }}"
     box = start(cloud, f"{RETRIES}count = 2\nparallel = 1", top, JOB.replace("until", SECOND))
     leave(cloud, "frozen" if how == "frozen" else "killed")
@@ -360,7 +358,7 @@ def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outp
 
 
 @ON_EC2
-def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cloud, clock):
+def test_a_job_without_a_reconciler_saves_its_work_and_stops_when_the_budget_runs_out(cloud, clock):
     box = start(cloud, top="budget = { total = 0.30 }")
     leave(cloud, "killed")
     paid_s = int(box.read(timer.ORDERS).split()[1]) - box.paused_uptime
@@ -378,7 +376,7 @@ def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cl
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("cause", ["taken", *proofs("broken")])
-def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(cloud, cause):
+def test_a_machine_that_cannot_boot_is_kept_until_its_outputs_are_fetched(cloud, cause):
     cloud.configure(SOON_LOST)
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
@@ -489,9 +487,7 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 
 @ON_VAST
-def test_down_command_fetches_the_remaining_outputs_from_a_machine_that_the_budget_stopped_mid_fetch(
-    cloud, clock
-):
+def test_down_command_completes_a_fetch_that_was_interrupted_by_the_budget_limit(cloud, clock):
     clock.stay_awake()
     top = f"budget = {{ total = 0.30, margin = {10 * CENT_S} }}\n{PATIENT}"
     box, project = start(cloud, PATIENT_FETCH, top, LARGE_JOB), cloud.project

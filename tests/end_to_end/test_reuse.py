@@ -173,7 +173,7 @@ def notes(project):
 
 
 @pytest.mark.server
-def test_without_the_state_file_no_task_runs_twice(project):
+def test_no_task_runs_twice_after_the_state_file_is_lost(project):
     began = "echo $CLUSTER_RECONCILER_NODE | tee -a model"
     waits = "test $CLUSTER_RECONCILER_INDEX != 1 || until test -e /run/go; do sleep 0.1; done"
     keys = f"{TWO.replace('count = 2', 'count = 3')}command = '{began}; {waits}'"

@@ -42,7 +42,7 @@ def test_the_optional_features_of_a_provider_are_detected_even_if_it_has_no_inst
     assert Capabilities.of(provider) == Capabilities(runs=provider, prices="free")
 
 
-def test_a_provider_can_implement_prepare_lease_without_the_rest_of_the_rental_interface():
+def test_a_provider_can_pace_machine_creation_without_implementing_the_other_rental_methods():
     class Pacing:
         def prepare_lease(self, identity, spec, price_max): ...
 

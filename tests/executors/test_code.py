@@ -133,7 +133,9 @@ def test_pruning_keeps_snapshots_that_are_in_use_or_being_uploaded(app, tmp_path
 
 
 @pytest.mark.parametrize("lost", ["*.list", "content/*"])
-def test_taking_a_snapshot_again_repairs_its_missing_files(app, tmp_path, lost):
+def test_taking_a_code_snapshot_again_restores_files_missing_from_the_stored_copy(
+    app, tmp_path, lost
+):
     saved = code.snapshot(app, tmp_path / "saved")
     next((tmp_path / "saved/trees").glob(lost)).unlink()
     assert code.snapshot(app, tmp_path / "saved") == saved

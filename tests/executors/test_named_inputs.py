@@ -45,7 +45,7 @@ def test_restoring_a_checkpoint_does_not_overwrite_input_files_that_have_the_sam
 
 
 @pytest.mark.parametrize("prepare", [prepare_local, prepare_remote])
-def test_a_missing_input_source_fails_the_node_startup(tmp_path, prepare):
+def test_a_node_fails_to_start_if_an_input_path_does_not_exist(tmp_path, prepare):
     with pytest.raises((OSError, ProviderError), match=r"No such file.*gone"):
         prepare(tmp_path, LifeSpec(1, named_inputs={"data": f"{tmp_path}/gone"}))
 

@@ -249,9 +249,7 @@ def test_every_message_type_round_trips_through_json(kind, data):
         for name, fields in structs.items()
     ],
 )
-def test_released_struct_fields_keep_their_order_and_new_fields_have_defaults(
-    package, name, fields
-):
+def test_struct_constructors_stay_compatible_with_earlier_releases(package, name, fields):
     struct = getattr(importlib.import_module(f"cluster_reconciler.{package}"), name)
     listed = tuple(fields.split())
 
@@ -261,7 +259,7 @@ def test_released_struct_fields_keep_their_order_and_new_fields_have_defaults(
 
 
 @pytest.mark.parametrize("package", PACKAGES, ids=_name)
-def test_every_released_name_is_still_exported(package):
+def test_every_public_name_of_earlier_releases_is_still_exported(package):
     short = package.__name__.rpartition(".")[2]
     promised = {*FIELDS[short], *OTHER_NAMES[short].split()}
     assert promised - set(package.__all__) == set()

@@ -52,7 +52,7 @@ MOUNTS = m.ProviderMount("/a", "/data"), m.ProviderMount("/b", "/cache", readonl
         ({"mounts": MOUNTS}, {"mounts": [*MOUNTS]}, False),
     ],
 )
-def test_spec_equality_ignores_order_only_for_mounts_and_log_sources(before, after, is_same):
+def test_comparing_group_specs_ignores_the_order_of_mounts_and_log_files(before, after, is_same):
     specs = [
         shape(replace(group(), boot=m.BootSpec(**boot)), generation=generation).groups[0]
         for generation, boot in enumerate((before, after), start=1)
@@ -60,7 +60,7 @@ def test_spec_equality_ignores_order_only_for_mounts_and_log_sources(before, aft
     assert (specs[0] == specs[1], specs[0] != specs[1]) == (is_same, not is_same)
 
 
-def test_a_boot_spec_is_not_equal_to_a_value_of_another_type():
+def test_a_nodes_startup_settings_do_not_compare_equal_to_a_tuple():
     assert m.BootSpec() != ()
 
 
@@ -170,7 +170,7 @@ def test_the_verify_commands_setting_rejects_unordered_collections_such_as_sets(
 
 
 @pytest.mark.parametrize("groups", [None, 5, ([],), ENDLESS], ids=["None", "5", "list", "endless"])
-def test_the_groups_field_refuses_anything_but_a_sequence_of_group_specs(groups):
+def test_a_cluster_definition_rejects_groups_of_the_wrong_type(groups):
     with pytest.raises(m.ShapeError, match="wrong type"):
         replace(shape(), groups=groups).expand()
 

@@ -96,7 +96,7 @@ def looks_for_a_phrase(node):
     return False
 
 
-def test_cli_and_service_code_do_not_match_on_message_phrases(repository):
+def test_cli_and_service_code_do_not_depend_on_the_wording_of_our_messages(repository):
     found = [
         path.name
         for folder in ("actors/cli", "actors/service")

@@ -30,7 +30,7 @@ def project(repository):
 
 
 @pytest.mark.process
-def test_every_folder_with_python_files_is_installed(project, committed_files):
+def test_the_setuptools_package_list_includes_every_source_folder(project, committed_files):
     folders = {p.parent for p in committed_files if p.suffix == ".py"}
     assert sorted(project["tool"]["setuptools"]["packages"]) == sorted(
         PACKAGE if folder == FRONT else ".".join((PACKAGE, *folder.parts))

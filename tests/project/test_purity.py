@@ -44,7 +44,7 @@ def test_decider_and_messages_import_only_allowlisted_modules(folder, repository
 
 
 @both
-def test_decider_and_messages_call_no_impure_builtins(folder, repository):
+def test_packages_that_must_be_pure_call_no_impure_builtins(folder, repository):
     assert [
         f"{place} calls {node.func.id}"
         for place, node in nodes(folder, repository)

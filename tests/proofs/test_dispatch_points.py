@@ -68,7 +68,7 @@ NOT_IN_QUICK = [
     [*NOT_IN_QUICK, *proofs(*((one,) for one in POINTS if one not in NOT_IN_QUICK))],
     ids=lambda one: f"{one[0]}{'-adopting' * one[1]}",
 )
-def test_the_cluster_recovers_from_every_fault_injected_at_an_operation(operation):
+def test_the_cluster_recovers_from_faults_injected_into_each_provider_operation(operation):
     places, without_session = POINTS[operation]
 
     wrong = [lived(cases) for cases in cases_at(places)]

@@ -30,7 +30,7 @@ def changes(source):
     return before, [mutant.after for mutant in mutants(source)]
 
 
-def test_a_comparison_is_mutated_to_other_operators_and_to_constants():
+def test_mutation_testing_replaces_a_comparison_with_other_operators_and_constants():
     assert changes("def is_due(at, now):\n    return at <= now\n") == (
         "return at <= now",
         ["return at < now", "return at > now", "return None", "return True"],
@@ -88,7 +88,7 @@ def test_the_mutation_tools_hard_coded_list_of_variadic_functions_is_complete():
     assert variadic <= set(OF_ANY_NUMBER)
 
 
-def test_a_module_level_table_is_mutated_by_dropping_and_swapping_rows():
+def test_mutation_testing_drops_and_swaps_the_rows_of_a_module_level_table():
     table = "ROWS = (Row('a', m.one), Row('b', m.two))"
     assert [mutant.after for mutant in mutants(table)][:4] == [
         "ROWS = (Row('b', m.two),)",

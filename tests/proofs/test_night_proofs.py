@@ -58,14 +58,12 @@ LEFT_BEHIND = (2583, 4023)
 
 
 @pytest.mark.parametrize("seed", [*range(16), *LEFT_BEHIND])
-def test_simulated_unattended_jobs_finish_correctly_despite_reconciler_kills(seed):
+def test_simulated_jobs_that_outlive_a_killed_reconciler_finish_correctly(seed):
     assert run(with_kills(draw_night(seed)), Mode.LIVENESS).failure is None
 
 
 @pytest.mark.parametrize("plant", FAULTS)
-def test_simulating_jobs_that_outlive_the_reconciler_catches_an_injected_bug_even_with_invariants_off(
-    plant, monkeypatch
-):
+def test_the_simulation_of_reconciler_outages_detects_an_injected_bug(plant, monkeypatch):
     said, first = FAULTS[plant]
     plant(monkeypatch.setattr)
 

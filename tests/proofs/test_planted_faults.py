@@ -100,7 +100,7 @@ MACHINE = ("a running operation is withdrawn", "every node is clean", "every joi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", SIMULATION)
-def test_the_simulation_detects_an_injected_bug(fault, monkeypatch):
+def test_the_randomized_cluster_simulation_detects_an_injected_bug(fault, monkeypatch):
     lives = map(draw, sorted(range(SEEDS), key=lambda seed: seed != TRIED_FIRST.get(fault)))
     if fault == "a drained driver takes shapes":
         lives = [life for life in lives if "drain" in str(life.moves)]

@@ -16,9 +16,7 @@ def proofs(monkeypatch):
 
 
 @pytest.mark.process
-def test_the_proof_runner_prints_the_output_of_a_failed_proof_and_still_runs_the_next_proof(
-    proofs, capsys
-):
+def test_the_verification_runner_reports_a_failed_check_and_continues_with_the_next(proofs, capsys):
     assert command.main([]) == 1
     said = capsys.readouterr().out
     assert "fails ... FAILED" in said
@@ -28,15 +26,13 @@ def test_the_proof_runner_prints_the_output_of_a_failed_proof_and_still_runs_the
 
 
 @pytest.mark.process
-def test_the_proof_runner_accepts_a_proof_name_and_the_quick_and_list_flags(proofs, capsys):
+def test_the_verification_runner_can_list_its_checks_or_run_one_by_name(proofs, capsys):
     assert command.main(["two"]) == 0
     assert command.main(["--quick", "--list"]) == 0
     assert capsys.readouterr().out.endswith("passes\n            python -m platform --quick\n")
 
 
-def test_the_proof_runners_default_seed_is_random_in_a_full_run_and_zero_in_a_quick_run(
-    monkeypatch, capsys
-):
+def test_the_verification_runner_picks_a_random_seed_except_in_quick_mode(monkeypatch, capsys):
     runs = []
     monkeypatch.setattr(command, "run", lambda line, _output, seed: runs.append((line, seed)))
     monkeypatch.setattr(command.secrets, "randbits", lambda _bits: 77)
@@ -56,7 +52,7 @@ def test_the_proof_runners_default_seed_is_random_in_a_full_run_and_zero_in_a_qu
 
 
 @pytest.mark.slow
-def test_every_module_that_the_proof_runner_executes_can_be_imported():
+def test_every_module_that_the_verification_runner_executes_can_be_imported():
     """Most proofs run rarely, so nothing else notices when code that they use has moved."""
     texts = (text for proof in command.PROOFS.values() for text in (proof.runs, proof.quick))
     modules = {line.split()[0] for text in texts for line in text.splitlines()} - {"pytest"}

@@ -76,7 +76,7 @@ def test_bench_command_computes_each_reported_value_from_the_matching_raw_measur
     assert {figure.name for figure in FIGURES if figure.measure in USUAL} == {*FOUND, "plan_growth"}
 
 
-def test_bench_command_runs_only_the_chosen_benchmarks_and_measures_tracing_only_at_the_smallest_size():
+def test_bench_command_runs_the_chosen_benchmarks_at_the_node_counts_that_apply_to_each():
     found, said = measured(30, 20)
     assert {value.nodes for value in found if value.measure is Measure.TRACE} == {20}
     assert {line.partition(":")[0] for line in said} == {"20 nodes", "30 nodes"}

@@ -15,7 +15,7 @@ __all__ = ["command"]
 
 
 @pytest.mark.process
-def test_bench_local_reports_all_its_figures_and_leaves_no_process_or_file(command, tmp_path):
+def test_the_benchmark_of_local_nodes_reports_every_measurement_and_cleans_up(command, tmp_path):
     (folder := tmp_path / "state").mkdir()
 
     running = command("bench", "--only", "local", "--quick", "--json", TMPDIR=str(folder))
@@ -31,7 +31,7 @@ def test_bench_command_skips_the_benchmark_of_local_nodes_by_default():
     assert "local" not in make_parser().parse_args(["bench"]).only
 
 
-def test_bench_local_exits_2_where_local_nodes_are_unsupported(monkeypatch, capsys):
+def test_the_benchmark_of_local_nodes_exits_2_on_an_unsupported_platform(monkeypatch, capsys):
     def refuse(_folder):
         raise ProviderError("nodes on this machine need Linux")
 

@@ -41,7 +41,7 @@ def ready():
 
 
 @pytest.mark.parametrize(("nodes", "sizes"), [(3, {1}), (50, {1}), (120, {2, 3})])
-def test_the_bench_shape_divides_nodes_evenly_among_groups(nodes, sizes):
+def test_the_benchmark_cluster_divides_its_nodes_evenly_among_groups(nodes, sizes):
     shape = shape_of(nodes)
     assert len(expand_shape(shape).nodes) == nodes
     assert {group.count for group in shape.groups} == sizes
@@ -77,7 +77,7 @@ def test_the_reconcile_pass_benchmark_visits_every_node_and_leaves_the_cluster_s
     assert ready.state.nodes == before
 
 
-def test_repairing_a_lost_node_takes_seventeen_driver_messages(ready):
+def test_replacing_a_lost_node_takes_seventeen_messages_to_the_reconcile_loop(ready):
     production = Production(ready.desired.shape, ready=ready)
     production.connect(production.reply)
 
@@ -100,7 +100,7 @@ def test_repairing_a_lost_node_takes_seventeen_driver_messages(ready):
     assert all(node.record.ready for node in production.driver.state.nodes.values())
 
 
-def test_the_event_profile_counts_calls_per_function_and_sorts_by_own_time(ready):
+def test_profiling_of_event_handling_lists_call_counts_with_the_slowest_function_first(ready):
     lines = event_profile(ready, events=3, lines=1_000)
     calls = {line.function: line.calls for line in lines if line.place.startswith("actors/")}
     # The loss and two passes are handled, and one effect is submitted.
@@ -109,7 +109,7 @@ def test_the_event_profile_counts_calls_per_function_and_sorts_by_own_time(ready
     assert len(event_profile(ready, events=1, lines=2)) == 2
 
 
-def test_the_repair_benchmark_stays_within_the_requested_repair_rate(ready):
+def test_the_benchmark_replaces_lost_nodes_no_faster_than_the_requested_rate(ready):
     cost = repair_cost(ready, rate=200, seconds=0.3)
     assert 0 < cost["repairs_rate"] <= 200 * 1.02
     assert cost["repairs_messages"] >= 6  # Lost, destroyed, created, started, joined, handed over.
@@ -133,7 +133,7 @@ def test_the_trace_benchmark_gives_the_ratio_of_traced_to_untraced_time():
     assert traced["traced_to_untraced"] == pytest.approx(traced["traced"] / traced["untraced"])
 
 
-def test_the_convergence_benchmark_with_actors_gives_a_positive_time():
+def test_the_benchmark_of_cluster_startup_on_the_actor_system_reports_a_positive_duration():
     assert converge_with_actors(shape_of(3)) > 0
 
 
@@ -145,7 +145,7 @@ def test_the_memory_benchmark_reports_that_the_planner_uses_less_memory_than_the
     assert 0 < memory["memory_planner"] < memory["memory_planner_busy"] < memory["memory_state"]
 
 
-def test_each_benchmark_returns_exactly_its_declared_figures(ready):
+def test_each_benchmark_returns_exactly_the_measurements_declared_for_it(ready):
     found = {
         ("pass", "plan"): [*pass_cost(ready, turns=1, planned=1), "plan_growth"],
         ("event",): [*event_cost(ready, events=1)],
@@ -164,7 +164,7 @@ def ready_with(nodes):
     return converge(shape_of(nodes, in_flight=nodes), one_at_a_time=False)[0]
 
 
-def test_the_event_profile_excludes_time_spent_sleeping(monkeypatch):
+def test_profiling_of_event_handling_excludes_time_spent_sleeping(monkeypatch):
     def waits(*of):
         time.sleep(0.005)
         lose(*of)
@@ -182,7 +182,7 @@ def test_the_far_apart_function_orders_nodes_so_that_consecutive_nodes_have_dist
     assert all(min(step, nodes - step) >= nodes // 4 for step in steps)
 
 
-def test_the_repair_benchmark_fails_its_nodes_in_scattered_order(
+def test_the_repair_benchmark_simulates_node_losses_spread_across_the_cluster(
     monkeypatch,
 ):
     lost, tell = [], Production.lose
@@ -274,7 +274,7 @@ def test_bench_command_uses_fewer_repeats_for_large_clusters():
     assert repeats_with(100_000, quick=True) == QUICK
 
 
-def test_benchmark_waits_time_out_when_the_cluster_is_stuck(monkeypatch):
+def test_a_benchmark_times_out_when_its_cluster_is_stuck(monkeypatch):
     monkeypatch.setattr(production, "SECONDS_MAX", 0)
     cluster = ready_with(1)
     [node] = cluster.state.nodes
@@ -303,7 +303,7 @@ def test_the_benchmarks_memory_measurement_counts_a_shared_object_once():
     assert size_of(text, seen) == 0
 
 
-def test_the_per_message_benchmark_combines_the_fastest_timing_of_each_part_of_its_repeated_runs():
+def test_the_benchmarked_time_per_message_uses_the_fastest_timing_of_each_batch_of_messages():
     runs = [[Stretch(100, 10), Stretch(900, 5)], [Stretch(700, 10), Stretch(50, 5)]]
     assert of_a_message(runs) == (100 + 50) / 15
 

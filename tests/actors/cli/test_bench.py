@@ -69,7 +69,7 @@ def rows(report):
 # -- the report -----------------------------------------------------------------------------------
 
 
-def test_the_bench_table_has_a_row_per_figure():
+def test_the_benchmark_table_has_one_row_per_measured_quantity():
     assert rows(REPORT) == [
         ["Some CPU, 2 cores, CPython 3.11.7, load 0.25"],
         ["FIGURE", "UNIT", "1000 NODES", "10000 NODES"],
@@ -157,7 +157,7 @@ def test_bench_argument_parser_has_the_same_benchmark_names_and_node_counts_as_t
     )
 
 
-def test_the_host_description_has_the_core_count_and_python_version():
+def test_benchmarks_record_the_hosts_core_count_and_python_version():
     assert this_machine().cores >= 1
     assert this_machine().python.startswith(("CPython 3.", "PyPy 3."))
 

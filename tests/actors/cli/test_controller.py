@@ -53,7 +53,7 @@ def started(file):
         (FAR.replace("controller", '"\\u0063ontroller"'), "up", "controller"),
     ],
 )
-def test_options_that_cannot_be_forwarded_to_a_controller_exit_2(file, capfd, text, words, said):
+def test_options_unsupported_for_remotely_managed_runs_exit_2(file, capfd, text, words, said):
     file.write_text(text)
 
     assert main(words.split()) == 2
@@ -63,7 +63,7 @@ def test_options_that_cannot_be_forwarded_to_a_controller_exit_2(file, capfd, te
 
 @pytest.mark.parametrize("words", ["up", "up -d", "apply -y", "up copy/cluster.toml"])
 @pytest.mark.parametrize("key", ["", 'controller = "lab2"'])
-def test_changing_or_removing_the_controller_key_of_a_live_run_is_refused(file, capfd, words, key):
+def test_changing_which_host_manages_a_live_run_is_refused(file, capfd, words, key):
     started(file)
     (file.parent / "copy").mkdir()
     for one in file, file.parent / "copy/cluster.toml":
@@ -74,7 +74,7 @@ def test_changing_or_removing_the_controller_key_of_a_live_run_is_refused(file, 
 
 
 @pytest.mark.parametrize("words", ["up", "up -d --failed", "down", "wait"])
-def test_commands_ask_to_move_the_project_folder_back_if_it_was_moved_while_running_on_a_controller(
+def test_moving_the_project_folder_of_a_remotely_managed_run_gives_advice_to_move_it_back(
     file, capfd, words
 ):
     started(file.parent / "old/cluster.toml")
@@ -140,7 +140,7 @@ def test_the_upload_to_a_remote_controller_has_the_project_files_but_no_secrets_
     assert project.run.outputs == (f"{tmp_path}/outputs",)
 
 
-def test_a_run_that_is_starting_on_one_controller_is_refused_on_a_second_controller(
+def test_a_run_cannot_be_started_on_two_controller_hosts_at_once(
     file,
 ):
     run = Controlled("lab1", file=str(file), names=("train",))
@@ -156,14 +156,14 @@ def test_a_run_that_is_starting_on_one_controller_is_refused_on_a_second_control
     assert [one.is_open for one in controlled_runs()] == [False]
 
 
-def test_a_local_cluster_file_is_not_read_merely_because_the_remote_controller_names_its_path(file):
+def test_a_remote_controller_cannot_make_the_cli_read_an_arbitrary_local_cluster_file(file):
     file.write_text(FAR)
     run = Controlled("lab1", file="/started.toml")
 
     assert commands._applied_since(str(file), run, Options(verb="restart")) is None
 
 
-def test_streams_sharing_a_controller_connection_do_not_block_each_other_and_fail_when_it_breaks():
+def test_multiplexed_streams_flow_independently_until_their_shared_connection_breaks():
     with ExitStack() as opened:
         ends = [opened.enter_context(end) for end in socket.socketpair()]
         near, far = (

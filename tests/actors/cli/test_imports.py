@@ -111,7 +111,7 @@ def test_lazy_package_exports_match_their_type_checking_imports(folder, reposito
         _ = package.absent
 
 
-def test_the_remote_package_still_exports_the_provider_classes_of_earlier_releases():
+def test_remote_provider_classes_can_still_be_imported_from_their_old_module():
     from cluster_reconciler import MachinesProvider, SshProvider
     from cluster_reconciler.executors.providers import remote
 

@@ -64,7 +64,7 @@ BROKEN = {
 }
 
 
-def test_validate_reports_all_invalid_files_alike_in_text_and_json(tmp_path, monkeypatch):
+def test_validate_command_reports_the_same_errors_in_text_and_json(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, (text, _) in BROKEN.items():
         (tmp_path / name).write_text(text)
@@ -192,7 +192,7 @@ def test_the_json_output_tests_account_for_every_subcommand():
 
 
 @pytest.mark.process
-def test_following_a_trace_prints_the_same_json_as_trace_and_exits_0_on_ctrl_c(
+def test_trace_command_prints_the_same_json_with_and_without_the_follow_flag(
     here, command, tmp_path
 ):
     text = (here / "run.jsonl").read_text()

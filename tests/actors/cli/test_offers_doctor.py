@@ -105,7 +105,7 @@ def test_offers_command_quotes_the_price_of_the_machines_it_would_rent_instead_o
     assert offers_for(load_shape("cluster.toml"), limit=1).groups[0].offers[0].id == "large"
 
 
-def test_offers_command_warns_when_a_gang_needs_more_machines_than_are_available():
+def test_offers_command_warns_when_a_gang_scheduled_job_needs_more_machines_than_are_available():
     write(w="count = 4\ntogether = true")
 
     said = run_verb("offers")
@@ -161,7 +161,7 @@ def test_offers_and_doctor_time_out_when_a_provider_hangs(verb):
     assert said.code == 1 and "within 0.3 s" in said.out and "--timeout" in said.out
 
 
-def test_doctor_command_passes_a_file_that_can_run():
+def test_doctor_command_reports_success_for_a_working_configuration():
     write("budget.total = 4", w='env.KEY = "env:SHOP_TOKEN"')
 
     said = run_verb("doctor")

@@ -81,7 +81,7 @@ def test_a_jobs_output_line_that_resembles_a_node_supervisor_message_is_still_pr
     assert stderr == "job-0 | [keeper] 70 bytes are left out\n"
 
 
-def test_with_the_json_flag_a_node_supervisors_message_is_printed_on_stdout(capsys):
+def test_the_json_flag_sends_the_tools_own_notes_about_a_node_to_stdout(capsys):
     screen = screen_for("up --logs --json", Output(colour=False))
 
     screen.event(printed(NOTES[0]))

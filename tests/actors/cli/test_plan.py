@@ -71,7 +71,7 @@ def test_plan_command_masks_a_secret_but_shows_the_rest_of_the_command(planned):
         assert "env:B" in out
 
 
-def test_plan_command_keeps_all_nodes_when_the_repair_share_setting_changes(planned):
+def test_plan_command_keeps_all_nodes_when_the_limit_on_concurrent_repairs_changes(planned):
     new = OLD.replace("count: 2", "count: 2\n  repair_share: 0.5")
     code, out = planned(
         new, "--exit-code", old=OLD.replace("count: 2", "count: 2\n  repair_share: 1")
@@ -100,7 +100,7 @@ def test_plan_command_shows_old_machines_being_destroyed_before_their_replacemen
     ]
 
 
-def test_plan_command_names_a_changed_key_as_the_new_file_spells_it(planned):
+def test_plan_command_uses_the_new_cluster_files_syntax_to_name_a_changed_setting(planned):
     in_short = "run_id: 7\ngroups: {w: {role: r, count: 2, command: go, env: {T: 'env:C', U: u}}}\n"
     _, out = planned(in_short, old=OLD)
     assert "    command: " in out

@@ -60,7 +60,7 @@ def test_replay_command_with_the_state_flag_shows_which_lost_nodes_wait_to_be_re
         ("new.yaml --from old.yaml --trace /dev/null", "expected a trace"),
     ],
 )
-def test_plan_command_exits_2_for_a_mismatched_or_unreadable_trace(words, found, monkeypatch):
+def test_plan_command_exits_2_for_an_unusable_trace_file(words, found, monkeypatch):
     monkeypatch.setattr(reader, "LINE_BYTES_MAX", 2**20)
     whole = Path("log").read_bytes()
     Path("ended").write_bytes(whole + ENDED)

@@ -239,7 +239,7 @@ def test_results_table_ignores_a_summary_file_written_before_the_jobs_latest_sta
     assert column(table, "note") == [None, "m.json is older than the job's last start"]
 
 
-def test_results_table_reports_a_gangs_summary_file_as_missing_only_if_every_member_lacks_it():
+def test_results_table_needs_a_summary_file_from_just_one_node_of_a_gang_scheduled_job():
     gang, members = replace(GROUP, together=True), (job(0), job(1, '{"loss": 1}'))
 
     assert column(table_of(*members, group=gang), "note") == [None, None]
@@ -266,7 +266,7 @@ def test_setting_a_summary_file_adds_it_to_the_jobs_outputs_without_restarting_t
         ('summary = "m.json"', "is no job"),
     ],
 )
-def test_an_invalid_summary_key_is_reported_with_the_cause(keys, cause):
+def test_an_invalid_summary_file_setting_is_reported_with_the_cause(keys, cause):
     Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{keys}\n')
 
     [fault] = load("shape.toml").faults

@@ -119,7 +119,7 @@ def test_the_files_that_store_a_runs_events_and_node_output_are_limited_in_numbe
     assert max(sizes) <= 500 + max(map(len, lines))
 
 
-def test_the_journal_reports_a_full_disk_until_a_write_succeeds(tmp_path):
+def test_the_node_output_writer_reports_a_full_disk_until_a_write_succeeds(tmp_path):
     kept, file = Journal(tmp_path), tmp_path / "output" / "w-0" / "1.0"
     printed(kept, [1])
     file.unlink()

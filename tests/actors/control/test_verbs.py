@@ -138,7 +138,7 @@ def test_editing_a_watched_cluster_file_keeps_the_node_count_set_by_the_scale_co
             up.kill()
 
 
-def test_two_runs_with_the_same_run_id_but_different_provider_state_folders_can_be_managed_separately(
+def test_two_runs_that_share_a_run_id_can_be_managed_separately(
     user,
 ):
     for name in "ab":

@@ -108,7 +108,7 @@ def test_an_exception_in_a_reconcile_pass_shows_as_a_status_warning_until_a_late
     assert (type(create.command), c.status().warnings) == (m.CreateLease, ())
 
 
-def test_a_refused_shape_update_emits_an_event_with_the_reason():
+def test_a_refused_cluster_update_emits_an_event_with_the_reason():
     c = Stepped(shape(generation=3))
     c.tell(m.UpdateDesired(shape(generation=2)))
     c.drive()
@@ -194,7 +194,7 @@ def test_reordering_a_groups_mounts_leaves_its_existing_node_unchanged():
     assert c.node("g-0").record.desired.boot.mounts == before.record.desired.boot.mounts
 
 
-def test_the_driver_does_not_apply_a_cancelled_request():
+def test_a_cluster_update_cancelled_by_its_caller_is_not_applied():
     c, reply = Stepped(), Future()
     reply.cancel()
     c.tell(Asked(m.UpdateDesired(shape(generation=2)), reply))
@@ -213,7 +213,7 @@ def test_the_driver_can_be_configured_to_verify_every_plan_and_to_reject_unknown
         driver.offer(shape(replace(group(), provider="cloud"), generation=2), T0)
 
 
-def test_a_dropped_request_to_reconcile_delays_work_only_until_the_second_periodic_check():
+def test_the_driver_recovers_by_itself_from_a_lost_request_to_reconcile():
     c = Stepped(check_invariants=False)
     c._actor.actor_inbox.get()
     dispatched = []
@@ -223,7 +223,7 @@ def test_a_dropped_request_to_reconcile_delays_work_only_until_the_second_period
     assert (dispatched, c._driver.planning.compared) == ([0, 1], 1)
 
 
-def test_the_driver_discards_the_rest_of_a_plan_that_adds_a_node_with_an_out_of_sequence_number(
+def test_the_rest_of_a_plan_is_discarded_after_an_outdated_step_to_add_a_node(
     monkeypatch,
 ):
     def crossed(state, desired, now):
@@ -255,7 +255,7 @@ def test_the_driver_schedules_its_wake_up_for_the_earliest_retry_or_provider_cal
     assert c.due_at == at(due_s)
 
 
-def test_running_out_of_attempt_ids_causes_one_warning_and_does_not_prevent_deleting_nodes():
+def test_nodes_can_still_be_deleted_after_the_counter_of_start_attempts_is_exhausted():
     last = d.ATTEMPT_ID_MAX - 1
     c = Stepped(shape(group(count=2)), first_attempt=last)
     [create] = c.drive()
@@ -307,7 +307,7 @@ def test_status_of_a_node_blocked_by_the_concurrency_limit_shows_the_deadline_of
     assert c.status().requeue_at == at(120)
 
 
-def test_status_of_a_recovered_node_clears_the_last_error_field_but_keeps_the_last_failure_field():
+def test_status_of_a_recovered_node_shows_its_past_failure_but_no_current_error():
     c = Stepped()
     [create] = c.drive()
     c.refuse(create, "sold out")

@@ -36,7 +36,7 @@ def poisoned(monkeypatch, error):
 
 @pytest.mark.parametrize("error", [RuntimeError("a bug"), KeyError("g-7"), RecursionError()])
 @pytest.mark.usefixtures("poisoned")
-def test_the_driver_continues_after_an_exception_while_handling_a_message():
+def test_the_reconcile_loop_survives_an_exception_while_handling_a_message():
     # given a caller that waits for a node whose lease is being made
     provider = MemoryProvider()
     hang = provider.script.create("g-1").hang()
@@ -57,7 +57,7 @@ def test_the_driver_continues_after_an_exception_while_handling_a_message():
 @pytest.mark.parametrize("error", [SystemExit("out"), KeyboardInterrupt()])
 @pytest.mark.usefixtures("poisoned")
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_the_death_of_the_driver_ends_every_wait_with_an_error():
+def test_all_waiting_callers_get_an_error_when_the_reconcile_loop_dies():
     baseline = Baseline()
     # given callers that wait for convergence and for events
     provider = MemoryProvider()

@@ -133,7 +133,7 @@ class Host:
         self.done.append((generation, converged))
 
 
-def test_the_drivers_remaining_side_effects_are_carried_out_after_one_of_them_raises():
+def test_one_failing_side_effect_of_a_reconcile_pass_does_not_cancel_the_others():
     driver, host = Driver(shape(), NO_JITTER), Host()
     driver.handle(m.RunPass(), T0)
     with pytest.raises(OSError, match="disk is full"):

@@ -65,7 +65,7 @@ def test_cancelling_a_nodes_startup_is_not_retried_if_the_call_succeeds_after_ti
     assert (world.cluster.converged, len(world.calls(CallKind.CANCEL_BOOTSTRAP))) == (True, 1)
 
 
-def test_a_node_becomes_ready_even_if_the_provider_acknowledges_its_join_only_after_the_call_times_out():
+def test_a_node_becomes_ready_even_if_the_last_provider_call_of_its_startup_finishes_late():
     world = World()
     world.slow(world.script.accept(), 130, times=None, late_reply=False)
     world.run(200)
@@ -73,7 +73,7 @@ def test_a_node_becomes_ready_even_if_the_provider_acknowledges_its_join_only_af
     assert len(world.calls(CallKind.ACCEPT_CONVERGENCE)) == 1
 
 
-def test_a_destroy_is_repeated_until_the_machine_is_gone():
+def test_the_call_to_destroy_a_machine_is_repeated_until_the_machine_is_gone():
     world = World()
     world.settle()
     world.script.destroy().unfinished(times=3)

@@ -124,7 +124,7 @@ def test_duplicate_and_stale_node_loss_reports_are_ignored():
     assert (c.node(), before.attempt) == (before, 2)
 
 
-def test_status_says_that_a_node_awaits_a_lookup_when_its_machine_is_missing_from_the_providers_list():
+def test_status_shows_that_a_nodes_possibly_missing_machine_is_being_looked_for():
     # given a ready node whose machine a listing lacks
     c = Stepped()
     c.ready()
@@ -201,7 +201,7 @@ def test_a_provider_reply_is_ignored_if_its_node_was_replaced_after_the_call_was
     assert event.text.endswith(stale)
 
 
-def test_a_duplicate_operation_result_is_applied_once():
+def test_a_duplicate_result_of_a_provider_call_is_applied_once():
     c = Stepped()
     [create] = c.drive()
     c.answer(create, LEASED)

@@ -43,7 +43,7 @@ TWICE = group(), group()
         (shape(*TWICE, generation=3), m.ShapeError, "used twice"),
     ],
 )
-def test_a_refused_shape_update_leaves_the_drivers_desired_and_actual_state_unchanged(
+def test_a_refused_cluster_update_leaves_the_desired_and_actual_state_unchanged(
     offered, refused, reason
 ):
     c = Stepped(shape(generation=3))
@@ -55,7 +55,7 @@ def test_a_refused_shape_update_leaves_the_drivers_desired_and_actual_state_unch
     assert (c.desired, c.state, c.queued) == before
 
 
-def test_after_two_quick_shape_updates_a_machine_is_created_only_for_the_latest_shape():
+def test_two_quick_cluster_updates_create_a_machine_only_for_the_second_update():
     c = Stepped(version(1))
     c.ready()
     c.update_desired(version(2))
@@ -199,7 +199,7 @@ def test_an_address_lookup_that_finds_nothing_is_repeated_after_two_seconds_and_
         m.BootstrapObserved(SESSION, m.BootstrapStage.CANCELLED),
     ],
 )
-def test_a_node_fails_if_its_startup_session_closes_before_it_joins_the_cluster(end):
+def test_a_node_fails_if_its_startup_ends_before_it_joins_the_cluster(end):
     c = Stepped()
     c.bootstrapping()
     [destroy] = c.seen(end)

@@ -19,7 +19,7 @@ SEEDS = range(COUNT) if ONE is None else [int(ONE)]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_when_the_faults_end_the_cluster_soon_converges_and_nothing_leaks(seed):
+def test_a_simulated_cluster_recovers_from_random_faults_without_leaking_machines(seed):
     life = Life(seed)
     world, cluster = life.world, life.world.cluster
     with told(life):
@@ -41,7 +41,7 @@ def test_when_the_faults_end_the_cluster_soon_converges_and_nothing_leaks(seed):
 
 
 @pytest.mark.parametrize("seed", SEEDS[:8])
-def test_the_same_seed_gives_equal_states_provider_calls_and_events(seed):
+def test_two_cluster_simulations_with_the_same_random_seed_behave_identically(seed):
     ends = []
     for life in (Life(seed), Life(seed)):
         with told(life):

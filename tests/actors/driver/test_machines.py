@@ -84,7 +84,7 @@ def test_two_nodes_may_hold_the_same_machine_when_the_duplicate_machine_check_is
     assert [node.record.lease for node in driver.state.nodes.values()] == [TAKEN.lease] * 2
 
 
-def test_the_check_for_duplicate_machine_ids_remembers_only_a_bounded_number_of_unused_machines():
+def test_the_check_for_duplicate_machine_ids_uses_bounded_memory():
     c, machines = Stepped(), Machines()
     c.drive()
     for number in range(3_000):

@@ -199,7 +199,7 @@ def test_the_periodic_full_scan_catches_a_timed_out_provider_call_that_the_incre
     assert cluster.node().pending is None
 
 
-def test_the_periodic_check_detects_wrongly_reported_convergence(monkeypatch):
+def test_the_periodic_scan_of_all_nodes_detects_wrongly_reported_convergence(monkeypatch):
     monkeypatch.setattr(IncrementalReconciler, "is_converged", lambda *_: True)
     cluster = production()
     cluster.drive()
@@ -209,7 +209,7 @@ def test_the_periodic_check_detects_wrongly_reported_convergence(monkeypatch):
     assert [event.kind for event in cluster.events if event.kind in turns] == [*turns]
 
 
-def test_the_periodic_check_detects_a_wrong_count_of_running_operations():
+def test_the_periodic_scan_of_all_nodes_detects_a_wrong_count_of_pending_provider_calls():
     cluster = production()
     until_its_create_waits(cluster)
     gate = (MEMORY, False)

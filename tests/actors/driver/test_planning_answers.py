@@ -42,7 +42,7 @@ def test_the_planner_reports_no_plan_before_the_first_reconcile_pass():
     assert Asked(creating()).named() is None
 
 
-def test_a_warning_about_two_mismatched_plans_shows_each_plan_from_the_first_difference(
+def test_a_warning_shows_where_the_incremental_and_full_plans_first_differ(
     monkeypatch,
 ):
     # given an incremental plan with the last of four actions in the second one's place

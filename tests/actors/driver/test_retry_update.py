@@ -29,7 +29,7 @@ def test_a_new_retry_policy_applies_to_the_next_failure_but_not_the_current_wait
     assert [effect.operation for effect in c.advance(0.1)] == [op(1, 3)]
 
 
-def test_the_update_retry_method_keeps_the_seed_unless_a_new_seed_is_given():
+def test_updating_the_retry_policy_keeps_the_random_seed_unless_a_new_seed_is_given():
     first = RetryPolicy(seed=5)
     with Cluster.start(shape(), providers=[MemoryProvider()], retry=first) as running:
         running.update_retry(RetryPolicy(jitter=0.25))

@@ -30,7 +30,7 @@ def workers(world):
     return common
 
 
-def test_a_node_waiting_for_an_address_neither_fails_nor_gets_a_machine():
+def test_a_node_waits_without_a_machine_until_its_dependency_has_an_address():
     world = world_of()
     world.provider.script.start().never_join(times=None)
     world.run(7200)

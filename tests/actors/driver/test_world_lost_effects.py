@@ -143,7 +143,7 @@ def test_a_node_whose_machine_is_no_longer_listed_is_replaced_unless_the_node_is
     assert ("g-1" in (warnings["dispute with memory"] or "")) is alive
 
 
-def test_scaling_to_zero_removes_nodes_at_every_stage():
+def test_scaling_to_zero_removes_both_ready_nodes_and_nodes_that_are_still_starting():
     # given two ready nodes, two without an endpoint, and one whose create is running
     world = World(5)
     for node_id in ("g-2", "g-3"):

@@ -225,7 +225,7 @@ def test_metrics_are_collected_without_messaging_or_waiting_for_a_busy_driver(mo
     assert pages[0].states("g") == {"running": 2}
 
 
-def test_node_count_metrics_are_cached_in_proportion_to_the_cpu_time_that_computing_them_took(
+def test_node_count_metrics_are_cached_longer_the_slower_they_are_to_compute(
     monkeypatch,
 ):
     now = [0.0]
@@ -261,7 +261,7 @@ def test_the_metrics_collector_reports_on_sync_and_async_clusters_only_until_the
     assert collected(collector).samples == []
 
 
-def test_a_collector_refuses_duplicate_runs_duplicate_registration_and_non_clusters():
+def test_the_metrics_collector_refuses_duplicates_and_objects_that_are_not_clusters():
     registry = CollectorRegistry()
     with started() as cluster:
         registry.register(collector := MetricsCollector(cluster))

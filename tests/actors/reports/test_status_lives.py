@@ -144,7 +144,7 @@ def test_the_test_helper_that_verifies_cluster_status_notices_each_deliberately_
         assert found(replace(honest, **lie)), lie
 
 
-def test_a_provider_that_does_not_answer_delays_no_status():
+def test_an_unresponsive_provider_does_not_block_the_cluster_status():
     # given two providers, of which one never returns details
     never = threading.Event()
 

@@ -85,7 +85,7 @@ def test_async_cluster_waits_need_no_extra_thread_and_can_be_cancelled_without_l
 
 
 @pytest.mark.parametrize("call", ["list", "create", "destroy"])
-def test_cancelling_the_asyncio_task_in_any_phase_leaves_no_machine(provider, call):
+def test_cancelling_a_coroutine_that_uses_an_async_cluster_leaves_no_machine(provider, call):
     async def work():
         async with AsyncCluster.start(nodes(2), providers=[provider]) as cluster:
             await cluster.wait_converged()

@@ -50,6 +50,6 @@ def test_a_node_setting_is_refused_unless_the_provider_plugin_declares_support_f
         cluster.update_desired(shape(**OPTIONS["ready.http"]))
 
 
-def test_the_http_readiness_conformance_check_is_skipped_without_provider_support():
+def test_the_provider_test_suite_skips_http_readiness_for_providers_that_lack_it():
     with pytest.raises(SkipTest, match="boot_options"):
         check("a_node_joins_only_when_its_url_answers", Subject(Plain))

@@ -53,7 +53,7 @@ def test_a_configured_drain_timeout_that_is_too_short_is_kept_with_a_single_warn
     assert warning.startswith("the drain timeout is 2m, but the nodes may need 10m to stop")
 
 
-def test_drain_warns_when_its_timeout_argument_is_too_short(warnings):
+def test_drain_warns_when_its_timeout_argument_is_too_short_for_nodes_to_stop(warnings):
     with started(shape=shape(slow(600))) as running:
         running.drain(30)
 

@@ -104,7 +104,7 @@ def test_an_error_in_one_step_of_closing_a_cluster_is_logged_and_the_remaining_s
     ]
 
 
-def test_close_leaves_no_machine_despite_concurrent_shape_updates():
+def test_closing_a_cluster_during_concurrent_updates_leaves_no_machine():
     for _ in range(5):
         provider = MemoryProvider()
         cluster = started(provider)
@@ -249,7 +249,7 @@ def test_a_trace_with_an_operation_that_timed_out_replays_identically(tmp_path, 
     assert [a.withdrawn for a in answers if a.call is ExecutorCall.EXPIRE] == [False]
 
 
-def test_each_cluster_picks_a_random_retry_seed_unless_given_a_seed():
+def test_each_cluster_seeds_its_retry_jitter_randomly_unless_given_a_seed():
     seeds = []
     for retry in (QUICK, QUICK, RetryPolicy(seed=5)):
         with start(retry=retry) as cluster:

@@ -78,7 +78,7 @@ def test_a_gang_scheduled_job_resumes_after_a_failure_and_passes_its_outputs_to_
 
 
 @pytest.mark.process
-def test_update_code_reruns_the_failed_task_with_the_edited_code_but_not_the_successful_task(
+def test_updating_a_jobs_code_reruns_only_its_failed_task(
     project,
 ):
     Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')
@@ -193,7 +193,7 @@ def test_async_cluster_waits_for_jobs_and_reruns_failed_jobs(project):
 
 
 @pytest.mark.parametrize("method", ["stop_command", "fetch_outputs"])
-def test_jobs_are_refused_on_a_provider_without_stop_command_or_fetch_outputs(project, method):
+def test_jobs_are_refused_on_a_provider_that_cannot_stop_commands_or_fetch_outputs(project, method):
     provider = type("Old", (MemoryProvider,), {method: None})("process")
     shape = ClusterShape(groups=[Group("task", command="true", restart="never", outputs="a")])
 

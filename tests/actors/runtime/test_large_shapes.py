@@ -106,7 +106,7 @@ def clusters():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [one_node_is_lost, one_node_more])
-def test_the_cost_of_changing_a_single_node_grows_at_most_linearly_with_the_cluster(
+def test_the_work_to_reconcile_one_changed_node_grows_at_most_linearly_with_cluster_size(
     change, clusters
 ):
     costs = {}
@@ -145,7 +145,7 @@ def test_starting_10000_nodes_obeys_the_limit_on_concurrent_provider_calls_and_s
     assert status.counts.starting == status.counts.wanted == 10_000
 
 
-def test_a_thousand_nodes_converge_without_exceeding_the_in_flight_limit():
+def test_a_thousand_nodes_converge_within_the_limit_on_concurrent_provider_calls():
     cluster, most = large(1_000, DEFAULT_IN_FLIGHT), 0
     while effects := cluster.drive():
         acquiring = [e for e in effects if isinstance(e.command, CreateLease | StartBootstrap)]

@@ -13,7 +13,7 @@ from tests.kits.trace.replay_kit import proved
 from tests.kits.waiting import DEADLINE_S, until
 
 
-def test_concurrent_stop_nodes_calls_all_apply_and_survive_shape_updates(tmp_path):
+def test_nodes_stopped_concurrently_all_stay_stopped_across_cluster_updates(tmp_path):
     with started(count=6, trace=tmp_path / "trace") as cluster, ThreadPoolExecutor() as callers:
         before = cluster.shape
 

@@ -57,7 +57,9 @@ def test_an_invalid_duration_argument_raises_value_error(wrong):
     ],
 )
 @pytest.mark.parametrize("wrong", ["5", math.nan])
-def test_listener_and_provider_constructors_validate_their_durations(name, make, wrong):
+def test_heartbeat_listener_and_provider_constructors_refuse_invalid_duration_arguments(
+    name, make, wrong
+):
     with pytest.raises(ValueError, match=rf"^{name}: {A_DURATION}"):
         make(**{name: wrong})
 

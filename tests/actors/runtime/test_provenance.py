@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def test_a_gang_scheduled_job_in_an_unnamed_run_keeps_its_checkpoint_usable_after_a_partial_output_fetch(
+def test_a_gang_scheduled_jobs_checkpoint_stays_usable_after_an_incomplete_fetch_of_outputs(
     tmp_path,
 ):
     def describe(id_):
@@ -64,7 +64,7 @@ def test_a_job_resumes_from_the_previous_checkpoint_if_the_newest_was_deleted(sa
     assert given.resumes == (str(copies[1]) if removed == 1 else "")
 
 
-def test_the_newest_checkpoint_of_an_earlier_run_is_renamed_and_its_older_checkpoints_are_deleted(
+def test_pruning_keeps_only_the_newest_checkpoint_of_an_earlier_run(
     saved,
 ):
     node, provenance, copies = saved

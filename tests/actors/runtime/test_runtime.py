@@ -143,7 +143,7 @@ def test_drain_reports_a_machine_that_cannot_be_destroyed():
     cluster.close(drain=False)
 
 
-def test_a_hanging_create_does_not_delay_other_nodes():
+def test_a_hanging_call_to_create_a_machine_does_not_delay_other_nodes():
     provider = MemoryProvider()
     hang = provider.script.create("g-0").hang(limit=NEVER)
     with start(provider, count=5) as cluster, releasing(hang):

@@ -59,7 +59,7 @@ def test_batched_and_unbatched_event_readers_get_the_same_events_even_when_some_
     assert [event.text[0] for event in gathered] == [*"f2cdel"]
 
 
-def test_a_batching_event_reader_returns_at_once_on_the_first_event_or_a_full_batch_or_when_closed(
+def test_event_batching_does_not_delay_the_first_event_or_full_batches_or_closing(
     monkeypatch,
 ):
     monkeypatch.setattr(subscriptions_module, "GATHER_S", 3600)

@@ -140,7 +140,7 @@ def test_up_with_the_service_flag_finishes_a_shutdown_that_an_earlier_down_comma
 
 
 @pytest.mark.process
-def test_a_failed_start_is_reported_and_leaves_no_run(user):
+def test_a_background_run_that_fails_to_start_is_reported_and_not_stored(user):
     assert "--trace: " in user("up -d --trace nowhere/t", 2)
     assert "nothing there" in user.json("up -d none.toml", 2)["error"]
     assert "there is no run" in user("status", 2)

@@ -50,7 +50,9 @@ def test_editing_a_cluster_file_of_the_run_does_not_count_as_a_code_change(user,
     user("down")
 
 
-def test_validate_notes_a_git_ignored_file_that_is_copied_anyway(user, project, monkeypatch):
+def test_validation_notes_a_git_ignored_file_that_is_still_copied_to_nodes(
+    user, project, monkeypatch
+):
     run("git", "init", project)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(write(user.folder, {"git/ignore": ".env"})))
     write_shape("cluster")

@@ -32,7 +32,7 @@ def test_the_from_file_method_loads_and_validates_a_cluster_file_as_the_cli_does
 
 
 @pytest.mark.process
-def test_a_cluster_served_from_python_is_visible_to_the_cli_and_leaves_no_thread_after_close(user):
+def test_the_cli_can_see_a_python_programs_cluster_until_the_cluster_is_closed(user):
     baseline, shape = Baseline(), load_shape("cluster.toml").shape
 
     with Cluster.start(shape, providers=[ProcessProvider()], serve="mine"):
@@ -88,7 +88,7 @@ def test_down_command_lists_the_machines_left_by_an_exited_python_program(user):
     assert list_runs() == ()
 
 
-def test_a_cluster_served_from_python_that_fails_to_start_leaves_no_stored_run(user):
+def test_a_cluster_that_fails_to_start_from_python_leaves_no_stored_run(user):
     with pytest.raises(FileNotFoundError):
         start(serve=True, trace=user.folder / "no" / "trace")
     with pytest.raises(ValueError, match="serve"):

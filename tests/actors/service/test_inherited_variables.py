@@ -27,7 +27,7 @@ def loaded(**keys):
 
 
 @pytest.mark.process
-def test_run_command_lists_well_known_variables_that_nodes_do_not_inherit(user):
+def test_run_command_names_common_environment_variables_that_are_not_passed_to_nodes(user):
     said = user("run -- sh -c 'echo [$HF_HOME]'")
 
     assert "job-0 | []" in said

@@ -46,7 +46,7 @@ def rows(text):
 
 
 @pytest.mark.smoke
-def test_a_training_gang_finishes_and_its_results_stay_readable_after_the_run(user, monkeypatch):
+def test_results_of_a_multi_node_training_job_stay_readable_after_the_run_ends(user, monkeypatch):
     # given a gang of which one rank crashes once
     (project := user.folder / "project").mkdir()
     monkeypatch.chdir(project)
@@ -202,7 +202,7 @@ def test_apply_command_after_a_code_edit_restarts_services_and_failed_jobs_but_n
     assert "2 of 2 jobs succeeded" in user("wait")
 
 
-def test_a_dry_run_of_apply_does_not_call_a_gang_member_succeeded_while_other_members_still_run(
+def test_a_dry_run_does_not_show_a_partly_finished_gang_scheduled_job_as_succeeded(
     user,
 ):
     # given a gang of which one member has exited with 0
@@ -266,7 +266,7 @@ def test_a_machine_with_unfetchable_outputs_is_kept_until_down_command_gets_the_
     assert str(kept) in user("events") + user.out
 
 
-def test_results_of_a_cluster_served_from_python_stay_readable_after_close(user):
+def test_the_cli_can_read_job_results_after_a_python_program_closes_its_cluster(user):
     write_jobs(user, "echo 1 > out", 'restart = "never"\noutputs = "out"')
 
     with Cluster.from_file("cluster.toml", serve=True) as cluster:

@@ -55,7 +55,7 @@ def job_after_the_next_down(user):
     return job, report
 
 
-def test_a_jobs_result_from_before_an_edit_stays_discarded_if_the_reconciler_dies_during_shutdown(
+def test_a_crash_during_shutdown_does_not_restore_an_edited_jobs_old_result(
     user,
 ):
     folder = job_that_cannot_be_fetched(user)

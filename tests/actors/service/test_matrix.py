@@ -68,7 +68,7 @@ def holding(user):
     return f"echo said $x; if [ $x = a -a -e {user.folder}/hold ]; then {wait}; fi"
 
 
-def test_resuming_after_an_accidental_fresh_start_skips_finished_tasks_whose_outputs_survived(
+def test_resuming_skips_tasks_that_finished_before_the_run_was_accidentally_started_from_scratch(
     user,
 ):
     # given a finished grid, and a plain start that has numbered its rows anew

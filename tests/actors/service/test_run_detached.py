@@ -14,7 +14,7 @@ JOB = (
 )
 
 
-def test_detached_run_prints_wait_logs_and_down_commands_for_its_job(user):
+def test_starting_a_detached_job_prints_the_commands_to_follow_and_stop_it(user):
     said = user(f"run -d -e A=3 {JOB}")
     wait, logs, down = re.findall("`(.*?)`", said)
     name = wait.removeprefix("wait -r ")

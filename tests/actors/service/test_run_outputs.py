@@ -24,7 +24,9 @@ def write(*paths):
         path.write_text("")
 
 
-def test_validate_lists_files_excluded_from_the_copy_because_they_match_outputs(user, project):
+def test_validation_lists_files_not_copied_to_nodes_because_they_match_output_patterns(
+    user, project
+):
     # given inputs that match the outputs, beside fetched outputs and a file that git ignores
     write("config.json", "exp/run.sh", "train.py", "outputs/j-0/score.json", "ignored.json")
     Path(".gitignore").write_text("ignored.json\n")
@@ -201,7 +203,7 @@ def test_run_command_warns_before_starting_several_nodes_that_write_outputs_in_t
 
 
 @pytest.mark.process
-def test_the_outputs_to_setting_gives_each_run_a_separate_outputs_folder(user, project):
+def test_runs_given_different_output_folders_each_keep_their_own_outputs(user, project):
     # given two runs with the same outputs, when each has a folder of its own
     for name in "xy":
         user(f"run --name {name} --outputs m --outputs-to outputs/{name} sh -c 'echo {name} > m'")

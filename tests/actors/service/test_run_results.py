@@ -70,7 +70,7 @@ def test_a_job_is_not_reported_finished_when_only_its_checkpoint_and_not_its_fin
     assert (status.nodes[0].state, status.finished) == ("finishing", False)
 
 
-def test_a_changed_job_that_is_still_queued_drops_its_old_result_and_outputs():
+def test_an_edited_job_waiting_to_rerun_does_not_show_its_old_result_after_shutdown():
     queued = replace(VIEW, state="queued", outputs=DONE.fetched_to)
 
     (node,) = drained(DONE, DONE, wanted=CHANGED, view=queued).nodes

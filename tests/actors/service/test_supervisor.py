@@ -40,7 +40,7 @@ def supervisor_of(tmp_path, monkeypatch):
 
 
 @pytest.mark.process
-def test_the_supervisor_ends_when_its_jobs_finish_and_prints_nothing(supervisor_of, capfd):
+def test_supervising_a_run_ends_silently_when_its_jobs_finish(supervisor_of, capfd):
     supervisor, caller = supervisor_of(JOB), Caller()
 
     ending = supervisor.run(caller)
@@ -52,7 +52,7 @@ def test_the_supervisor_ends_when_its_jobs_finish_and_prints_nothing(supervisor_
 
 
 @pytest.mark.process
-def test_the_supervisor_reports_the_first_of_several_stop_reasons(supervisor_of):
+def test_a_run_stopped_for_several_reasons_reports_the_first_reason(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
     def stop_twice():
@@ -64,7 +64,7 @@ def test_the_supervisor_reports_the_first_of_several_stop_reasons(supervisor_of)
 
 
 @pytest.mark.process
-def test_sys_exit_in_a_supervisor_callback_fails_the_run_and_removes_its_nodes(supervisor_of):
+def test_sys_exit_in_a_startup_callback_fails_the_run_and_removes_its_nodes(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
     assert supervisor.run(Caller(lambda: sys.exit(0))) is RunEnd.FAILED
@@ -80,6 +80,6 @@ def test_sys_exit_in_a_supervisor_callback_fails_the_run_and_removes_its_nodes(s
         (Phase.SEALED, Phase.SEALED),
     ],
 )
-def test_a_run_that_is_already_ending_rejects_a_request_to_end_in_a_different_way(first, second):
+def test_only_the_first_request_to_end_a_run_takes_effect(first, second):
     phase = RunPhase()
     assert (phase.advance(first), phase.advance(second), phase.now) == (True, False, first)

@@ -97,7 +97,7 @@ def test_down_command_warns_that_a_run_ended_by_an_older_release_was_not_checked
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_a_machine_left_by_an_earlier_run_is_listed_as_unchecked_only_after_the_cluster_is_closed():
+def test_a_machine_left_by_an_earlier_run_is_reported_once_the_cluster_is_closed():
     provider = MemoryProvider()
     _, lease_id = make(provider, 9, "old-0")
 

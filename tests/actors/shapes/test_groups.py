@@ -62,7 +62,7 @@ def test_a_nul_character_in_a_command_or_env_is_refused(key):
     assert "expected a text without NUL" in fault
 
 
-def test_a_secret_file_is_looked_up_beside_the_shape_file_then_in_the_current_folder(
+def test_a_secret_file_is_looked_up_beside_the_cluster_file_then_in_the_current_folder(
     tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)

@@ -37,7 +37,9 @@ def test_warnings_from_loading_a_cluster_file_are_returned_but_not_stored_with_t
 
 
 @pytest.mark.process
-def test_the_load_shape_error_matches_validate_output_and_survives_pickling(file):
+def test_an_invalid_cluster_file_raises_a_picklable_error_matching_the_validate_commands_output(
+    file,
+):
     file.write_text(f"{WITH_A_WARNING}cuont = 2\nstop_time = true\n")
     command = [sys.executable, "-m", "cluster_reconciler", "validate", file]
     printed = subprocess.run(command, capture_output=True, text=True, check=False).stdout

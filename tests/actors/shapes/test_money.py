@@ -164,7 +164,7 @@ def test_gpu_spot_and_price_settings_of_a_provider_plugin_are_passed_through_unp
         ("process", "max_price = 1", "sky: give the group such a provider"),
     ],
 )
-def test_each_provider_kind_validates_its_own_group_keys(kind, keys, fault):
+def test_group_settings_are_validated_by_the_rules_of_the_groups_provider(kind, keys, fault):
     [found] = told(file(keys, kind=kind))
 
     assert fault in found
@@ -209,7 +209,7 @@ def test_the_json_schema_validates_the_budget_and_includes_each_provider_types_h
 
 
 @pytest.mark.parametrize(("more", "warns"), [("", True), ('copy = "."', False)])
-def test_a_command_using_a_local_file_that_is_not_copied_gets_a_warning(more, warns):
+def test_validation_warns_when_a_command_uses_a_file_not_copied_to_its_node(more, warns):
     said = " ".join(map(str, read(file(f'command = "cat -n shape.toml"\n{more}')).cautions))
 
     assert ("shape.toml is on this machine, and nothing copies it" in said) == warns
@@ -262,7 +262,7 @@ def test_ec2_validates_gpu_cpus_memory_and_location_like_other_clouds(group, fau
     assert [fault in str(one) for one in at_ec2(group).faults] == [True] * bool(fault)
 
 
-def test_an_ec2_group_gets_a_warning_if_cpus_is_set_under_shape_options_instead_of_on_the_group():
+def test_ec2_cpu_and_memory_requirements_get_a_warning_when_written_as_raw_provider_options():
     released = at_ec2('instance_type = "c5.large"\nshape.options = { cpus = "8", memory = "x" }')
     short = at_ec2('instance_type = "c5.large"\ncpus = 8')
 

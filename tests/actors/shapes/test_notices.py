@@ -74,7 +74,7 @@ def test_validation_gives_one_notice_for_symlinks_that_point_outside_the_copied_
     assert 'without their targets: "data"; put' in notice.text
 
 
-def test_validation_does_not_wait_for_the_symlink_search_of_a_huge_folder(monkeypatch):
+def test_validation_gives_up_on_a_slow_scan_of_the_project_for_symlinks(monkeypatch):
     released = threading.Event()
     monkeypatch.setattr(jobs, "SEARCH_S", 0.01)
     monkeypatch.setattr(

@@ -127,7 +127,7 @@ def test_equivalent_toml_yaml_and_json_cluster_files_load_to_the_same_settings()
         assert (found.run_id, found.generation, found.run_id_line) == (7, 3, 1)
 
 
-def test_omitted_shape_file_keys_get_their_defaults():
+def test_omitted_cluster_file_settings_get_their_defaults():
     found = loaded("run_id: 1\ngroups: []\n")
     assert found.shape == ClusterShape(1, 1, ())
     assert (found.retry, found.providers) == (RetryPolicy(), {})
@@ -136,7 +136,7 @@ def test_omitted_shape_file_keys_get_their_defaults():
 
 
 @pytest.mark.parametrize("end", ["\r\n", "\r"])
-def test_shape_files_may_use_crlf_or_cr_line_endings(end):
+def test_cluster_files_may_use_crlf_or_cr_line_endings(end):
     text = ONE_NODE.replace("count: 1", "count: x")
     assert [fault.line for fault in read(text.replace("\n", end), "yaml").faults] == [3]
     assert loaded(TOML.replace("\n", end), "toml").shape == loaded(TOML, "toml").shape
@@ -352,7 +352,7 @@ groups:
     ]
 
 
-def test_paths_are_relative_to_the_shape_file_and_expand_the_home_folder(tmp_path, monkeypatch):
+def test_paths_are_relative_to_the_cluster_file_and_expand_the_home_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "key.txt").write_text("secret")
     (tmp_path / "home").mkdir()

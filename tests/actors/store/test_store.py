@@ -44,7 +44,7 @@ def test_a_new_reconciler_can_continue_a_run_from_a_version_1_state_file(store):
         assert store.path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_truncated_or_corrupted_store_file_is_refused():
+def test_a_truncated_or_corrupted_state_file_is_refused():
     content = GOLDEN.read_bytes().strip()
     for at in range(len(content)):
         for damaged in (content[:at], content[:at] + bytes([content[at] ^ 8]) + content[at + 1 :]):
@@ -130,7 +130,7 @@ def sweep(count):
     return replace(stored, next_attempt=count + 9, resting=tuple(ended))
 
 
-def test_the_store_is_not_rewritten_for_each_finished_task(store):
+def test_the_state_file_is_not_rewritten_for_each_finished_task(store):
     files = set()
 
     for count in range(200, 260):
@@ -141,7 +141,7 @@ def test_the_store_is_not_rewritten_for_each_finished_task(store):
     assert 1 < len(files) < 5
 
 
-def test_a_crash_during_a_store_write_leaves_the_old_or_the_new_state(store):
+def test_a_crash_while_writing_the_state_file_leaves_the_old_or_the_new_state(store):
     for count in (60, 61, 62):
         store.write(sweep(count))
     changes = Path(f"{store.path}.changes")

@@ -41,7 +41,7 @@ def test_nodes_are_told_to_send_heartbeats_to_the_host_given_in_the_advertise_se
         listener.close(DEADLINE)
 
 
-def test_the_listener_refuses_a_busy_port():
+def test_the_heartbeat_listener_reports_a_port_that_is_already_in_use():
     listener = SwarmListener("127.0.0.1:0")
     try:
         with pytest.raises(SwarmListenError, match=r"in use; if another program .* port 0"):

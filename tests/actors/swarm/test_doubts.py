@@ -46,7 +46,7 @@ def connected(grace=NEVER, clock=None):
         each.close()
 
 
-def test_a_disconnected_node_may_reconnect_after_the_grace_period_if_its_machine_still_exists():
+def test_a_node_may_reconnect_late_if_its_machine_still_exists():
     with connected() as (world, provider, cluster):
         world.sockets[0].close()
         until(lambda: provider.world.calls(CallKind.LOOKUP_ENDPOINT), "a direct look")
@@ -58,7 +58,7 @@ def test_a_disconnected_node_may_reconnect_after_the_grace_period_if_its_machine
         assert provider.world.live == {NODE}
 
 
-def test_a_disconnected_node_fails_when_a_lookup_finds_no_machine():
+def test_a_disconnected_node_fails_when_the_provider_cannot_find_its_machine():
     with connected() as (world, provider, cluster):
         events = cluster.events()
         provider.remove(NODE)
@@ -82,7 +82,7 @@ def test_a_node_that_never_reconnects_is_restarted_even_if_its_machine_exists_or
         assert first(events, EventKind.READY).attempt == 2
 
 
-def test_only_one_node_is_restarted_when_all_nodes_lose_their_heartbeat_connections_at_once():
+def test_losing_all_heartbeat_connections_at_once_restarts_one_node_instead_of_the_whole_cluster():
     world, provider = World(), MemoryProvider()
     clock = TickingClock(T0)
     world.listener = SwarmListener(heartbeat=0.05, grace=0.4, reconnect_grace=0.05, clock=clock)

@@ -32,7 +32,7 @@ def test_a_heartbeat_protocol_message_is_encoded_as_a_four_byte_length_followed_
 
 
 @given(st.lists(st.integers(1, 40), min_size=1))
-def test_messages_decode_correctly_however_the_stream_is_split(cuts):
+def test_heartbeat_protocol_messages_decode_correctly_however_the_byte_stream_is_split(cuts):
     messages = [
         HELLO,
         frames.Heartbeat(),
@@ -49,7 +49,7 @@ def test_messages_decode_correctly_however_the_stream_is_split(cuts):
 
 
 @given(st.binary(max_size=300))
-def test_arbitrary_bytes_decode_to_a_message_or_raise_frame_error(data):
+def test_the_heartbeat_decoder_raises_only_its_own_error_type_on_arbitrary_bytes(data):
     try:
         assert isinstance(decode(data), Hello | frames.Heartbeat | frames.Leave)
     except FrameError as error:
@@ -64,7 +64,7 @@ def test_a_heartbeat_protocol_message_is_rejected_as_soon_as_its_length_prefix_i
         list(FrameBuffer().feed(length.to_bytes(4, "big")))
 
 
-def test_the_frame_buffer_accepts_a_message_of_exactly_the_maximum_size():
+def test_the_heartbeat_protocol_accepts_a_message_of_exactly_the_maximum_size():
     body = b"x" * frames.FRAME_BYTES_MAX
     assert list(FrameBuffer().feed(frames.FRAME_BYTES_MAX.to_bytes(4, "big") + body)) == [body]
 
@@ -80,14 +80,12 @@ def test_the_frame_buffer_accepts_a_message_of_exactly_the_maximum_size():
         ({"swactor_id": "x" * 1001}, "message", "length <= 1000"),
     ],
 )
-def test_decoding_an_invalid_hello_message_raises_a_frame_error_that_gives_the_reason(
-    changed, kind, reason
-):
+def test_an_invalid_heartbeat_handshake_message_is_refused_with_the_reason(changed, kind, reason):
     with pytest.raises(FrameError, match=reason) as raised:
         decode(json.dumps({"type": "hello"} | FIELDS | changed).encode())
     assert raised.value.kind == kind
 
 
-def test_a_deeply_nested_frame_is_refused():
+def test_a_heartbeat_protocol_message_with_deeply_nested_json_is_refused():
     with pytest.raises(FrameError):
         decode(b"[" * 60_000)

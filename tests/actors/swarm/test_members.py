@@ -253,7 +253,7 @@ def test_a_remote_node_without_heartbeats_is_first_suspected_dead_and_declared_l
 
 
 @pytest.mark.parametrize("count", [1, 2, 5])
-def test_a_local_node_is_declared_lost_without_extra_delay_if_only_its_own_heartbeats_time_out(
+def test_a_silent_local_node_is_declared_lost_promptly_while_other_nodes_send_heartbeats(
     count,
 ):
     members = patient(count, local=True)

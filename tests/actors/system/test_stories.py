@@ -102,7 +102,7 @@ def test_node_history_drops_its_oldest_lines_at_the_limit(monkeypatch):
     assert [line[-1] for line in actor.story(NODE)] == ["3", "4", "5"]
 
 
-def test_a_history_line_is_truncated_and_has_control_characters_escaped():
+def test_a_line_of_node_history_is_truncated_and_has_control_characters_escaped():
     assert one_line("x" * 600) == "x" * 499 + "…"
     assert one_line("a\tb\u202e", 10) == r"a\tb\u202e"
 
@@ -128,7 +128,7 @@ def test_a_history_line_is_truncated_and_has_control_characters_escaped():
         (m.LeaseDestroyed(confirmed=False), "its machine is still there"),
     ],
 )
-def test_every_operation_outcome_has_a_readable_description(outcome, words):
+def test_every_result_of_a_provider_call_has_a_readable_description(outcome, words):
     assert describe(m.ExecutorResult(NODE, OPERATION, outcome)) == f"op(3,2) {words}"
     assert describe(seen(m.OperationSucceeded(OPERATION, outcome))) == f"op(3,2) {words}"
 
@@ -163,5 +163,5 @@ CHECKING = m.BootstrapObserved(SESSION, m.BootstrapStage.BOOT_CHECKING, 7, None,
     ],
     ids=lambda value: value if isinstance(value, str) else type(value).__name__,
 )
-def test_every_driver_message_has_a_readable_description(message, words):
+def test_every_message_to_the_reconcile_loop_has_a_readable_description(message, words):
     assert describe(message) == words

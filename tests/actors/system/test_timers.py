@@ -83,7 +83,7 @@ def test_a_timer_callback_that_raises_does_not_stop_other_timers(timers):
     assert (timers.fire_due(), timers.fired) == (2, ["good"])
 
 
-def test_rescheduling_a_timer_many_times_keeps_a_single_entry(timers):
+def test_rescheduling_a_timer_many_times_leaves_one_pending_timer(timers):
     for number in range(20_000):
         timers.schedule("key", START + number * SECOND, nothing)
     assert len(timers.current) == 1

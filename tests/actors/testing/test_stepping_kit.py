@@ -29,7 +29,7 @@ def test_the_simulated_cluster_raises_on_a_broken_invariant_only_if_invariant_ch
 
 
 @pytest.mark.parametrize("end", [SystemExit(3), GeneratorExit(), BaseException("a thread's end")])
-def test_every_step_of_a_simulated_cluster_raises_after_its_driver_has_died(end):
+def test_the_cluster_simulator_keeps_raising_after_the_reconcile_loop_has_died(end):
     def kill(_effect):
         raise end
 

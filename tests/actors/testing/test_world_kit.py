@@ -27,7 +27,7 @@ def test_a_simulated_slow_machine_creation_delays_only_the_node_that_needs_the_m
     assert world.ready == {"g-0", "g-1"}
 
 
-def test_run_until_raises_when_its_condition_is_not_met_in_time():
+def test_waiting_for_a_condition_in_the_cluster_simulator_raises_on_timeout():
     world = World()
     world.script.create().refuse(times=None)
     with pytest.raises(AssertionError, match="not reached within 30"):

@@ -77,7 +77,7 @@ def test_replay_reports_an_unchanged_trace_as_equal(log):
         log.write_bytes(sealed(lines_of(log)))
 
 
-def test_replay_reports_a_changed_byte_at_its_line(log):
+def test_replaying_a_corrupted_trace_reports_which_line_was_changed(log):
     dice, lines = random.Random(SEED), lines_of(log)
     for number, line in enumerate(lines, 1):
         for place in (0, dice.randrange(len(line) - 1), len(line) - 3):
@@ -96,7 +96,7 @@ def test_replay_reports_a_changed_byte_at_its_line(log):
 
 
 @pytest.mark.parametrize("what", ["removed", "doubled", "swapped"])
-def test_replay_reports_removed_duplicated_or_swapped_lines_as_altered(log, what):
+def test_replay_detects_removed_duplicated_or_swapped_lines_in_a_trace(log, what):
     # Given the pass after a trigger, which decided nothing
     lines, at = lines_of(log), number_of(log, "trigger") - 1
     moved = {

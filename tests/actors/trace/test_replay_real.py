@@ -104,7 +104,7 @@ def test_replay_never_prints_a_literal_secret(log):
 
 
 @pytest.mark.usefixtures("quiet_log")
-def test_the_trace_of_a_python_cluster_with_provider_failures_replays_identically(tmp_path):
+def test_a_run_started_from_python_replays_identically_despite_provider_failures(tmp_path):
     path, provider = tmp_path / "trace.jsonl", MemoryProvider()
     provider.script.create("g-1").refuse("sold out", times=3)
     provider.script.create("g-2").lose_reply(times=1)

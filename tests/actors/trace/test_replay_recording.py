@@ -50,7 +50,7 @@ def test_requests_that_expect_a_reply_are_written_to_the_trace_as_plain_messages
     assert proved(path).status.generation == 3
 
 
-def test_replay_reconstructs_effects_and_events_that_the_trace_does_not_store(run):
+def test_replaying_a_trace_reconstructs_the_runs_provider_calls_and_events(run):
     [create] = run.begin()
     run.answer(create)
     _, told = replayed(run.close())

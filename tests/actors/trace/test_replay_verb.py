@@ -115,7 +115,7 @@ def test_replay_does_not_count_a_trace_line_as_compared_if_the_line_lacks_a_stat
     assert (found.equal, found.messages - found.compared) == (True, 1)
 
 
-def test_replay_writes_no_file(log, tmp_path, monkeypatch):
+def test_replaying_a_trace_writes_no_file(log, tmp_path, monkeypatch):
     elsewhere, before = tmp_path / "elsewhere", log.read_bytes()
     elsewhere.mkdir()
     monkeypatch.chdir(elsewhere)

@@ -95,7 +95,7 @@ def test_a_trace_from_a_release_without_a_limit_on_concurrent_repairs_replays_id
     assert replay.difference is None
 
 
-def test_a_trace_containing_every_type_of_driver_message_replays_identically(tmp_path):
+def test_a_trace_containing_every_message_type_replays_identically(tmp_path):
     path, dice, policy = tmp_path / "life.jsonl", random.Random(4), RetryPolicy(jitter=0.5, seed=9)
     world = SteppingWorld(shape(group(count=4)), retry=policy)
     writer = trace_world(world, path, policy)

@@ -128,7 +128,7 @@ def test_the_trace_reader_returns_the_header_and_messages_that_were_written(path
     ]
 
 
-def test_a_trace_line_given_with_all_its_fields_is_written_unchanged_and_in_order(path):
+def test_a_trace_line_is_read_back_with_every_field_unchanged(path):
     traced = begin(path, Trigger())
     traced.write(Delivery(LOST, 2, NOW, "driver").record(), LOST, (), "0a1b2c3d", raised="odd")
     traced.close()
@@ -188,7 +188,7 @@ def test_the_trace_file_stores_only_the_type_name_of_an_unknown_or_unencodable_m
     assert "a message cannot be encoded" in "".join(log)
 
 
-def test_the_trace_writer_applies_its_redact_callback_to_the_shape_and_messages_before_writing(
+def test_the_trace_writer_redacts_the_cluster_definition_and_messages_before_writing(
     path,
 ):
     bare = msgspec.structs.replace(SHAPE, groups=())
@@ -225,7 +225,7 @@ def test_the_trace_queue_stays_bounded_and_loses_no_line_when_its_thread_lags(
     assert [line.sequence for line in lines] == [*range(1, 2_001)]
 
 
-def test_a_trace_line_keeps_its_message_but_omits_call_results_that_cannot_be_serialized(path, log):
+def test_a_message_is_still_traced_when_its_results_cannot_be_serialized(path, log):
     _, line = written(path, RunPass(), calls=[SubmitAnswer(OPERATION, object())])
     assert (line.message, line.answers) == (RunPass(), ())
     assert "a line cannot be encoded" in "".join(log)

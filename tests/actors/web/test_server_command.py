@@ -50,7 +50,7 @@ def test_dashboard_with_the_open_flag_keeps_the_token_out_of_the_browsers_comman
     assert user.json("status")["run"]["running"] == 2
 
 
-def test_dashboard_exits_2_for_a_bad_port_an_unknown_run_or_a_missing_extra(user, monkeypatch):
+def test_dashboard_exits_2_for_a_bad_port_an_unknown_run_or_missing_aiohttp(user, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         said = user(f"dashboard --port {taken.getsockname()[1]}", 2)
     assert "address already in use" in said and "leave --port out" in said

@@ -38,7 +38,7 @@ def started(node, session=SESSION):
     return answered(node, BootstrapStarted(session), at(500))
 
 
-def test_a_node_that_joins_before_the_provider_confirms_its_start_is_marked_joined_on_confirmation(
+def test_a_node_may_join_the_cluster_before_the_provider_confirms_starting_it(
     unknown,
 ):
     node = started(fold(fold(unknown, JOINED), SwactorJoined(SESSION, "swactor-2")))
@@ -48,16 +48,14 @@ def test_a_node_that_joins_before_the_provider_confirms_its_start_is_marked_join
 
 
 @pytest.mark.parametrize("end", ENDS, ids=str)
-def test_a_node_whose_startup_ends_before_the_provider_confirms_its_start_is_marked_failed(
-    unknown, end
-):
+def test_an_aborted_startup_reported_before_the_providers_reply_still_fails_the_node(unknown, end):
     node = started(fold(fold(unknown, end), seen(BootstrapStage.SSH_READY)))
 
     assert node.record.stage is NodeStage.FAILED
     assert node.retry.consecutive_failures == unknown.retry.consecutive_failures + 1
 
 
-def test_a_node_becomes_ready_if_its_startup_reports_arrive_reversed_before_its_start_is_confirmed(
+def test_a_node_becomes_ready_even_if_its_startup_reports_arrive_in_reverse_order(
     unknown,
 ):
     node = fold(fold(unknown, CLOSED), JOINED)
@@ -84,20 +82,20 @@ def test_a_node_keeps_its_final_startup_stage_when_a_progress_report_arrives_aft
     assert started(fold(node, seen(stage))).record.bootstrap.last_stage is end
 
 
-def test_a_starting_node_ignores_a_join_report_that_turns_out_to_belong_to_another_session(unknown):
+def test_a_node_is_not_marked_as_joined_by_a_report_from_another_startup(unknown):
     node = started(fold(unknown, JOINED), 42)
 
     assert (node.record.stage, node.kept) == (NodeStage.BOOTSTRAP_RUNNING, ())
 
 
-def test_a_duplicate_join_report_is_ignored_while_the_nodes_start_is_still_unconfirmed(unknown):
+def test_a_duplicate_report_of_joining_the_cluster_is_not_buffered_twice(unknown):
     node = fold(unknown, JOINED)
 
     assert observe(node, JOINED, w.T0, w.POLICY) is node
     assert refusal(node, JOINED) == "kept already"
 
 
-def test_the_buffer_for_early_startup_reports_drops_the_oldest_reports_when_full(
+def test_a_full_buffer_of_startup_reports_drops_the_oldest_reports(
     unknown,
 ):
     for number in range(100):
@@ -107,9 +105,7 @@ def test_the_buffer_for_early_startup_reports_drops_the_oldest_reports_when_full
 
 
 @pytest.mark.parametrize("first", [JOINED, *ENDS], ids=str)
-def test_a_nodes_join_or_end_report_stays_in_the_startup_buffer_despite_a_flood_of_output(
-    unknown, first
-):
+def test_a_flood_of_output_does_not_evict_important_startup_reports_from_the_buffer(unknown, first):
     node = fold(unknown, first)
     for line in range(100):
         node = fold(node, seen(BootstrapStage.STDOUT_STREAMING, line))
@@ -134,15 +130,13 @@ def test_a_node_that_reports_a_startup_failure_and_then_a_closed_session_keeps_t
     ],
     ids=str,
 )
-def test_early_startup_reports_are_discarded_only_if_the_provider_confirms_the_node_never_started(
-    answer, kept
-):
+def test_buffered_startup_reports_are_kept_while_the_node_may_have_started(answer, kept):
     node = fold(w.dispatched(w.unsure_start(), at(500)), JOINED)
 
     assert answered(node, answer, at(500)).kept == kept
 
 
-def test_early_startup_reports_are_discarded_when_the_node_fails_to_start_or_is_lost():
+def test_buffered_startup_reports_are_discarded_when_the_node_fails_or_is_lost():
     node = fold(starting(), JOINED)
 
     assert answered(node, BootstrapAbsent(), at(500)).kept == ()
@@ -150,7 +144,7 @@ def test_early_startup_reports_are_discarded_when_the_node_fails_to_start_or_is_
     assert w.lost(node).kept == ()
 
 
-def test_a_node_deleted_during_startup_does_not_become_ready_even_if_it_had_already_joined():
+def test_a_node_deleted_during_startup_does_not_become_ready():
     node = started(w.deleting(fold(starting(), JOINED)))
 
     assert (node.active_bootstrap, node.record.ready) == (SESSION, False)

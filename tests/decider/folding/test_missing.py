@@ -37,7 +37,7 @@ def looked_for(node, now=w.T0):
     return w.dispatched(missed(node, now), now)
 
 
-def test_nodes_missing_from_a_listing_stay_ready_while_their_machines_are_looked_up():
+def test_nodes_stay_ready_while_the_provider_checks_whether_their_machines_still_exist():
     wanted = expand_shape(w.shape(w.group(count=6)))
     specs = enumerate(wanted.nodes.items(), start=1)
     ready = {
@@ -54,7 +54,7 @@ def test_nodes_missing_from_a_listing_stay_ready_while_their_machines_are_looked
 
 @GOING_ON
 @pytest.mark.parametrize("endpoint", [None, w.ENDPOINT, m.LocalEndpoint("elsewhere")])
-def test_a_successful_lookup_restores_a_node_that_was_missing_from_the_listing(node, endpoint):
+def test_a_node_returns_to_normal_once_the_provider_finds_its_missing_machine(node, endpoint):
     asked = looked_for(node)
 
     found = answered(asked, m.EndpointLookup(endpoint), at(5))
@@ -124,7 +124,7 @@ def test_a_node_continues_its_startup_while_its_machine_is_missing_from_the_prov
     assert next_step(missed(node)) == step
 
 
-def test_a_node_becoming_ready_does_not_cancel_the_check_that_its_unlisted_machine_still_exists():
+def test_a_missing_machine_is_still_looked_up_after_its_node_becomes_ready():
     node = answered(missed(w.handing_over()), w.ACCEPTED)
 
     assert node.record.ready
@@ -147,9 +147,7 @@ def test_a_booting_node_fails_when_both_the_providers_list_and_a_direct_lookup_m
     ],
     ids=["creating", "missing", "lost", "deleting"],
 )
-def test_a_report_that_a_machine_is_missing_is_ignored_if_it_is_a_duplicate_or_the_node_uses_none(
-    node, reason
-):
+def test_a_redundant_or_irrelevant_report_of_a_missing_machine_is_ignored(node, reason):
     assert refusal(node, MISSING) == reason
 
 

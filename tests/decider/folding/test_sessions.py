@@ -49,7 +49,7 @@ def test_a_node_that_joins_the_cluster_moves_to_the_joined_stage_unless_it_is_be
 
 
 @pytest.mark.parametrize("end", [CLOSED, seen(Stage.CONVERGED)], ids=str)
-def test_a_joined_node_becomes_ready_when_its_startup_ends_and_ignores_a_late_provider_reply(end):
+def test_a_late_provider_reply_does_not_affect_a_node_that_has_finished_starting(end):
     # given a hand-over that is still pending
     node = fold(w.handing_over(), end, at(5))
     assert node.record.ready
@@ -68,7 +68,7 @@ def test_a_joined_node_becomes_ready_when_its_startup_ends_and_ignores_a_late_pr
         (joined(), seen(Stage.CONVERGED), Stage.CONVERGED),
     ],
 )
-def test_a_node_records_when_and_at_which_stage_its_startup_session_ended(node, end, stage):
+def test_a_node_records_when_and_at_which_stage_its_startup_ended(node, end, stage):
     node = fold(node, end, at(7))
 
     assert node.active_bootstrap is None
@@ -135,7 +135,7 @@ def test_a_lost_nodes_failure_count_is_reset_only_if_the_node_had_been_ready_for
 
 
 @pytest.mark.parametrize("end", [end for end in ENDS if end != FAILED], ids=str)
-def test_a_node_being_deleted_is_not_marked_failed_when_its_startup_session_ends(end):
+def test_an_aborted_startup_is_not_a_failure_for_a_node_being_deleted(end):
     before = w.deleting(joined())
 
     node = fold(before, end, at(3))
@@ -173,7 +173,7 @@ def test_a_nodes_startup_deadline_is_extended_only_by_reports_of_forward_progres
     assert refusal(after, seen(earlier)) == "it says nothing new"
 
 
-def test_a_delayed_startup_report_can_advance_a_nodes_output_position_but_not_set_back_its_stage():
+def test_an_out_of_order_startup_report_never_moves_progress_or_line_counts_backwards():
     facts = facts_after(seen(Stage.BOOT_CHECKING, 3, 4), seen(Stage.SSH_READY, 5, 2))
 
     assert facts == BootstrapFacts(SESSION, Stage.BOOT_CHECKING, 5, 4, at(1), Stage.BOOT_CHECKING)

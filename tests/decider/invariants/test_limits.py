@@ -32,11 +32,11 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_OTHERS)
-def test_invariant_checks_report_each_violation_in_limits_plans_or_messages(says, check):
+def test_each_invariant_violation_is_reported_with_its_expected_message(says, check):
     assert_reported(says, check)
 
 
-def test_the_check_that_only_the_driver_modifies_nodes_passes_when_no_node_has_changed():
+def test_unchanged_nodes_pass_the_check_for_unexpected_modifications():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 
@@ -80,7 +80,7 @@ PAIRED = [node() for node in (*HEALTHY[:18], cancel_failed, looking)]
 @pytest.mark.parametrize("limit", [1, 2])
 @pytest.mark.parametrize("next_attempt", [100, ATTEMPT_ID_MAX])
 @pytest.mark.parametrize("seconds", [0, 9, 100])
-def test_invariant_checks_accept_the_deciders_plan_for_any_two_nodes(limit, next_attempt, seconds):
+def test_the_plan_for_any_two_nodes_passes_the_invariant_checks(limit, next_attempt, seconds):
     wanted = expand_shape(w.shape(group(count=2), limits={"memory": limit}))
     for pair in product(PAIRED, repeat=2):
         state = side_by_side(pair, next_attempt=next_attempt)

@@ -133,7 +133,7 @@ def test_stopping_or_restarting_one_gang_member_does_the_same_to_all_members():
     assert set(world.running) == set(RANKS)
 
 
-def test_a_group_that_runs_together_restarts_when_one_node_fails_even_as_a_service_or_on_new_machines():
+def test_gang_restarts_also_work_for_services_and_on_new_machines():
     world = World(gang(restart_on="new-machine"), service("s", 2, together=True))
     world.exit("g-2")
 
@@ -167,7 +167,7 @@ def test_a_dependent_job_gets_a_machine_and_inputs_only_after_its_dependencies_s
     assert world.running["train-2"].life.inputs == ("/results/prepare-0", "/results/prepare-1")
 
 
-def test_a_dependent_job_gets_as_inputs_only_the_folders_that_outputs_were_actually_fetched_to():
+def test_a_dependent_job_reads_its_inputs_from_where_they_were_actually_saved():
     world = World(job("a", 2, outputs=("data",)), job("b", after=("a",)))
     world.provider.script.fetch("a-0").play(lambda *_: Fetched(missing=("data",)), 1)
     world.exit("a-0", "a-1")
@@ -189,7 +189,7 @@ def test_a_restarted_job_resumes_from_its_outputs_if_it_had_failed_but_not_if_it
     assert [world.running[f"a-{n}"].life.resumes for n in (0, 1)] == ["", "/results/a-1"]
 
 
-def test_a_gang_that_is_stopped_and_started_again_resumes_from_its_fetched_outputs():
+def test_a_stopped_gang_scheduled_job_resumes_from_its_fetched_outputs():
     world = World(gang(outputs=("checkpoint",)))
     world.order("stop", "g")
     assert not world.live and world.cluster.converged

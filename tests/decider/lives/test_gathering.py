@@ -163,7 +163,7 @@ def test_files_that_a_job_created_are_chosen_for_fetching_newest_first_up_to_a_s
     assert files.left_behind(str(tmp_path), str(work)) == ["old"]
 
 
-def test_listing_the_files_that_a_job_created_includes_restored_files_but_not_its_input_folder(
+def test_files_restored_from_an_earlier_try_count_as_outputs_but_inputs_do_not(
     tmp_path,
 ):
     (tmp_path / "data").mkdir()
@@ -189,7 +189,7 @@ def test_a_gang_scheduled_job_keeps_machines_that_cost_nothing_while_it_waits_to
     assert world.status("g-0").waits_for.endswith("keeps its own, with its files, until `stop g`")
 
 
-def test_a_gang_scheduled_job_gives_up_its_host_slots_when_it_cannot_get_all_its_machines_in_time():
+def test_a_gang_scheduled_job_frees_its_hosts_after_waiting_too_long_for_the_rest():
     world = World(impatient(count=0), retry=SLOW_RETRIES)
     world.provider.script.create("g-1").play(refuses("no slot"), None)
     world.change(impatient(count=2))
@@ -246,7 +246,7 @@ def test_increasing_the_gather_timeout_extends_the_deadline_of_a_gang_that_is_wa
 
 
 @pytest.mark.parametrize("end", [lambda w: w.order("stop", "g"), lambda w: w.change(group("g"))])
-def test_a_group_stops_waiting_for_all_its_machines_when_it_is_stopped_or_no_longer_runs_together(
+def test_stopping_or_dissolving_a_gang_ends_its_wait_for_machines(
     end,
 ):
     world = Queue(impatient(), slots=2)
@@ -271,7 +271,7 @@ def test_a_gang_waiting_for_machines_keeps_its_deadlines_across_reconciler_resta
     assert machines(world) == {"g-2": 3} and world.status("g-0").until == until
 
 
-def test_a_restarted_reconciler_starts_a_gang_scheduled_job_that_has_all_its_machines_despite_the_timeout():
+def test_a_job_that_got_all_its_machines_during_a_reconciler_outage_does_not_time_out():
     world = Queue(impatient(), slots=2)
     world.provider.slots = 3
 
@@ -307,7 +307,7 @@ def test_a_gang_scheduled_job_never_times_out_waiting_for_machines_in_the_mode_f
     assert driver.defect is None and driver.state.nodes["g-0"] == partial.nodes["g-0"]
 
 
-def test_the_gather_timeout_setting_accepts_only_a_positive_duration_and_only_for_a_gang():
+def test_the_timeout_for_getting_all_machines_must_be_positive_and_requires_gang_scheduling():
     with pytest.raises(ShapeError, match="gather_timeout must be a duration above 0"):
         shape(impatient(gather_timeout=0)).expand()
     with pytest.raises(ShapeError, match="only a gang waits"):
@@ -326,7 +326,7 @@ def test_invariant_checks_catch_a_mishandled_timeout_of_a_gang_scheduled_job_wai
         check()
 
 
-def test_invariant_checks_let_a_gang_scheduled_job_from_an_old_trace_wait_for_machines_past_its_timeout():
+def test_invariant_checks_allow_waiting_for_machines_indefinitely_in_traces_that_predate_the_timeout():
     world = Queue(impatient(count=2), slots=1)
     state = replace(world.cluster.state, gatherings=None)
 

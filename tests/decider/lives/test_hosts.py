@@ -272,7 +272,7 @@ def test_a_host_is_no_longer_marked_bad_once_enough_of_its_failed_jobs_also_fail
     assert not judge.standings()
 
 
-def test_a_host_is_not_blamed_for_a_job_failure_if_it_is_unknown_where_the_successful_retry_ran():
+def test_blaming_a_host_requires_proof_that_the_job_succeeded_on_another_host():
     success = Ending(EndCause.EXIT, T0, result=JobResult.SUCCEEDED)
 
     judge = Judge({"g-0": Life(end=success, setbacks=(Setback("a", T0, 4),))})

@@ -97,7 +97,7 @@ def test_a_service_waits_an_hour_to_rent_again_after_three_machines_are_preempte
     assert "unusable: `setup` taken back; the next is rented in an hour" in world.told("blocked")[0]
 
 
-def test_machines_preempted_during_setup_no_longer_count_against_a_job_once_its_setup_succeeds():
+def test_a_successful_setup_resets_the_count_of_machines_preempted_during_setup():
     world = Rented(job(restart="never", setup="prepare"))
     take_back(world)
     take_back(world)

@@ -35,7 +35,7 @@ def test_stopping_an_unfinished_task_leaves_the_job_that_depends_on_it_queued():
     assert world.states["best-0"] == "queued"
 
 
-def test_a_dependent_job_is_skipped_when_no_task_has_succeeded():
+def test_a_job_is_skipped_when_every_task_it_depends_on_has_failed():
     world = sweep(2)
     world.exit("t-0", "t-1", code=1)
 
@@ -49,9 +49,7 @@ def test_a_dependent_job_is_skipped_when_no_task_has_succeeded():
 
 @pytest.mark.parametrize("verb", ["restart", "start"])
 @pytest.mark.parametrize(("failures", "way"), [(2, "`stop t-1 t-2`"), (6, "`stop t`")])
-def test_starting_a_job_blocked_by_failed_tasks_is_refused_with_a_command_that_unblocks_it(
-    verb, failures, way
-):
+def test_the_error_for_starting_a_blocked_job_says_how_to_unblock_it(verb, failures, way):
     world = sweep(failures + 1)
     world.exit("t-0")
     world.exit(*(f"t-{n + 1}" for n in range(failures)), code=1)
@@ -64,7 +62,7 @@ def test_starting_a_job_blocked_by_failed_tasks_is_refused_with_a_command_that_u
     assert set(world.running) == {"best-0"}
 
 
-def test_restarting_a_job_is_refused_unless_the_failed_gang_scheduled_job_it_depends_on_is_restarted_too():
+def test_a_job_cannot_be_restarted_without_the_failed_gang_that_it_depends_on():
     world = World(gang(restart="never"), job("best", after=("g",)))
     world.exit("g-0", code=1)
 

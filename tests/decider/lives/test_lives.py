@@ -81,7 +81,7 @@ def test_an_edited_service_is_restarted_or_replaced_only_if_the_changed_setting_
 
 
 @pytest.mark.parametrize("most", [None, 1])
-def test_switching_a_group_between_plain_nodes_and_a_restartable_service_replaces_its_machines(
+def test_turning_a_group_into_a_service_or_back_replaces_its_machines(
     most,
 ):
     plain = replace(group(count=2), max_unavailable=most)
@@ -212,7 +212,7 @@ def test_a_job_fails_when_its_tries_are_used_up(keys, attempts):
     assert "restart" not in world.told("failed")[-1]
 
 
-def test_a_job_uses_up_a_retry_when_it_fails_to_start_or_loses_its_machine_but_not_when_it_gets_none():
+def test_failed_starts_and_lost_machines_use_up_retries_but_lack_of_capacity_does_not():
     world = World(job(count=0, retries=2))
     world.provider.script.create("g-0").play(refuses("no capacity"), 5)
     world.provider.script.start("g-0").play(refuses("no secret"), 1)
@@ -229,7 +229,7 @@ def test_a_job_uses_up_a_retry_when_it_fails_to_start_or_loses_its_machine_but_n
 
 
 @pytest.mark.parametrize(("restart", "state"), [("on-failure", "running"), ("never", "failed")])
-def test_a_job_stopped_by_a_reconciler_outage_reruns_with_no_retries_left_unless_restarts_are_disabled(
+def test_a_job_stopped_by_a_reconciler_outage_gets_a_free_retry_unless_restarts_are_disabled(
     restart, state
 ):
     world = World(job(restart=restart, retries=0))

@@ -69,7 +69,7 @@ def test_adding_a_matrix_task_reruns_dependent_jobs_in_order_without_restarting_
     assert len(world.commands("web-0")) == 1
 
 
-def test_a_dependent_job_is_skipped_if_a_new_task_fails_and_reruns_once_it_succeeds():
+def test_a_job_is_skipped_until_a_newly_added_upstream_task_succeeds():
     world = World(rows("a", restart="never"), BEST)
     finish(world)
     world.change(rows("ab", restart="never"), BEST)
@@ -86,7 +86,7 @@ def test_a_dependent_job_is_skipped_if_a_new_task_fails_and_reruns_once_it_succe
     assert len(world.running["best-0"].life.inputs) == 2
 
 
-def test_a_finished_job_reruns_when_started_if_its_upstream_sweep_gained_a_task_while_it_was_stopped():
+def test_stopping_a_job_does_not_cancel_a_rerun_caused_by_new_inputs():
     world = World(rows("a"), BEST)
     finish(world)
     world.order("stop", "best")
@@ -107,7 +107,7 @@ def test_adding_a_dependency_stops_a_running_job_until_that_dependency_finishes(
     assert set(world.running) == {"g-0"}
 
 
-def test_restarting_an_ordinary_job_does_not_interrupt_a_running_job_that_depends_on_it():
+def test_restarting_a_job_without_a_matrix_does_not_interrupt_its_running_dependents():
     world = World(job(), BEST)
     world.exit("g-0")
 

@@ -566,7 +566,7 @@ def test_a_reusable_machine_is_replaced_when_it_reports_the_end_of_an_unknown_co
     assert (world.states, len(world.commands(FIRST))) == ({"g-0": "succeeded"}, 2)
 
 
-def test_the_trace_of_a_pool_run_replays_to_the_same_state(tmp_path):
+def test_the_trace_of_a_run_that_reuses_machines_replays_to_the_same_state(tmp_path):
     world = Unbegun(shape(sweep(2)), retry=NO_JITTER)
     trace = TraceWriter(tmp_path / "trace", shape=shape(sweep(2)), policy=NO_JITTER, started_at=T0)
     world.cluster.record(trace)

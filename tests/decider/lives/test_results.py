@@ -89,7 +89,9 @@ BLAMED = Result(FAILED, "g-1 failed first: code 4")
         pytest.param([STOPPED, exited(4, DRAIN + SECOND)], [None] * 2, id="one loses its peer"),
     ],
 )
-def test_the_result_of_a_gang_scheduled_job_depends_on_how_each_of_its_nodes_ended(lives, expected):
+def test_each_combination_of_node_outcomes_gives_the_expected_results_for_a_gang_scheduled_job(
+    lives, expected
+):
     assert results(GANG, lives) == expected
 
 
@@ -114,7 +116,7 @@ def test_a_jobs_success_stays_valid_until_a_configuration_change_requires_runnin
 
 
 @pytest.mark.parametrize("failure", [GIVEN_UP, exited(3)], ids=["concluded", "exited"])
-def test_a_failed_result_is_cleared_when_the_jobs_resources_change(failure):
+def test_a_job_no_longer_counts_as_failed_after_its_resources_are_changed(failure):
     assert results(JOB, [failure], shape(replace(JOB, shape=MORE_GPUS))) == [None]
 
 

@@ -39,7 +39,7 @@ def test_setup_is_part_of_the_start_command_of_a_job_that_can_start_while_the_re
     assert start.command.session.boot.start_swactor_command == first
 
 
-def test_a_job_that_its_provider_starts_directly_does_not_time_out_after_30_days_in_the_queue():
+def test_a_job_that_can_start_without_a_reconciler_may_stay_queued_for_30_days():
     cluster, start = starting({STARTS_ALONE: "true"})
     cluster.succeed(start, BootstrapStarted(7))
 
@@ -62,7 +62,7 @@ def test_status_shows_no_deadline_for_a_queued_job_that_can_start_without_a_reco
 
 
 @pytest.mark.parametrize("is_early", [False, True])
-def test_a_job_that_its_provider_starts_directly_gets_its_address_from_its_startup_report(
+def test_a_job_that_can_start_without_a_reconciler_reports_its_own_address(
     is_early,
 ):
     cluster, start = starting({STARTS_ALONE: "true"})
@@ -78,7 +78,7 @@ def test_a_job_that_its_provider_starts_directly_gets_its_address_from_its_start
     assert (host_of(node.record), node.life.host) == ("10.0.0.2", "n2")
 
 
-def test_a_job_started_by_the_reconciler_does_not_take_its_address_from_its_startup_report():
+def test_a_job_started_by_the_reconciler_cannot_override_the_address_from_its_provider():
     cluster, start = starting({})
     cluster.succeed(start, BootstrapStarted(7))
 

@@ -68,7 +68,7 @@ def test_up_command_fails_while_the_controller_is_off_and_resumes_the_run_after_
     assert laptop.outputs("result") == {"job-0": "s3cret"}
 
 
-def test_the_up_and_down_commands_are_refused_when_the_controllers_name_points_to_another_host(
+def test_the_up_and_down_commands_are_refused_after_the_controllers_hostname_is_reassigned(
     laptop, go
 ):
     laptop("up", "-d")

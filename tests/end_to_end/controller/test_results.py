@@ -103,7 +103,7 @@ def test_a_second_laptop_with_the_same_project_path_cannot_replace_the_run_or_it
     assert laptop.outputs("result") == {"job-0": "one"}
 
 
-def test_wait_command_without_local_state_fails_if_it_cannot_fetch_the_outputs(laptop, go):
+def test_wait_command_fails_if_it_cannot_fetch_outputs_after_the_laptops_state_is_lost(laptop, go):
     lost = {"XDG_STATE_HOME": f"{laptop.state}-lost"}
     go.touch()
     laptop("up", "-d")

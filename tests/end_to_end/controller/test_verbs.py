@@ -148,7 +148,7 @@ class TestRunningService:
         assert following.process.wait(DEADLINE_S) == -signal.SIGINT
         assert "1 of 1" in laptop("status").stdout
 
-    def test_a_closed_pipe_stops_following_the_events_and_leaves_the_service_running(self, laptop):
+    def test_piping_the_event_stream_into_head_exits_and_leaves_the_service_running(self, laptop):
         line = ["sh", "-c", '"$@" events -f | head -1', "sh", *PROGRAM]
 
         subprocess.run(

@@ -67,7 +67,7 @@ def test_an_interactive_shell_follows_the_size_of_the_terminal_and_receives_ctrl
         assert terminal.is_as_before
 
 
-def test_ctrl_c_without_a_terminal_reaches_the_command(user):
+def test_exec_forwards_ctrl_c_to_the_remote_command_even_without_a_terminal(user):
     script = "trap 'echo saved; exit 9' INT; echo begun; while :; do sleep 0.05; done"
     with user.starts("exec w-0 -- sh -c", script) as process:
         assert process.stdout.readline() == b"begun\n"

@@ -116,7 +116,7 @@ def test_exec_on_a_group_skips_nodes_without_a_machine_and_does_not_wait_for_std
 
 
 @pytest.mark.server
-def test_exec_and_cp_on_a_group_skip_nodes_that_wait_for_a_slot(tmp_path):
+def test_exec_and_cp_on_a_group_skip_nodes_still_waiting_for_a_host(tmp_path):
     with user_with_run(tmp_path, "ssh") as user:
         user("scale w=3 --no-wait")
         until(lambda: len(connect().status(details=False).nodes) == 3)

@@ -188,9 +188,7 @@ Node.store_start = store_start
 
 
 @pytest.mark.parametrize("is_over", [False, *proofs(True)])
-def test_no_node_of_a_multi_node_slurm_job_starts_its_command_until_every_node_has_been_given_one(
-    alice, is_over
-):
+def test_a_multi_node_slurm_job_waits_until_every_node_has_received_its_command(alice, is_over):
     # given a reconciler that has died between the two
     gang(alice, f"{BEGINS}; {FACTS} >result", setup="echo setup$RANK >>~/runs")
     alice.run(*up_with(STORES_ONE), code=9)

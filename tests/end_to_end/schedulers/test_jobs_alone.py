@@ -92,7 +92,7 @@ class TestJobsThatEndedWithoutAReconciler:
             yield alice
         running_slurm.clear()
 
-    def test_status_shows_the_exit_codes_of_uncollected_jobs(self, alice):
+    def test_status_shows_exit_codes_before_the_jobs_results_are_fetched(self, alice):
         assert [(n["state"], n["exit_code"]) for n in alice.nodes()] == [
             ("finishing", 0),
             ("failed", 3),

@@ -44,7 +44,7 @@ def test_a_provider_that_mishandles_exec_or_stop_requests_fails_the_matching_con
         "a_before_stop_that_hangs_leaves_time_for_the_signal",
     ],
 )
-def test_graceful_stop_checks_are_skipped_for_a_provider_that_drops_output_printed_during_a_stop(
+def test_conformance_checks_of_graceful_stops_are_skipped_if_the_provider_drops_shutdown_output(
     law, tmp_path
 ):
     subject = broken_processes.subject(broken_processes.DropsOutputDuringAStop, tmp_path)

@@ -45,7 +45,9 @@ class OnlyInMemory(Here):
         (OnlyInMemory, "a_new_object_lists_the_old_machines", "in any object"),
     ],
 )
-def test_conformance_checks_catch_common_bugs_in_a_plug_in_that_supplies_machines(kind, law, told):
+def test_conformance_checks_catch_common_machine_handling_bugs_in_a_provider_plug_in(
+    kind, law, told
+):
     clock = Cloud()
     broken = replace(machines(kind), now=lambda: clock.time, sleep=clock.sleep, time_limit=0.02)
 

@@ -120,7 +120,7 @@ def test_a_conformance_run_on_rented_machines_schedules_every_check_exactly_once
     assert SKIPPED.keys() <= LAWS.keys()
 
 
-def test_shutdown_timers_keep_an_abandoned_conformance_run_within_its_spend_limit():
+def test_shutdown_timers_keep_an_abandoned_provider_test_within_its_spend_limit():
     now, ends = [0.0], []
     meter = Meter(1.00, 0.50, lambda: now[0])
 

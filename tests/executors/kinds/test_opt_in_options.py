@@ -96,7 +96,7 @@ def test_validate_command_warns_of_each_option_that_the_provider_ignores_and_say
 
 
 @pytest.mark.process
-def test_options_that_version_0_2_ignored_are_still_ignored_when_a_python_program_starts_a_local_node():
+def test_a_local_node_ignores_newer_options_such_as_gpu_unless_the_user_opts_in():
     options = {"gpu": "all", "copy": "/absent", "workdir": "inside", "join_after": "0.05"}
     group = RunNodeGroupSpec(
         7, "w", "w", 1, "process", DesiredNodeShape(options=options),
@@ -110,7 +110,7 @@ def test_options_that_version_0_2_ignored_are_still_ignored_when_a_python_progra
 
 
 @pytest.mark.parametrize("name", READ_BY_RELEASE)
-def test_provider_options_that_version_0_2_did_not_read_are_all_declared_opt_in(name):
+def test_every_provider_option_added_since_version_0_2_requires_the_user_to_opt_in(name):
     kind = kinds.kind_of(name)
     options = {key.name for key in kind.group_keys.values() if key.to.startswith("shape.options.")}
 
@@ -126,9 +126,7 @@ def test_provider_options_that_version_0_2_did_not_read_are_all_declared_opt_in(
         ("", "shape.options = { gpu = '2', enable = 'gpu' }"),
     ],
 )
-def test_every_way_of_requesting_gpus_in_a_shape_file_gives_the_same_gpu_requirement(
-    provider, group
-):
+def test_all_ways_of_requesting_gpus_in_a_cluster_file_are_equivalent(provider, group):
     [spec] = nodes(f"[providers.process]\n{provider}\n[groups.w]\ncommand = 'a'\n{group}").values()
 
     assert spec.shape.options == {"gpu": "2", "enable": "gpu"}
@@ -136,7 +134,7 @@ def test_every_way_of_requesting_gpus_in_a_shape_file_gives_the_same_gpu_require
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_a_gpu_option_that_the_user_has_not_enabled_stays_ignored_when_the_group_sets_a_workdir():
+def test_setting_a_workdir_does_not_activate_an_ignored_gpu_option():
     [spec] = nodes("[groups.w]\ncommand = 'a'\nworkdir = '.'\nshape.options.gpu = 'all'").values()
 
     assert (ProcessOptions.of(spec.shape.options).workdir, requirement_of(spec)) == (
@@ -145,13 +143,13 @@ def test_a_gpu_option_that_the_user_has_not_enabled_stays_ignored_when_the_group
     )
 
 
-def test_keyword_arguments_such_as_gpu_on_a_group_are_automatically_added_to_its_enabled_options():
+def test_passing_an_option_as_a_group_keyword_argument_opts_in_to_that_option():
     group = Group("w", provider="lab", command="a", gpu=2, copy=".", hosts="a100", ipc="host")
 
     assert group.shape.options["enable"] == "copy gpu hosts ipc"
 
 
-def test_plan_output_shows_a_newly_added_gpu_setting_but_hides_the_internal_enable_option(
+def test_plan_output_shows_an_added_gpu_setting_without_internal_bookkeeping(
     capsys,
 ):
     text = "run_id = 7\n[groups.w]\ncommand = 'a'\n"

@@ -29,7 +29,7 @@ def test_a_command_queued_on_a_shared_disk_can_be_cancelled_even_if_the_disk_quo
     assert not (over_quota / stored_start.STORED).exists()
 
 
-def test_cancelling_a_queued_command_reports_that_its_machine_has_already_picked_it_up(
+def test_cancelling_a_queued_command_too_late_reports_that_it_was_already_picked_up(
     over_quota,
 ):
     (over_quota / stored_start.STORED).rename(over_quota / stored_start.TAKEN)

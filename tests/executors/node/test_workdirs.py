@@ -31,7 +31,7 @@ def test_an_old_file_in_the_workdir_counts_as_an_output_only_if_an_earlier_try_o
     assert ([one.path for one in found.entries], found.missing) == (["checkpoint"], ["model"])
 
 
-def test_a_request_with_one_hash_per_output_file_fits_the_size_limit_at_the_maximum_file_count():
+def test_hashes_for_the_maximum_number_of_output_files_fit_in_one_message():
     marks = mark_of("é\udcff/" * 500) * ENTRIES_MAX
 
     assert len(encoded({"own": marks})) < LINE_BYTES_MAX - 2 * 10**6

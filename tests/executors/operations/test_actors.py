@@ -46,7 +46,7 @@ def test_an_executor_worker_runs_requested_provider_calls_and_ignores_other_mess
 
 
 @pytest.mark.parametrize("error", [SystemExit("killed"), RuntimeError("a bug")], ids=repr)
-def test_an_executor_worker_that_raises_reports_its_death_and_stops_its_actor(error):
+def test_an_executor_reports_its_own_crash_and_then_stops(error):
     heard = Heard(error)
     with pytest.raises(type(error)):
         worker_of(heard, heard).handle(create(1))
@@ -118,7 +118,7 @@ def test_a_worker_skips_an_operation_that_was_withdrawn_and_runs_the_next_operat
     assert by_hand.actor.asked == ["told op(1,1)", "told op(1,2)", "stop"]
 
 
-def test_a_dead_executor_worker_cannot_run_the_operations_of_its_replacement(by_hand):
+def test_late_calls_from_a_crashed_executor_do_not_affect_its_replacement(by_hand):
     by_hand.executors.submit(create(1))
     [first] = by_hand.workers
     with logged() as lines:
@@ -132,7 +132,7 @@ def test_a_dead_executor_worker_cannot_run_the_operations_of_its_replacement(by_
     assert by_hand.sequences == [1, 2]
 
 
-def test_an_operation_that_is_withdrawn_while_its_actor_starts_never_runs(by_hand):
+def test_an_operation_withdrawn_while_its_executor_is_starting_never_runs(by_hand):
     by_hand.while_spawning = lambda _died: withdraw(by_hand)
     by_hand.executors.submit(create(1))
     assert (by_hand.actor.asked, by_hand.sequences) == (["stop"], [])

@@ -96,7 +96,7 @@ def test_the_wait_for_a_machine_to_appear_is_measured_from_the_end_of_the_failed
     assert answers == [AMBIGUOUS, UNSEEN, UNSEEN, ABSENT]
 
 
-def test_a_lookup_started_too_soon_after_a_failed_create_is_inconclusive_even_if_it_returns_late(
+def test_a_lookup_begun_too_early_cannot_prove_that_a_machine_was_never_created(
     slow,
 ):
     slow.script.create().fail(RuntimeError())
@@ -114,7 +114,7 @@ def test_after_a_provider_refuses_to_create_a_machine_the_retry_does_not_first_c
     assert attempt.story == ["create_lease", "create_lease"]
 
 
-def test_after_a_fatal_create_error_a_machine_that_is_not_found_counts_as_absent_only_after_a_delay(
+def test_a_machine_is_given_time_to_appear_even_after_a_fatal_creation_error(
     slow,
 ):
     slow.script.create().end_attempt()
@@ -141,7 +141,7 @@ def test_retrying_a_node_startup_after_a_lost_reply_finds_it_running_and_does_no
     assert attempt.story == ["create_lease", "start_bootstrap", "find_bootstrap"]
 
 
-def test_a_retried_node_startup_fails_if_the_provider_returns_the_session_of_a_different_attempt(
+def test_a_provider_reply_about_a_different_attempt_to_start_the_node_is_rejected(
     attempt,
 ):
     others = (2 << 20) + 1
@@ -154,7 +154,7 @@ def test_a_retried_node_startup_fails_if_the_provider_returns_the_session_of_a_d
     )
 
 
-def test_repeating_the_start_call_reports_that_the_nodes_first_startup_has_already_ended(
+def test_retrying_a_start_request_reports_if_the_nodes_startup_has_already_ended(
     attempt,
 ):
     attempt.script.start().close_early()
@@ -217,7 +217,7 @@ def test_a_just_created_machine_missing_from_lookups_counts_as_not_yet_visible_r
     assert attempt.asks(LOOK_UP) == [ABSENT]
 
 
-def test_a_machine_found_by_an_endpoint_lookup_is_adopted_instead_of_being_created_again(slow):
+def test_a_machine_found_while_looking_up_its_address_is_not_created_again(slow):
     assert slow.asks(LOOK_UP, 10, LOOK_UP) == [UNSEEN, ABSENT]
     attempt = Attempt()
     attempt.script.lookup().not_yet()
@@ -278,7 +278,7 @@ def test_creating_and_destroying_a_machine_twice_sends_all_four_calls_to_the_pro
     assert attempt.story == ["create_lease", "destroy_lease"] * 2
 
 
-def test_cleanup_calls_still_reach_the_provider_while_a_machines_destruction_is_unconfirmed(
+def test_cancel_and_destroy_calls_reach_the_provider_until_the_machine_is_confirmed_gone(
     attempt,
 ):
     attempt.script.destroy().unfinished()
@@ -319,7 +319,7 @@ NO_HOST = RuntimeError("no such host")
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_nodes_startup_is_reported_as_not_found_once_its_machine_has_been_deleted(deleted, fails):
+def test_a_node_whose_machine_was_deleted_is_reported_as_not_started(deleted, fails):
     if fails:
         deleted.script.find_session().fail(NO_HOST)
     assert deleted.asks(ADOPT_SESSION) == [NO_SESSION]
@@ -353,7 +353,7 @@ def test_a_machine_is_not_assumed_deleted_when_looking_it_up_raises_an_error(slo
     assert answers == [FOUND, AMBIGUOUS, UNSEEN_SESSION, DEFINITE]
 
 
-def test_checking_whether_a_node_was_started_does_not_look_up_its_machine_if_none_is_known(
+def test_checking_the_startup_of_a_node_with_no_known_machine_skips_the_machine_lookup(
     attempt, slow
 ):
     attempt.script.find_session().fail(NO_HOST)
@@ -433,7 +433,7 @@ def test_if_a_machines_creation_time_is_unknown_the_wait_for_it_to_appear_starts
     assert second.not_seen(T0 + settle, settle) == (Holding(), True)
 
 
-def test_recording_that_a_machine_was_found_keeps_the_timestamp_of_its_interrupted_create_call():
+def test_finding_a_machine_does_not_erase_the_time_its_creation_was_interrupted():
     found = UNSURE.interrupted(T0).found("lease")
     assert found == Holding("lease", call_ended_at=T0)
     with pytest.raises(AttributeError, match="immutable"):

@@ -79,7 +79,7 @@ def test_a_withdrawn_operation_is_recorded_with_a_not_run_error():
     assert (record.state, record.result) == (OperationState.WITHDRAWN, result)
 
 
-def test_operation_states_and_submission_refusals_have_the_expected_text():
+def test_operation_states_and_the_submission_refused_exception_have_the_expected_text():
     words = ["waiting", "running", "answered", "withdrawn"]
     assert [state.value for state in OperationState] == words
     refused = SubmissionRefused("the executors are closed")

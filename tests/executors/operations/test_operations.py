@@ -118,7 +118,7 @@ def test_a_provider_call_is_refused_when_no_thread_can_start_and_succeeds_when_r
     assert rig.run(create(1)) == FOUND
 
 
-def test_retiring_an_attempt_to_run_a_node_drops_its_records_and_refuses_its_later_operations(rig):
+def test_executors_forget_a_finished_node_attempt_and_refuse_further_operations_for_it(rig):
     rig.run(create(1))
     for attempt in (1, 2):  # The second was never seen.
         rig.executors.retire(attempt)
@@ -126,7 +126,7 @@ def test_retiring_an_attempt_to_run_a_node_drops_its_records_and_refuses_its_lat
     assert (rig.executors.attempts, rig.executors.recorded) == (0, 0)
 
 
-def test_an_executor_retired_during_a_provider_call_is_kept_until_it_has_delivered_the_result(rig):
+def test_an_executor_shut_down_during_a_provider_call_still_delivers_the_result(rig):
     kept = []
 
     def retire():
@@ -189,7 +189,7 @@ def test_after_a_create_call_crashes_the_machine_counts_as_absent_if_it_does_not
     assert rig.run(create(2)) == LeaseAbsent(conclusive=True)
 
 
-def test_an_executor_that_dies_mid_call_after_being_retired_is_no_longer_tracked(rig):
+def test_an_executor_that_crashes_while_shutting_down_is_not_leaked(rig):
     def retire_and_die():
         rig.executors.retire(1)
         raise SystemExit("killed")
@@ -199,7 +199,7 @@ def test_an_executor_that_dies_mid_call_after_being_retired_is_no_longer_tracked
     assert rig.executors.attempts == 0
 
 
-def test_executors_log_an_undeliverable_result_and_continue():
+def test_failing_to_deliver_a_provider_calls_result_is_logged_and_blocks_no_later_call():
     def deaf(_message):
         raise RuntimeError("mailbox closed")
 
@@ -261,7 +261,7 @@ def test_queued_provider_calls_never_run_after_the_nodes_attempt_ends_or_the_exe
     assert rig.executors.attempts == ("closed" in why)
 
 
-def test_redacting_text_for_a_node_attempt_does_not_use_the_secrets_of_other_attempts(rig):
+def test_a_nodes_text_is_redacted_using_only_its_own_secrets(rig):
     context_of(rig)
     masked = [rig.executors.masked(attempt, "swarm-token of \ud800") for attempt in (1, 9)]
     assert masked == [MASK + " of \\ud800", "swarm-token of \\ud800"]

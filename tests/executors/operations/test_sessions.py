@@ -94,7 +94,7 @@ def test_a_nodes_startup_report_is_dropped_if_it_is_malformed_or_has_the_wrong_s
     assert (node.news, len(node.dropped)) == ([], 2)
 
 
-def test_the_warning_for_a_malformed_output_line_names_the_invalid_argument(node):
+def test_calling_the_output_callback_with_an_invalid_argument_warns_and_names_the_argument(node):
     context = start(node)
     context.output("stdot", 1, "x")
     context.output(Stream.STDOUT, "1", "x")

@@ -46,7 +46,7 @@ def threads():
     baseline.wait_for_new_threads_to_end()
 
 
-def test_operations_of_different_attempts_run_concurrently(threads):
+def test_provider_calls_for_different_machines_run_concurrently(threads):
     together = threading.Barrier(8, timeout=DEADLINE_S)
 
     def meet(_call, effect):

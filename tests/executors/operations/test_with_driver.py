@@ -49,7 +49,7 @@ def test_scaling_to_zero_after_a_lost_create_reply_finds_and_destroys_the_machin
 
 
 @pytest.mark.parametrize("fault", ["lose_reply", "close_early", "fail_later", "answer"])
-def test_the_cluster_converges_after_each_kind_of_session_start_failure(fault):
+def test_the_cluster_recovers_from_each_kind_of_node_startup_failure(fault):
     world = world_of(2)
     options = {"value": "started", "effect": True} if fault == "answer" else {}
     getattr(world.provider.script.start("g-0", 1), fault)(**options)

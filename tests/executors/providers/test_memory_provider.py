@@ -145,7 +145,7 @@ def test_the_in_memory_provider_can_simulate_a_node_startup_that_hangs_ends_earl
     assert [machines.start(n) for n in (1, 2, 3)] == [BootstrapObserved(1, WAITING), *ends]
 
 
-def test_looking_up_the_startup_of_a_failed_in_memory_node_reports_the_failure_again(
+def test_an_in_memory_nodes_failure_is_reported_again_when_its_startup_status_is_queried(
     machines,
 ):
     machines.create()
@@ -171,7 +171,7 @@ def test_memory_provider_can_be_scripted_to_return_wrong_destroy_and_list_result
     assert machines.destroy()
 
 
-def test_memory_provider_simulates_machine_loss_and_outside_removal(machines):
+def test_the_in_memory_provider_can_simulate_a_preempted_or_externally_deleted_machine(machines):
     machines.create()
     machines.start()
     assert machines.lose(IDENTITY, "preempted")
@@ -197,7 +197,7 @@ def test_a_simulated_hang_in_the_memory_provider_ends_when_faults_are_cleared_or
         machines.create("g-1", 2)
 
 
-def test_the_in_memory_provider_calls_a_custom_join_callback_instead_of_reporting_the_join_itself(
+def test_a_callback_can_override_how_in_memory_nodes_join_the_cluster(
     machines,
 ):
     joined = []

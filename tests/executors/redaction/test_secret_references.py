@@ -174,7 +174,7 @@ WITHOUT_SECRETS = (
         *((text, text) for text in WITHOUT_SECRETS),
     ],
 )
-def test_secrets_in_a_text_are_masked(text, shown):
+def test_substrings_that_look_like_secrets_are_masked_in_free_text(text, shown):
     assert without_secrets(text) == shown
 
 

@@ -38,7 +38,7 @@ _THREADS = ("operations/test_threads.py",)
 """Its tests wait for what a mutant may never do."""
 _CLUSTERS = _tests("test_lifecycle_*.py", "test_world_*.py")
 DESELECT = (
-    "tests/decider/test_random.py::test_decisions_do_not_depend_on_the_python_hash_seed",
+    "tests/decider/test_random.py::test_planning_does_not_depend_on_the_python_hash_seed",
     "tests/decider/invariants/test_complete.py",
 )
 """Tests that start processes, or read the sources: no mutant reaches them."""

@@ -80,7 +80,7 @@ def test_cli_keeps_waiting_for_startup_when_one_job_is_queued_and_another_was_re
     assert awaited_at_start([queued, refused]) == [queued, refused]
 
 
-def test_waiting_for_startup_ignores_a_job_that_is_already_finishing_unless_it_is_being_removed():
+def test_startup_waits_for_a_finishing_job_only_if_the_job_is_being_removed():
     leaving = NodeView("b-0", "b", "lab", "finishing", is_job=True)
 
     assert awaited_at_start([leaving]) == []

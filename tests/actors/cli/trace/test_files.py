@@ -94,7 +94,7 @@ def test_trace_and_replay_refuse_a_line_that_is_nested_too_deeply(log, place):
     assert re.search("recursion|Stack overflow", refused(log))
 
 
-def test_trace_and_replay_refuse_a_header_with_an_invalid_shape(log):
+def test_trace_and_replay_commands_refuse_a_trace_with_an_invalid_cluster_definition(log):
     damage_header(log)
     assert refused(log) == (" cannot be read: group 'worker' belongs to run 7, its shape to run 9")
 

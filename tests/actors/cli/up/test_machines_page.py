@@ -50,7 +50,7 @@ def test_the_example_provider_creates_a_machine_per_node_and_destroys_them_all(u
 
 
 @pytest.mark.process
-def test_the_token_is_masked_in_an_error_from_the_example_provider(up_once):
+def test_the_api_token_is_masked_in_an_error_from_the_example_provider(up_once):
     done = up_once(token="wrong-one")
     assert done.wait() == 2
     assert "*** is not valid" in done.errors

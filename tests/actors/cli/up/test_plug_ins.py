@@ -129,7 +129,7 @@ def test_a_providers_missing_optional_package_is_reported_with_its_install_comma
     assert f"pip install {package}" in json.loads(capsys.readouterr().out)["error"]
 
 
-def test_the_plug_in_proxy_masks_secrets_in_an_error_raised_by_an_optional_provider_method():
+def test_secrets_are_masked_in_errors_from_a_provider_plugins_optional_methods():
     class Locking:
         def lock_run(self, run_id):
             raise ProviderError("bad open-sesame", Disposition.AMBIGUOUS, 3)

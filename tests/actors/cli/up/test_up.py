@@ -152,7 +152,7 @@ class TestSignals:
         assert up.send_again(signal.SIGTERM) == 1
         assert LEFT in up.errors.read_text()
 
-    def test_up_command_exits_1_with_an_internal_error_when_the_driver_dies(self, up_here):
+    def test_up_command_exits_1_with_an_internal_error_when_the_reconcile_loop_dies(self, up_here):
         code, _, errors = up_here(dies_later=True)
         assert (code, "internal error" in errors) == (1, True)
 

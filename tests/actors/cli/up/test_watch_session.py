@@ -117,7 +117,7 @@ class TestAnEdit:
         watched.end()
         assert asked(cluster) == [(2, 3)]
 
-    def test_watch_mode_continues_when_the_driver_does_not_answer_an_edit(self, converged, heard):
+    def test_watch_mode_continues_after_applying_an_edit_times_out(self, converged, heard):
         watched, cluster = converged()
         cluster.refusals = [ClusterError("the driver has not answered")]
         watched.save(with_count(2))
@@ -219,7 +219,7 @@ def test_watch_mode_ignores_an_edit_during_the_drain(converged, monkeypatch):
     assert asked(cluster) == []
 
 
-def test_up_without_watch_ignores_edits(converged):
+def test_up_command_ignores_cluster_file_edits_without_the_watch_flag(converged):
     watched, cluster = converged(watches=False)
     watched.save(with_count(3))
     assert (watched.end(), asked(cluster)) == (130, [])
@@ -264,7 +264,9 @@ def test_watch_mode_with_the_json_flag_prints_one_json_line_for_each_edit(conver
     assert report["counts"]["wanted"] == 2
 
 
-def test_the_watch_report_says_when_the_last_edit_has_not_converged(converged, heard):
+def test_the_final_report_of_watch_mode_shows_that_the_last_edit_has_not_converged(
+    converged, heard
+):
     watched, cluster = converged("--json")
     cluster.may_converge.clear()
     watched.save(with_count(2))

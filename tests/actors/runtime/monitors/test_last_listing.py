@@ -99,7 +99,7 @@ def test_closing_the_cluster_ends_a_drain_that_is_stuck_waiting_for_the_provider
 
 @pytest.mark.parametrize("made", [False, True])
 @pytest.mark.parametrize("finds_right", [False, True])
-def test_a_new_machine_is_either_found_or_reported_as_leftover_if_the_provider_returns_the_wrong_one(
+def test_no_machine_leaks_unreported_when_a_create_call_returns_another_nodes_machine(
     made, finds_right
 ):
     # given a create, and perhaps a look, that is answered with the machine of g-0
@@ -137,7 +137,7 @@ def test_a_destroyed_machine_counts_as_leftover_if_the_provider_lists_it_for_lon
     cluster.close(drain=False)
 
 
-def test_shutdown_succeeds_past_its_timeout_if_the_last_machine_is_destroyed_during_the_final_check(
+def test_shutdown_succeeds_if_the_last_machine_is_destroyed_while_checking_for_leftover_machines(
     monkeypatch,
 ):
     monkeypatch.setattr(checks, "LAST_LISTING_MIN_S", NEVER_S)

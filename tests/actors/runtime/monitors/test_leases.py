@@ -44,7 +44,7 @@ class Checking:
         return found
 
 
-def test_a_machine_that_the_provider_no_longer_lists_is_reported_missing_at_doubling_intervals():
+def test_reports_that_a_machine_is_missing_are_repeated_at_doubling_intervals():
     missing, one = MissingLeases(timedelta(0)), identity("g-0", 1)
     verdicts = [missing.judge(at(n), [one], [], lambda _identity: False) for n in range(1, 10)]
     assert [n for n, verdict in enumerate(verdicts, 1) if verdict.missing] == [2, 4, 8]
@@ -66,7 +66,7 @@ def test_a_machine_that_belongs_to_no_node_causes_a_warning_only_after_a_grace_p
     assert checking.warnings["unknown machines of memory"] is None
 
 
-def test_a_machine_being_created_or_just_destroyed_is_not_reported_as_unknown():
+def test_a_machine_being_created_or_just_destroyed_is_not_reported_as_belonging_to_no_node():
     checking = Checking()
     known, lease_id = make(checking.provider, 1)
 
@@ -105,7 +105,7 @@ def test_a_leftover_machine_reported_at_startup_is_not_reported_again():
     assert checking.list(4) == [[]] * 4
 
 
-def test_closing_a_cluster_raises_drain_incomplete_when_a_listed_machine_belongs_to_no_node():
+def test_closing_a_cluster_raises_if_a_machine_without_a_node_is_left_over():
     provider = MemoryProvider()
     cluster = started(provider, lease_check=0.02)
     events = cluster.events()

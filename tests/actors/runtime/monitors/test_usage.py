@@ -142,7 +142,7 @@ def test_a_job_on_a_free_of_charge_machine_counts_as_idle_if_it_prints_nothing_a
     assert (_view(node).usage.silent_for, node.is_idle) == (silent_for, is_idle)
 
 
-def test_a_gang_member_is_not_idle_while_another_member_prints_output(meter):
+def test_output_from_one_node_keeps_a_whole_gang_scheduled_job_from_counting_as_idle(meter):
     meter.price("free")
     meter.become(GANG)
     first = meter.nodes["g-0"]
@@ -177,7 +177,7 @@ def test_the_status_says_for_how_long_a_job_has_been_silent(meter):
     assert "idle" not in busy
 
 
-def test_cpu_activity_resets_the_idle_time(meter):
+def test_cpu_activity_resets_a_nodes_idle_time(meter):
     assert meter.run(400).is_idle
 
     meter.cores = 1.0
@@ -194,7 +194,7 @@ def test_a_node_is_not_reported_as_idle_when_its_cpu_usage_is_unknown_or_unrelia
     assert meter.run(400).usage.idle_for is None
 
 
-def test_time_spent_in_setup_does_not_count_as_idle(meter):
+def test_a_node_does_not_count_as_idle_during_its_setup_command(meter):
     meter.gpus = (IDLE_GPU,)
     meter.begin_life(1, is_setup=True)
 
@@ -204,7 +204,7 @@ def test_time_spent_in_setup_does_not_count_as_idle(meter):
     assert not meter.run(290).is_idle
 
 
-def test_usage_is_cleared_when_the_command_ends_or_the_node_is_unreachable(meter):
+def test_resource_usage_is_hidden_once_a_node_is_unreachable_or_its_command_has_ended(meter):
     meter.begin_life(1)
     attempt = meter.run(400).attempt
 
@@ -236,7 +236,7 @@ def test_a_nodes_cpu_usage_is_unknown_after_its_cpu_time_counter_goes_backwards(
         lambda identities: dict.fromkeys(identities, Reading(1.0, float("nan"))),
     ],
 )
-def test_a_failed_usage_reading_clears_usage_until_the_provider_recovers(meter, fault):
+def test_a_nodes_resource_usage_is_unknown_while_the_provider_fails_to_measure_it(meter, fault):
     meter.run(400)
 
     meter.fault = fault
@@ -246,7 +246,7 @@ def test_a_failed_usage_reading_clears_usage_until_the_provider_recovers(meter, 
     assert meter.run(40).usage.cpu == 0.0
 
 
-def test_status_does_not_wait_for_a_hanging_usage_reading_and_drops_stale_usage(meter):
+def test_status_hides_stale_resource_usage_instead_of_waiting_for_a_hanging_provider(meter):
     asked, released = threading.Event(), threading.Event()
     meter.run(19)
     meter.fault = lambda _identities: (asked.set(), released.wait(), {})[-1]
@@ -278,7 +278,7 @@ def test_resource_usage_is_polled_more_often_when_nodes_cost_money_or_a_user_is_
     assert meter.calls - 2 == calls
 
 
-def test_usage_polling_slows_down_to_stay_within_its_cpu_share(meter, monkeypatch):
+def test_polling_of_resource_usage_slows_down_to_limit_its_own_cpu_load(meter, monkeypatch):
     monkeypatch.setattr(usage.time, "thread_time", lambda: meter.calls * 0.25)
 
     meter.run(1000)

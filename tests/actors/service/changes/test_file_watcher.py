@@ -63,7 +63,7 @@ def test_the_file_watcher_reports_an_edit_only_after_reading_the_same_content_tw
     assert [looks.saw(with_count(4), None), looks.saw()] == [["count 4"], []]
 
 
-def test_the_watcher_defers_a_file_that_changes_while_being_read(looks, monkeypatch):
+def test_the_file_watcher_rereads_a_file_that_changes_while_being_read(looks, monkeypatch):
     with monkeypatch.context() as patched:
         seen = [with_count(3), with_count(3), "other"]
         patched.setattr(file_watcher, "content_of", lambda _: seen.pop(0))
@@ -71,7 +71,7 @@ def test_the_watcher_defers_a_file_that_changes_while_being_read(looks, monkeypa
     assert looks.saw() == ["count 3"]
 
 
-def test_the_watcher_waits_longer_for_a_shortened_file_that_may_be_half_written(looks):
+def test_the_file_watcher_waits_longer_for_a_shortened_file_that_may_be_half_written(looks):
     # given an editor that cuts the file after a complete group, and then writes the rest
     whole = SHAPE + "- {group_id: x, role: r, count: 4, provider: process}\n"
     assert looks.saw(whole) == ["count 1, 4"]
@@ -89,11 +89,11 @@ def test_the_file_watcher_waits_for_the_full_content_when_an_editor_empties_and_
     assert looks.saw(SHAPE, *[None] * (SHORTER_RESTS - 1), whole) == ["count 1, 4"]
 
 
-def test_the_watcher_ignores_an_edit_that_is_reverted_at_once(looks):
+def test_the_file_watcher_ignores_an_edit_that_is_reverted_at_once(looks):
     assert looks.saw(with_count(3), SHAPE) == []
 
 
-def test_the_watcher_reports_each_deletion_and_recreation_once(looks):
+def test_the_file_watcher_reports_each_deletion_and_recreation_once(looks):
     looks.file.unlink()
     gone = [looks.saw(), looks.saw()]
     back = looks.saw(SHAPE)
@@ -111,7 +111,7 @@ def test_the_watcher_reports_each_deletion_and_recreation_once(looks):
     ],
     ids=["directory", "pipe", "link_to_itself"],
 )
-def test_the_watcher_reports_once_that_the_path_is_no_longer_a_regular_file(looks, make, found):
+def test_a_watched_path_that_stops_being_a_regular_file_is_reported_once(looks, make, found):
     looks.file.unlink()
     make(looks.file)
     assert [looks.saw(), looks.saw()] == [[found], []]
@@ -120,7 +120,7 @@ def test_the_watcher_reports_once_that_the_path_is_no_longer_a_regular_file(look
 @pytest.mark.parametrize(
     "content", [b"", b"\xff\xfe", b"x" * 2_000_000, b"\0"], ids=["empty", "bytes", "huge", "nul"]
 )
-def test_the_watcher_reports_empty_binary_or_huge_content_without_crashing(looks, content):
+def test_the_file_watcher_reports_empty_or_binary_or_huge_files_without_crashing(looks, content):
     looks.file.write_bytes(content)
     [told] = looks.saw()
     assert (told != "", looks.saw()) == (True, [])
@@ -145,7 +145,9 @@ def test_the_watcher_detects_a_replaced_file_and_a_retargeted_symlink(looks, tmp
 
 
 @pytest.mark.parametrize("table", ["providers.kubernetes", "groups.w"])
-def test_the_watcher_detects_pod_template_edits_even_after_an_error(tmp_path, table):
+def test_the_file_watcher_detects_edits_to_a_pod_template_that_was_missing_at_first(
+    tmp_path, table
+):
     looks, template = Looks(tmp_path / "shape.toml"), tmp_path / "pod.yaml"
     shape = "[providers.kubernetes]\nimage = 'python'\n"
     shape += "[groups.w]\nprovider = 'kubernetes'\ncommand = 'sleep 9'\n"

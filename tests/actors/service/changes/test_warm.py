@@ -55,7 +55,7 @@ def test_after_a_code_edit_the_setup_command_reruns_only_if_it_may_have_read_an_
     assert bool(why_set_up(setup, str(tmp_path), edited.split())) == is_repeated
 
 
-def test_an_idle_pool_machine_is_shown_with_its_remaining_time_and_price():
+def test_a_machine_kept_for_reuse_is_shown_with_its_price_and_time_until_release():
     assert warm_text(WARM, "`down`") == (
         "1 machine stays for 10m for the next `up`, at $0.60 per hour ($0.10 in all); "
         "`down` ends it"

@@ -97,7 +97,9 @@ def test_the_spend_and_an_edited_budget_are_restored_after_the_reconciler_is_kil
 @pytest.mark.parametrize(
     ("line", "answer", "expected"), [("up", "", 2), ("up -d", "no", 2), ("up", signal.SIGINT, 130)]
 )
-def test_declining_the_rent_prompt_rents_and_stores_nothing(shop, line, answer, expected):
+def test_declining_to_rent_machines_creates_neither_a_machine_nor_a_run(
+    shop, line, answer, expected
+):
     code, shown = shop.asked(line, answer)
 
     assert (code, shop.orders, run_folders()) == (expected, 0, [])
@@ -329,7 +331,7 @@ def test_a_cluster_partly_blocked_by_a_cloud_quota_keeps_running_and_converges_o
 
 
 @pytest.mark.process
-def test_a_gang_that_cannot_get_all_its_machines_releases_them_and_stops_renting(user, shop):
+def test_a_gang_scheduled_job_that_cannot_get_enough_machines_releases_those_it_rented(user, shop):
     shop.write(f'{GANG}\ngather_timeout = "100ms"')
     shop.knobs(quota=1)
 

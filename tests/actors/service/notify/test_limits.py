@@ -70,7 +70,7 @@ def test_the_notification_backoff_resets_after_a_quiet_period():
 
 
 @pytest.mark.parametrize("end", ["given up", "stopped"])
-def test_a_crash_loop_alert_is_not_repeated_when_a_failed_or_stopped_node_later_runs_without_crashing(
+def test_a_crash_loop_that_has_ended_causes_no_further_notification(
     end,
 ):
     # given a crash loop that was told of, and has ended
@@ -184,7 +184,7 @@ def test_the_low_budget_notification_is_sent_once_and_again_as_soon_as_the_total
 
 
 @pytest.mark.parametrize("said", ["<@U1> <!here> <#C1> @here <@&1> &lt;", "&" * 3000, "😀" * 1500])
-def test_chat_text_has_mentions_escaped_and_fits_the_length_limit(said):
+def test_chat_notifications_escape_user_mentions_and_fit_the_length_limit(said):
     text = for_chat(said)
     assert not {*"<>"} & {*text}
     assert text.count("@") == text.count("@\u200b")

@@ -388,7 +388,9 @@ def test_a_notification_is_sent_when_machines_survive_shutdown_and_again_when_th
     assert events(user) == ["machines_left", "stopped"]
 
 
-def test_a_hanging_gang_sends_a_single_idle_notification_and_keeps_running(user, monkeypatch):
+def test_a_hanging_gang_scheduled_job_causes_one_idle_notification_and_keeps_running(
+    user, monkeypatch
+):
     monkeypatch.setattr(usage, "IDLE_AFTER", timedelta(0))
     Path("cluster.toml").write_text(
         "[groups.w]\ncount = 2\ntogether = true\nrestart = 'never'\n"

@@ -70,7 +70,7 @@ def test_status_command_shows_the_latest_job_results_when_a_dead_reconciler_left
     assert "store.json" not in user("up -d")
 
 
-def test_a_run_that_uses_newer_features_is_stored_so_that_version_0_2_shows_an_upgrade_hint(user):
+def test_a_run_using_newer_features_appears_to_older_releases_as_needing_an_upgrade(user):
     user("up -d")
     folder = find_run(None)
     assert json.loads((folder.path / "run.json").read_text())["name"] == "job"

@@ -64,7 +64,7 @@ def chosen_in(place):
 
 
 @pytest.mark.parametrize("suffix", ["toml", "yaml", "yml", "json"])
-def test_a_run_is_found_from_its_project_or_start_folder_with_any_file_format(suffix):
+def test_commands_find_a_run_by_the_current_folder_whatever_its_cluster_files_format(suffix):
     write(*(f"{place}/cluster.{suffix}" for place in ("a", "a/inner", "b/inner")), name="other")
     stored(f"b/cluster.{suffix}", started_in="a")
 
@@ -79,7 +79,7 @@ def test_commands_default_to_a_run_started_in_the_project_folder_but_not_to_a_ne
     assert (chosen_in("a"), chosen_in("b")) == ("loose", None)
 
 
-def test_a_run_whose_file_is_not_cluster_toml_is_the_default_only_in_the_project_it_was_started_from():
+def test_commands_find_a_run_with_a_custom_cluster_file_name_where_it_was_started():
     write("a/cluster.toml", "b/cluster.toml", "c/cluster.toml", name="other")
     stored("a/train.toml", "visitor", started_in="b")
     stored("c/train.toml", "resident", started_in="c/src")
@@ -150,7 +150,7 @@ def test_commands_in_a_folder_whose_run_has_ended_do_not_default_to_an_unrelated
 
 
 @pytest.mark.parametrize("file", ["a/cluster.toml", "a/cluster.yaml", "a/cluster.json"])
-def test_commands_in_a_replaced_project_folder_select_the_old_run_only_if_the_run_name_is_the_same(
+def test_a_recreated_project_folder_finds_its_old_run_only_by_the_runs_name(
     file,
 ):
     stored(file)
@@ -219,7 +219,7 @@ def test_a_run_transferred_to_another_project_belongs_only_to_that_project(user)
 
 
 @pytest.mark.process
-def test_plan_command_suggests_a_dry_run_of_apply_if_the_file_is_already_up(user):
+def test_plan_command_suggests_a_dry_run_of_apply_if_the_cluster_is_already_running(user):
     user.write("a/cluster.toml", count=0)
     with chdir("a"):
         user("up -d")

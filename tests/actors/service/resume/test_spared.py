@@ -55,7 +55,7 @@ def spared(shape, *runs, continues=False):
     return sorted(with_spared(folders, status, shape)[1])
 
 
-def test_resuming_after_two_aborted_runs_reuses_earlier_task_results_but_reruns_the_dependent_job(
+def test_resuming_reuses_task_results_from_before_two_aborted_runs(
     shape,
 ):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b"), success(shape, "best-0")]
@@ -75,7 +75,7 @@ def test_a_previously_succeeded_task_reruns_if_its_code_changed_or_its_outputs_a
 
 
 @pytest.mark.parametrize("left", [{"result": "failed"}, {"outputs": "o"}, {"checkpoint": "c"}])
-def test_resuming_reruns_a_task_that_once_succeeded_if_a_later_run_of_it_failed_or_saved_files(
+def test_resuming_ignores_a_tasks_old_success_if_a_later_attempt_failed_or_wrote_outputs(
     shape, left
 ):
     first = [success(shape, "t-0", "a"), success(shape, "t-1", "b")]
@@ -83,7 +83,7 @@ def test_resuming_reruns_a_task_that_once_succeeded_if_a_later_run_of_it_failed_
     assert spared(shape, first, begun(**left), begun()) == ["t-1"]
 
 
-def test_resuming_a_deliberate_repeat_of_a_successful_run_does_not_reuse_the_first_runs_results(
+def test_resuming_does_not_reuse_results_from_an_earlier_run_that_fully_succeeded(
     shape,
 ):
     first = [success(shape, one.node, one.values.get("x")) for one in begun()]
@@ -91,7 +91,7 @@ def test_resuming_a_deliberate_repeat_of_a_successful_run_does_not_reuse_the_fir
     assert spared(shape, first, begun()) == []
 
 
-def test_a_tasks_success_in_an_older_run_is_ignored_if_a_later_resumed_run_did_not_carry_it_over(
+def test_resuming_does_not_restore_a_task_result_that_an_earlier_resume_discarded(
     shape,
 ):
     assert spared(shape, [success(shape, "t-0", "a")], begun(), continues=True) == []
@@ -110,7 +110,7 @@ def test_a_previously_succeeded_job_reruns_when_a_job_it_depends_on_has_a_new_re
     assert spared(shape, first, [success(shape, "t-0"), job("u-0"), job("best-0")]) == []
 
 
-def test_a_gang_that_succeeded_earlier_reruns_if_only_some_members_succeeded_in_the_latest_run(
+def test_resuming_reruns_a_whole_gang_scheduled_job_whose_latest_run_partly_succeeded(
     shape,
 ):
     gang = "[groups.t]\nJOB\ncopy = 'code'\ncount = 2\ntogether = true\n"
@@ -120,7 +120,7 @@ def test_a_gang_that_succeeded_earlier_reruns_if_only_some_members_succeeded_in_
     assert spared(shape, first, [success(shape, "t-0"), job("t-1"), job("u-0")]) == []
 
 
-def test_resuming_reruns_a_job_with_a_fixed_workdir_if_it_only_succeeded_before_the_latest_run(
+def test_resuming_ignores_successes_from_older_runs_for_a_job_that_sets_its_workdir(
     shape,
 ):
     shape = shape_with("[groups.t]\nJOB\nworkdir = 'code'\ncount = 2")

@@ -49,12 +49,12 @@ def test_the_error_for_circular_address_references_lists_the_nodes_in_the_cycle(
 @pytest.mark.parametrize(
     "value", ["address:scheduler", "address: scheduler-0", "tcp://address:scheduler-0:8786"]
 )
-def test_a_malformed_address_reference_gets_a_warning(value):
+def test_a_malformed_reference_to_a_nodes_address_gets_a_warning(value):
     [text] = warned(FILE.replace('TOKEN_SERVER = "address:scheduler-0', f'S = "{value}'))
     assert text.endswith('the whole value must be "address:scheduler-0"')
 
 
-def test_a_street_address_in_env_gets_no_warning():
+def test_a_street_address_is_not_mistaken_for_a_reference_to_a_nodes_address():
     assert warned(FILE.replace(" }", ', TO = "address: 1 Main St" }')) == []
 
 

@@ -51,7 +51,7 @@ def test_the_workdir_and_restart_settings_decide_whether_the_nodes_of_a_job_shar
         ('checkpoints = "ckpt"\ncheckpoint_every = 0', "above 0"),
     ],
 )
-def test_invalid_checkpoint_keys_are_reported_with_the_cause(keys, cause):
+def test_invalid_checkpoint_settings_are_reported_with_the_cause(keys, cause):
     Path("shape.toml").write_text(f'[groups.w]\ncommand = "go"\n{keys}\n')
 
     [fault] = load("shape.toml").faults
@@ -60,7 +60,7 @@ def test_invalid_checkpoint_keys_are_reported_with_the_cause(keys, cause):
 
 
 @pytest.mark.parametrize("outputs_to", ["outputs", "."])
-def test_checkpoint_copies_are_excluded_from_the_copied_code(outputs_to):
+def test_fetched_checkpoints_are_excluded_from_the_code_copied_to_nodes(outputs_to):
     group = Group("w", command="go", copy=".", checkpoints="ckpt", outputs_to=outputs_to)
     for name in f"{outputs_to}/checkpoints/w-0/1/ckpt/step", "checkpoints/base.pt":
         Path(name).parent.mkdir(parents=True, exist_ok=True)

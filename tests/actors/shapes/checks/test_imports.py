@@ -44,7 +44,9 @@ def test_validation_suggests_setting_pythonpath_when_the_project_is_installed_in
     assert notices(project, env={"PYTHONPATH": "src"}) == []
 
 
-def test_the_editable_install_check_uses_only_the_nodes_python_environment(project, monkeypatch):
+def test_validation_looks_for_editable_installs_only_in_the_python_environment_that_nodes_use(
+    project, monkeypatch
+):
     (project / SITE / "mine.pth").write_text(f"{project}/src\n")
 
     assert notices(project, command="uv run train.py") == []

@@ -71,7 +71,7 @@ def test_input_names_are_normalised_and_source_paths_made_absolute(tmp_path):
         ('setup = "go"\nsetup_time = 0', "above 0"),
     ],
 )
-def test_invalid_input_keys_are_refused_with_the_cause(keys, cause):
+def test_invalid_settings_for_input_files_are_refused_with_the_cause(keys, cause):
     [fault] = loading(keys).faults
 
     assert cause in str(fault)
@@ -91,7 +91,7 @@ def test_input_paths_separate_from_the_copied_code_and_the_output_paths_pass_val
     assert loading(keys).faults == ()
 
 
-def test_a_name_clash_between_an_input_and_a_project_file_is_refused_even_if_the_folder_scan_times_out(
+def test_an_input_named_like_a_project_file_is_refused_even_in_a_slow_to_scan_project(
     monkeypatch,
 ):
     monkeypatch.setattr(inputs, "SEARCH_S", 0)
@@ -101,14 +101,14 @@ def test_a_name_clash_between_an_input_and_a_project_file_is_refused_even_if_the
     assert "in the folder of copy" in str(fault)
 
 
-def test_an_input_source_may_be_missing_if_an_earlier_job_can_create_it():
+def test_an_input_path_may_be_missing_if_an_earlier_job_can_create_it():
     found = loading('inputs.d = "made"\nafter = "p"\n[groups.p]\ncommand = "go"\nrestart = "never"')
 
     assert found.faults == ()
     assert "when the jobs of after are done" in found.cautions[0].text
 
 
-def test_symlinks_that_point_outside_an_input_get_a_notice_for_remote_hosts():
+def test_validation_notes_that_symlinks_leaving_an_input_folder_break_on_remote_hosts():
     Path("set/weights").symlink_to("../base.pt")
 
     [notice] = loading(
@@ -159,9 +159,7 @@ def test_plan_command_says_what_happens_to_a_node_and_why_when_its_inputs_or_set
     ("keys", "version"),
     [({}, 2), ({"inputs": {"d": "set"}}, 5), ({"env_file": ".env"}, 5), ({"setup_time": 9}, 5)],
 )
-def test_the_state_file_keeps_an_older_format_unless_a_group_setting_requires_version_5(
-    keys, version
-):
+def test_the_state_file_uses_a_newer_format_only_when_a_group_setting_requires_it(keys, version):
     shape = ClusterShape(groups=[Group("w", command="go", setup="go", **keys)])
 
     assert version_of(Stored(shape)) == version

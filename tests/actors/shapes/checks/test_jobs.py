@@ -50,7 +50,7 @@ def test_a_group_with_explicit_default_job_settings_equals_a_group_that_omits_th
     assert written.boot.lifecycle is None
 
 
-def test_nodes_restart_on_the_same_machine_by_default_if_their_group_sets_keys_like_setup_or_outputs():
+def test_any_job_setting_makes_nodes_restart_on_the_same_machine_by_default():
     each = dict(restart="never", setup="a", time_limit=9, together=True, outputs="a", after="b")  # noqa: C408
 
     for key, value in each.items():
@@ -105,7 +105,7 @@ def test_the_workdir_option_of_a_plug_in_is_not_made_absolute():
             "lower parallel"),
     ],
 )  # fmt: skip
-def test_an_invalid_job_key_gives_a_single_error_with_its_line_and_a_fix(text, place, words):
+def test_an_invalid_job_setting_gives_a_single_error_with_its_line_and_a_fix(text, place, words):
     [fault] = told(text)
 
     assert fault.startswith(f"{place}: ") and words in fault
@@ -138,9 +138,7 @@ GANG_ON_HOSTS = (
         (GANG_ON_HOSTS.format("a") + GANG_ON_HOSTS.format("b"), "room for 2 of 4 nodes"),
     ],
 )
-def test_validation_warns_of_too_few_host_slots_only_for_nodes_that_must_run_at_the_same_time(
-    keys, warning
-):
+def test_validation_warns_when_more_nodes_must_run_at_once_than_the_ssh_hosts_allow(keys, warning):
     on_hosts = 'provider = "ssh"\n'
     loading = read(f"{JOB}{on_hosts}count = 50\n{keys}\n{PREPARE}{on_hosts}count = 2\n{HOSTS}")
 

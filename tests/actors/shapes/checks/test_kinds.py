@@ -71,7 +71,7 @@ def test_plan_reports_no_change_when_a_setting_moves_from_the_provider_table_to_
     assert plan.valid and not plan.changed
 
 
-def test_local_paths_are_made_absolute_and_remote_paths_are_unchanged():
+def test_only_local_paths_in_provider_settings_are_made_absolute():
     table = '{ kind = "ssh", hosts = ["a"], state_dir = "~/nodes", copy = "." }'
     loading = read(f'providers.a = {table}\nproviders.b = {table}\ngroups.w.provider = "a"')
     assert loading.loaded.providers["a"].settings == {"hosts": ("a",), "state_dir": "~/nodes"}

@@ -51,7 +51,7 @@ def test_yaml_and_json_matrix_values_keep_their_written_form(tmp_path, name, tex
         jsonschema.validate(json.loads(text), json_schema())
 
 
-def test_a_python_matrix_accepts_numbers_and_ranges():
+def test_a_job_matrix_defined_in_python_accepts_numbers_and_ranges():
     group = Group("t", command="x", restart="never", matrix={"lr": [1e-3], "seed": range(2)})
 
     assert group.matrix == ({"lr": "0.001", "seed": "0"}, {"lr": "0.001", "seed": "1"})

@@ -151,11 +151,11 @@ def test_invalid_ready_settings_are_refused_in_python_specs(boot, words):
         shape_of(**boot)
 
 
-def test_stop_time_in_python_accepts_plain_seconds():
+def test_the_python_api_accepts_a_nodes_stop_timeout_as_plain_seconds():
     assert shape_of(stop_time=0.5) == shape_of(stop_time=timedelta(milliseconds=500))
 
 
-def test_stop_and_readiness_settings_affect_trace_checksums_only_when_they_differ_from_their_defaults():
+def test_only_non_default_stop_and_readiness_settings_change_a_provider_calls_checksum():
     boots = {}, {"stop_time": 10}, {"stop_time": 0}, {"verify_time": 1}, {"ready": ReadyCheck(1)}
 
     plain, *sums = (effect_mark(cluster(shape_of(**boot)).drive()[0]).sum for boot in boots)
@@ -163,7 +163,7 @@ def test_stop_and_readiness_settings_affect_trace_checksums_only_when_they_diffe
     assert [each == plain for each in sums] == [True, False, False, False]
 
 
-def test_a_literal_secret_in_the_ready_command_is_detected():
+def test_a_password_in_a_readiness_check_command_is_recognised_as_a_secret():
     boot = BootSpec(ready=ReadyCheck(command="ask --password tomato-3-and-more"))
 
     assert literal_secrets(boot) == ("tomato-3-and-more",)

@@ -35,7 +35,7 @@ def test_machine_reuse_settings_are_rejected_for_groups_whose_tasks_cannot_share
     assert cause in str(refusal.value)
 
 
-def test_setup_on_a_reused_machine_may_use_a_variable_whose_name_merely_starts_with_a_matrix_key(
+def test_a_setup_variable_is_not_mistaken_for_a_matrix_variable_with_a_shorter_name(
     tmp_path,
 ):
     keys = f"{REUSED}\nsetup = 'get $all'\nmatrix = {{ a = [1, 2] }}"

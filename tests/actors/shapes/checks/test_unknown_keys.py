@@ -34,7 +34,7 @@ from tests.kits.cli.shape_file_kit import read, told
         ('provider = "a"\n[provders.a]\nkind = "ssh"\nhosts = ["a"]', 'did you mean "providers"?'),
     ],
 )
-def test_an_unknown_key_gives_a_single_error_with_a_hint(lines, text):
+def test_an_unknown_group_setting_gives_a_single_error_with_a_hint(lines, text):
     loading = read(f"[groups.w]\n{lines}")
 
     [fault] = loading.faults + loading.cautions

@@ -38,7 +38,7 @@ def test_toml_1_1_syntax_is_reported_with_its_column(text, column, words):
         "a = 2026-01-01T07:30:00+01:00",
     ],
 )
-def test_toml_1_0_syntax_gets_no_warning(text):
+def test_toml_1_0_syntax_is_not_flagged_as_needing_a_newer_toml_version(text):
     assert list(newer_forms(text)) == []
 
 

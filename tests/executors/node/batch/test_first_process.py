@@ -60,9 +60,7 @@ def as_nobody():
 
 
 @pytest.mark.process
-def test_a_batch_jobs_entrypoint_runs_a_clients_command_in_its_own_env_but_with_the_clients_stdio(
-    stack, name
-):
+def test_a_command_sent_to_a_batch_job_uses_the_jobs_env_and_the_senders_stdio(stack, name):
     first = first_process(stack, name)
     script = 'cat; echo "$PPID $HELD $0" >&2; exit 7'
 
@@ -85,7 +83,7 @@ def test_batch_entrypoint_returns_shell_style_exit_codes_for_a_killed_command_an
 
 
 @pytest.mark.process
-def test_batch_entrypoint_ends_a_command_when_the_process_that_requested_it_is_killed(stack, name):
+def test_a_command_sent_to_a_batch_job_ends_when_its_sender_is_killed(stack, name):
     command = [*words.handover_words(PYTHON, name), "sh", "-c", "echo; exec sleep 1000"]
     step = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
     stack.callback(step.kill)
@@ -98,7 +96,7 @@ def test_batch_entrypoint_ends_a_command_when_the_process_that_requested_it_is_k
 
 
 @pytest.mark.process
-def test_batch_entrypoint_exits_if_no_reconciler_connects_before_the_timeout(stack, name):
+def test_a_batch_job_exits_if_no_reconciler_connects_in_time(stack, name):
     first = first_process(stack, name, timeout=0.1)
 
     assert first.wait(DEADLINE_S) == program.UNATTENDED
@@ -107,9 +105,7 @@ def test_batch_entrypoint_exits_if_no_reconciler_connects_before_the_timeout(sta
 
 
 @pytest.mark.process
-def test_an_idle_batch_entrypoint_exits_after_the_timeout_set_by_the_last_reconciler_to_connect(
-    stack, name
-):
+def test_a_batch_job_uses_the_idle_timeout_of_the_last_reconciler_to_connect(stack, name):
     first, address = first_process(stack, name), address_of(name)
     earlier, latest = connected(stack, address, b"r600"), connected(stack, address, b"r0")
     keeper = connected(stack, address, b"k")
@@ -184,7 +180,7 @@ def test_a_batch_jobs_entrypoint_remembers_its_idle_timeout_after_being_killed_a
 
 
 @pytest.mark.process
-def test_on_sigterm_a_batch_jobs_entrypoint_notifies_its_clients_and_exits_once_they_disconnect(
+def test_on_sigterm_a_batch_job_notifies_connected_processes_and_waits_for_them_to_disconnect(
     stack, name
 ):
     first, address = first_process(stack, name), address_of(name)
@@ -201,7 +197,7 @@ def test_on_sigterm_a_batch_jobs_entrypoint_notifies_its_clients_and_exits_once_
 
 @pytest.mark.process
 @needs_root
-def test_batch_entrypoint_closes_a_connection_from_another_user(stack, name):
+def test_a_batch_jobs_socket_rejects_connections_from_another_user(stack, name):
     first_process(stack, name)
     address, peer = address_of(name), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     stack.enter_context(peer).settimeout(DEADLINE_S)
@@ -214,9 +210,7 @@ def test_batch_entrypoint_closes_a_connection_from_another_user(stack, name):
 
 @pytest.mark.process
 @needs_root
-def test_a_client_of_the_batch_entrypoint_sends_nothing_to_a_socket_owned_by_another_user(
-    stack, name
-):
+def test_a_command_for_a_batch_job_is_never_sent_to_another_users_socket(stack, name):
     other = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
     step = [*words.handover_words(PYTHON, name), "true"]
     with as_nobody():
@@ -233,7 +227,7 @@ def test_a_client_of_the_batch_entrypoint_sends_nothing_to_a_socket_owned_by_ano
     assert running.wait(DEADLINE_S) == 0
 
 
-def test_batch_entrypoint_socket_name_and_command_line_stay_compatible_with_already_running_machines():
+def test_a_batch_jobs_socket_name_and_command_line_stay_backward_compatible():
     """Kubernetes would also replace `$(NAME)` and `$$`."""
     command = words.first_command("python3", "web-0", 5)
 

@@ -34,9 +34,7 @@ def test_a_heartbeat_is_never_written_into_the_middle_of_a_partly_sent_message(b
     assert heard.rstrip(b"\n") == report
 
 
-def test_node_keepers_started_moments_apart_schedule_their_heartbeats_for_the_same_instant(
-    loop, monkeypatch
-):
+def test_nodes_started_moments_apart_send_their_heartbeats_at_the_same_instant(loop, monkeypatch):
     ours, theirs = socket.socketpair()
     beats = {now: loops.Beat(ours.fileno(), b"\n", 2.0, Mock()) for now in (100.0, 100.1, 100.4)}
     loop.watch(theirs.fileno(), lambda: theirs.recv(1))
@@ -50,7 +48,7 @@ def test_node_keepers_started_moments_apart_schedule_their_heartbeats_for_the_sa
     assert {beat.at for beat in beats.values()} == {102.0}
 
 
-def test_the_nodes_supervising_keeper_closes_its_connection_when_sending_a_heartbeat_fails(beating):
+def test_a_node_closes_its_connection_when_sending_a_heartbeat_fails(beating):
     loop, connection, theirs = beating
 
     theirs.shutdown(socket.SHUT_RD)

@@ -110,7 +110,7 @@ def host(request, tmp_path):
     kill_lease(str(folder), 1)
 
 
-def test_the_nodes_supervising_keeper_reports_state_changes_and_output_in_order_with_secrets_redacted(
+def test_a_node_reports_state_changes_and_redacted_output_in_order(
     host,
 ):
     command, ready = f"echo ü $KEY; {SLEEP}", READY | {"command": f"test -e '{host.folder}/up'"}
@@ -136,7 +136,7 @@ def test_agent_starts_without_importing_the_typing_module(host):
     assert agent.until(id=1) == {"id": 1}
 
 
-def test_a_command_never_runs_if_its_supervising_keeper_gets_the_start_and_stop_requests_together(
+def test_a_command_never_runs_if_its_start_and_stop_requests_arrive_together(
     host,
 ):
     host.start("touch started", then=STOP).until(stage="ended")
@@ -144,7 +144,7 @@ def test_a_command_never_runs_if_its_supervising_keeper_gets_the_start_and_stop_
 
 
 @pytest.mark.parametrize("length", [0, 2000, None])
-def test_keeper_starts_nothing_if_its_input_is_truncated(host, length):
+def test_nothing_starts_on_a_host_that_receives_a_truncated_startup_program(host, length):
     node = host.run()
     node.send(keeper_program(compiled=False)[:length])
     node.writes.close()
@@ -152,21 +152,19 @@ def test_keeper_starts_nothing_if_its_input_is_truncated(host, length):
 
 
 @pytest.mark.parametrize("before", ["", "import sys; sys.modules['_ctypes'] = None;"])
-def test_the_nodes_supervising_keeper_ends_all_its_processes_when_its_stdin_closes_even_without_ctypes(
-    host, before
-):
+def test_closing_a_nodes_control_pipe_ends_all_its_processes_even_without_ctypes(host, before):
     node = host.start(STUBBORN + SLEEP, before, stop_time=1000)
     node.until(text="stubborn")
     node.writes.close()
     assert host.last_state()["clean"]
 
 
-def test_starting_a_second_supervising_keeper_for_a_node_that_is_already_running_is_refused(host):
+def test_starting_a_node_that_is_already_running_is_refused(host):
     host.start().until(stage="ready")
     assert host.start().until(t="refused")["reason"].endswith("runs already")
 
 
-def test_a_client_that_reconnects_to_a_nodes_supervising_keeper_gets_the_output_that_it_missed(
+def test_a_client_that_reconnects_to_a_node_gets_the_output_it_missed(
     host,
 ):
     command = f"echo one; until [ -e go ]; do sleep 0.01; done; echo two; {SLEEP}"
@@ -183,7 +181,7 @@ def test_a_client_that_reconnects_to_a_nodes_supervising_keeper_gets_the_output_
     assert host.last_state()["reason"] is None
 
 
-def test_a_node_connected_to_a_reconciler_refuses_another_unless_it_is_newer_and_has_the_same_owner(
+def test_only_a_newer_reconciler_with_the_same_owner_can_take_over_a_connected_node(
     host,
 ):
     first = host.start(orphan_after=1000)
@@ -392,7 +390,7 @@ def test_a_background_process_left_by_a_service_or_by_a_setup_command_causes_no_
     assert "warning" not in {report["t"] for report in node.reports}
 
 
-def test_a_supervising_keeper_suspended_by_sigstop_still_stops_its_node_when_its_stdin_closes(host):
+def test_closing_the_control_pipe_stops_a_node_even_if_its_supervising_process_is_suspended(host):
     node = host.start()
     for pid in (node.until(stage="ready")["pids"]["keeper"], host.process.pid):
         os.kill(pid, signal.SIGSTOP)
@@ -405,7 +403,7 @@ def test_a_readiness_check_whose_program_is_not_found_causes_an_immediate_warnin
     assert warning.startswith("not ready yet: `ready.command` exited with code 127: ")
 
 
-def test_file_descriptors_inherited_by_the_nodes_supervising_keeper_do_not_leak_to_the_command(
+def test_inherited_file_descriptors_do_not_leak_to_a_nodes_command(
     host,
 ):
     host.start("test -e /dev/fd/77; echo $?", "import os; os.dup2(1, 77);").until(text="1")

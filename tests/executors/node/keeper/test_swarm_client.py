@@ -119,14 +119,14 @@ def test_swarm_client_sends_heartbeats_only_between_the_welcome_and_leave_messag
     assert wire.notes == []
 
 
-def test_swarm_client_uses_the_servers_heartbeat_interval(wire):
+def test_a_node_sends_heartbeats_at_the_interval_that_the_server_asks_for(wire):
     wire.join(heartbeat_s=1000.0)
 
     assert wire.silent_for(5 * SHORT_S)
     assert wire.client._beat.at - time.monotonic() > 900
 
 
-def test_swarm_client_truncates_a_long_leave_reason(wire):
+def test_a_nodes_reason_for_leaving_the_cluster_is_truncated_if_too_long(wire):
     wire.join(heartbeat_s=1000.0)
     wire.run_until(lambda: wire.client._beat is not None)  # It has read the welcome.
 
@@ -168,7 +168,7 @@ def test_swarm_client_reconnect_backoff_grows_up_to_two_seconds(wire, monkeypatc
     ],
     ids=lambda value: repr(value[:60]),
 )
-def test_swarm_client_reconnects_after_a_refusal_a_malformed_frame_or_a_disconnect(
+def test_a_node_rejoins_the_cluster_after_a_refusal_a_malformed_frame_or_a_disconnect(
     wire, sent, note
 ):
     wire.join()

@@ -37,9 +37,7 @@ def send(tree, to, cut=None):
     return receiver, len(sent)
 
 
-def test_transferring_a_large_file_of_zeros_sends_an_occasional_block_instead_of_skipping_them_all(
-    tmp_path, monkeypatch
-):
+def test_a_transfer_does_not_go_silent_while_skipping_a_long_run_of_zeros(tmp_path, monkeypatch):
     monkeypatch.setattr(listing, "ZEROS_IN_A_ROW_MAX", 4)
     tree = source(tmp_path, zeros=listing.ZEROS * 12)
 

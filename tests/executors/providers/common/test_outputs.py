@@ -59,7 +59,7 @@ def test_fetching_a_random_output_tree_from_a_local_node_matches_rsync(tmp_path,
     assert described(tmp_path / "out/n-0") == as_rsync_brings(tmp_path / "work", tmp_path / "rsync")
 
 
-def test_fetch_keeps_symlinks_within_the_outputs_and_warns_when_it_follows_one_out_to_large_files(
+def test_fetch_keeps_internal_symlinks_and_warns_about_large_targets_of_external_symlinks(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(files, "LARGE_BYTES", 5)
@@ -189,7 +189,7 @@ def test_fetch_to_a_disk_without_link_support_copies_files_and_warns_of_skipped_
 # -- what plug-ins rely on ------------------------------------------------------------------------
 
 
-def test_the_match_outputs_function_lists_hard_linked_files_as_separate_regular_files(tmp_path):
+def test_hard_linked_output_files_are_listed_as_separate_regular_files(tmp_path):
     work = write(tmp_path / "work", {"a": "123"})
     os.link(work / "a", work / "b")
     os.utime(work / "a", (0, 1.5))

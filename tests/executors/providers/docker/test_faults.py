@@ -182,7 +182,7 @@ def test_a_container_started_by_an_earlier_reconciler_gets_its_grace_period_when
 
 @pytest.mark.server
 @pytest.mark.parametrize("last", ["made", "started", "verifying"])
-def test_a_containers_verify_command_runs_only_once_if_the_provider_is_restarted_during_startup(
+def test_restarting_the_provider_does_not_repeat_a_containers_startup_check(
     make, tmp_path, monkeypatch, last
 ):
     first, command = make(unattended=600, mounts=[f"{tmp_path}:/t"]), f"echo on; {IDLE}"

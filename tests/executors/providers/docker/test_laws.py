@@ -23,11 +23,11 @@ def podman():
 
 
 @pytest.mark.parametrize("law", LAWS)
-def test_docker_provider_passes_the_conformance_law(engine, law):
+def test_docker_provider_passes_the_checks_required_of_every_provider(engine, law):
     check(law, subject(engine))
 
 
 @pytest.mark.proof
 @pytest.mark.parametrize("law", LAWS)
-def test_docker_provider_on_podman_passes_the_conformance_law(podman, law):
+def test_docker_provider_on_podman_passes_the_checks_required_of_every_provider(podman, law):
     check(law, subject(podman))

@@ -109,7 +109,7 @@ def test_text_written_to_stdout_or_stderr_of_pid_1_appears_in_the_docker_log_wit
     assert logged() == ["a", "a", "b", "b"]
 
 
-def test_the_health_check_of_an_image_does_not_run(make, engine):
+def test_a_docker_images_own_health_check_is_disabled_in_a_nodes_container(make, engine):
     check = {"Test": ["CMD-SHELL", 'test "$PORT"'], "Interval": 10**7, "Retries": 1}
     image = engine.derive_image("localhost/checked:1", Healthcheck=check)
 

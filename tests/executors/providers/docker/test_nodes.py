@@ -135,7 +135,9 @@ def test_a_container_that_cannot_start_is_removed_and_the_error_gives_advice(
 
 
 @pytest.mark.parametrize("sign", ["port", "command", "output"])
-def test_a_docker_node_joins_only_after_its_ready_check_passes(make, tmp_path, sign):
+def test_a_docker_node_joins_the_cluster_only_after_its_readiness_check_passes(
+    make, tmp_path, sign
+):
     port = free_port()
     ready = ReadyCheck(**{sign: {"port": port, "command": "test -e $GO", "output": "is up"}[sign]})
     command = (
@@ -150,7 +152,7 @@ def test_a_docker_node_joins_only_after_its_ready_check_passes(make, tmp_path, s
     node.ready()
 
 
-def test_a_docker_node_fails_if_another_program_holds_its_ready_port(make):
+def test_a_docker_node_fails_if_the_port_of_its_readiness_check_is_taken(make):
     with socket.create_server(("127.0.0.1", 0)) as other:
         node = Node(make(), ready=ReadyCheck(port=other.getsockname()[1])).start()
 

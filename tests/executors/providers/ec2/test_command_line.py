@@ -244,7 +244,7 @@ def copy_example(project):
     shutil.copy(example, project.folder / "cluster.toml")
 
 
-def test_the_ec2_example_passes_doctor(project):
+def test_doctor_command_finds_no_problem_in_the_ec2_example(project):
     copy_example(project)
 
     code, said = project.run("doctor")

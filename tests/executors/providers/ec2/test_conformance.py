@@ -47,5 +47,5 @@ def subject(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("law", [*OF_A_KIND, *proofs(*others(OF_A_KIND))])
-def test_ec2_provider_passes_the_conformance_law(subject, law):
+def test_ec2_provider_passes_the_checks_required_of_every_provider(subject, law):
     check(law, subject)

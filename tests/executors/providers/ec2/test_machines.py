@@ -336,7 +336,7 @@ def test_machine_options_written_for_an_older_release_still_select_the_same_ec2_
     assert first("c5.large m5.large", memory="8g", enable="memory") == "m5.large"
 
 
-def test_ec2_offers_are_refused_if_the_region_or_zone_is_outside_the_location(cloud, ec2):
+def test_ec2_offers_are_refused_outside_the_requested_countries_or_continents(cloud, ec2):
     from cluster_reconciler.executors.providers.ec2.regions import outside
 
     assert ec2.offers(shape_of(rent_location="DE north-america"))

@@ -182,7 +182,7 @@ def test_node_stop_kills_detached_exec_processes_after_their_supervisor_was_kill
         assert not sleepers()
 
 
-def test_an_exec_client_gets_both_the_data_and_the_error_if_sigterm_arrives_right_after_a_send(
+def test_sigterm_during_a_send_does_not_corrupt_the_messages_to_an_exec_client(
     monkeypatch,
 ):
     class Interrupted(socket.socket):

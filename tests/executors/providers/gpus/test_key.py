@@ -107,7 +107,7 @@ def test_the_group_class_accepts_a_gpu_argument_even_if_no_provider_is_given():
     ("group", "provider", "hint"),
     [("gpu = 1\ngpus = 'all'", "", "remove one"), ("gpu = 1", "gpus = 2", 'with gpus = ""')],
 )
-def test_a_docker_group_cannot_use_the_gpu_setting_and_the_gpus_setting_at_the_same_time(
+def test_a_docker_group_cannot_request_gpus_through_two_different_settings_at_once(
     loaded, group, provider, hint
 ):
     with pytest.raises(ShapeFileError, match=hint):
@@ -116,6 +116,6 @@ def test_a_docker_group_cannot_use_the_gpu_setting_and_the_gpus_setting_at_the_s
 
 
 @pytest.mark.parametrize("line", ["gpus = 1", "num_gpus = 1", "accelerators = 'A100'", "gres = 1"])
-def test_gpu_keys_from_other_tools_get_a_hint_to_use_the_gpu_key(loaded, line):
+def test_the_error_for_another_tools_gpu_syntax_suggests_the_correct_setting(loaded, line):
     with pytest.raises(ShapeFileError, match=r'mean "gpu"|such as gpu = '):
         loaded(line)

@@ -70,9 +70,7 @@ def test_two_gang_scheduled_jobs_competing_for_gpus_each_get_either_all_they_nee
 
 
 @pytest.mark.process
-def test_other_runs_may_use_a_gang_scheduled_jobs_gpus_while_it_is_stopped_and_waiting_for_more(
-    run, monkeypatch
-):
+def test_a_stopped_gang_waiting_for_more_gpus_lends_its_gpus_to_other_runs(run, monkeypatch):
     monkeypatch.setattr(waiting_line, "LEND_S", 0)
     gang = run("gang", gpu=2, count=1, together=True)
     other = run("other", gpu=1, count=2)

@@ -202,7 +202,7 @@ def test_status_reports_a_gpu_deadlock_between_docker_gangs_and_suggests_a_comma
 
 
 @pytest.mark.server
-def test_a_job_that_ends_unattended_frees_its_gpus_and_keeps_its_result(bench):
+def test_a_job_frees_its_gpus_on_exit_even_while_the_reconciler_is_down(bench):
     job = "gpu = 4\nrestart = 'on-failure'"
     runs = [bench.run(kind, kind, job) for kind in ("process", "ssh")]
     for run, other in (runs, runs[::-1]):

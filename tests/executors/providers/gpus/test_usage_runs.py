@@ -56,7 +56,7 @@ def seen(cluster, node, holds):
 @pytest.mark.server
 @pytest.mark.usefixtures("quick")
 @pytest.mark.parametrize("kind", ["process", "ssh", "docker"])
-def test_status_usage_distinguishes_a_busy_node_from_a_node_with_idle_gpus(bench, machine, kind):
+def test_resource_usage_tells_a_busy_node_from_a_node_with_idle_gpus(bench, machine, kind):
     for index in range(4):
         machine.set(index, **{"utilization.gpu": 3 if index < 2 else 90, "memory.used": 100})
     busy, idle = {"command": SHORT_LIVED}, {"command": "sleep 1000", "gpu": 2}

@@ -99,7 +99,7 @@ def test_kubectl_is_run_with_the_credential_policy_from_the_users_kuberc_file_bu
     assert yaml.safe_load(Path(option.removeprefix("--kuberc=")).read_text()) == policy
 
 
-def test_kubectl_calls_turn_off_a_kuberc_that_has_only_default_flags(server, machines):
+def test_kubectl_is_told_to_ignore_a_kuberc_file_that_only_sets_default_flags(server, machines):
     (folder := Path.home() / ".kube").mkdir()
     (folder / "kuberc").write_text("kind: Preference\ndefaults: [{command: get}]")
 
@@ -194,7 +194,9 @@ def test_a_pod_with_a_missing_secret_is_reported_and_deleted_after_ten_minutes(s
         assert NO_SECRET in found.cause
 
 
-def test_a_pod_whose_missing_secret_appears_is_not_deleted_during_the_image_pull(server, machines):
+def test_an_earlier_mount_failure_does_not_get_a_pod_deleted_during_its_image_pull(
+    server, machines
+):
     server.reports("Warning", "FailedMount", NO_SECRET)
     assert server.after(5, machines).never_starts
 
@@ -255,7 +257,9 @@ def test_an_init_container_killed_by_eviction_does_not_count_as_a_start_failure(
     assert all("was evicted" in one.cause and not one.never_starts for one in ends)
 
 
-def test_a_pod_stripped_of_its_labels_is_still_listed_but_its_clone_is_not(server, machines):
+def test_the_provider_recognizes_its_pod_without_labels_and_ignores_a_copy_of_the_pod(
+    server, machines
+):
     metadata = server.pods["p"]["metadata"]
 
     metadata["labels"] = {}

@@ -30,7 +30,7 @@ def test_restart_command_gives_a_job_a_new_pod_after_its_first_pod_failed_to_sta
     project.says("| started", 2)
 
 
-def test_apply_command_updates_the_fetch_timeout_of_a_running_pod(project):
+def test_apply_command_changes_how_long_a_running_pod_keeps_outputs_for_download(project):
     clock, keys = project.stepped_clock()
 
     def write(timeout):

@@ -108,7 +108,9 @@ def test_plan_output_shows_the_old_and_new_value_of_a_changed_pod_template_field
         ("spec: {containers: [{name: main}]}", "name it `node`"),
     ],
 )
-def test_an_invalid_pod_template_is_reported_as_a_shape_file_error(tmp_path, template, fault):
+def test_an_invalid_pod_template_is_reported_when_the_cluster_file_is_loaded(
+    tmp_path, template, fault
+):
     [found] = loading(tmp_path, template).faults
 
     assert fault in str(found) and "pod_template" in str(found)

@@ -59,7 +59,7 @@ def uids(cluster):
     return {pod["metadata"]["uid"] for pod in cluster.pods().values()}
 
 
-def test_a_job_with_copy_setup_and_outputs_runs_under_restricted_pod_security(project):
+def test_a_job_runs_end_to_end_under_the_restricted_pod_security_standard(project):
     project.cluster.add_namespace("strict")
     project.cluster.admin("label", "ns", "strict", "pod-security.kubernetes.io/enforce=restricted")
     (project.folder / "job.sh").write_text(
@@ -219,7 +219,7 @@ def test_a_pod_left_without_a_reconciler_times_out_even_if_its_container_was_kil
     assert "no reconciler was there for 10800 s" in str(pod["status"])
 
 
-def test_a_short_outage_of_the_api_server_restarts_nothing(project):
+def test_a_short_outage_of_the_kubernetes_api_server_restarts_nothing(project):
     outage(project, seconds=0)
 
 
@@ -282,7 +282,7 @@ def check_at_once(laws):
         pytest.param(others(OF_A_KIND, OF_A_MACHINE), id="of shared code", marks=proof),
     ],
 )
-def test_kubernetes_provider_passes_the_conformance_laws(kubernetes, laws):
+def test_kubernetes_provider_passes_the_checks_required_of_every_provider(kubernetes, laws):
     check_at_once(laws)
 
     assert not kubernetes.pods()

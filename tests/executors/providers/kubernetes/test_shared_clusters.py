@@ -42,7 +42,7 @@ def write_gang(project, keys):
     project.write(w=f"count = 2\ntogether = true\npod_template = 'pod.yaml'\n{keys}")
 
 
-def test_a_gang_scheduled_job_scheduled_by_kueue_succeeds_and_leaves_no_pods(project):
+def test_a_gang_admitted_by_kueue_succeeds_and_leaves_no_pods(project):
     write_gang(project, f"{JOB}\ncommand = 'true'")
 
     with kueue(project.cluster, 2):
@@ -53,7 +53,7 @@ def test_a_gang_scheduled_job_scheduled_by_kueue_succeeds_and_leaves_no_pods(pro
 
 
 @proof
-def test_a_gang_scheduled_job_scheduled_by_kueue_still_succeeds_after_one_of_its_pods_is_deleted(
+def test_a_gang_admitted_by_kueue_recovers_from_the_deletion_of_a_pod(
     project,
 ):
     command = f"test -e out && exit; touch out; {UNTIL_GO}"
@@ -262,7 +262,7 @@ def test_a_pod_command_has_a_user_name_and_a_writable_home(project, context, hom
 
 
 @proof
-def test_command_output_appears_masked_in_the_pod_log_and_not_in_the_pod_status(project):
+def test_command_output_goes_to_the_pod_log_with_secrets_masked(project):
     project.env["TOKEN"] = "s3cret-" + os.urandom(8).hex()
     template = project.template(securityContext={"runAsUser": 4321})
     project.write(
@@ -380,7 +380,7 @@ def test_the_cause_of_a_pods_eviction_is_reported(project, kind, reason, cause):
 # -- without a reconciler -------------------------------------------------------------------------
 
 
-def test_outputs_of_an_unattended_job_stay_in_the_pod_until_the_wait_command_fetches_them(project):
+def test_a_pod_keeps_its_outputs_for_download_after_the_reconciler_dies(project):
     clock, keys = project.stepped_clock()
 
     def outlast_timeouts():

@@ -120,7 +120,7 @@ def test_a_forced_stop_kills_a_running_before_stop_hook(new):
 
 
 @pytest.mark.process
-def test_sigterm_to_a_nodes_supervising_keeper_runs_the_before_stop_hook_and_then_signals_the_command(
+def test_sigterm_to_the_process_supervising_a_node_runs_the_before_stop_hook_first(
     new,
 ):
     node = started(new(), "echo before")

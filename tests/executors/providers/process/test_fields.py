@@ -103,7 +103,7 @@ def test_a_nodes_exit_code_is_queried_from_the_provider_if_it_disconnects_before
 
 
 @pytest.mark.parametrize("reason", [None, "its check failed: `ready.command` exited with code 1"])
-def test_no_exit_code_is_reported_for_a_command_that_its_supervising_keeper_stopped(reason):
+def test_a_command_stopped_by_its_supervising_process_has_no_reported_exit_code(reason):
     assert end_in({"stage": "ended", "reason": reason, "code": 1}).exit_code is None
 
 

@@ -59,9 +59,7 @@ def files_of(pid):
 
 
 @ANY_CONTAINMENT
-def test_a_nodes_process_list_includes_its_supervising_keeper_but_not_the_shared_process_that_forked_it(
-    ground, servers
-):
+def test_the_shared_fork_server_is_not_counted_among_a_nodes_processes(ground, servers):
     node = joined(ground, "a")
 
     (server,), keeper = servers(), node.pids()["keeper"]
@@ -185,7 +183,7 @@ ground.close()
 """
 
 
-def test_a_nodes_supervising_keeper_forked_for_a_non_root_user_has_no_linux_capabilities(
+def test_the_process_supervising_a_non_root_users_node_has_no_linux_capabilities(
     containment, repository
 ):
     if os.geteuid() != 0:

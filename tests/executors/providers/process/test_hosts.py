@@ -73,7 +73,7 @@ def test_a_node_beyond_the_open_file_limit_is_refused_with_advice_to_raise_ulimi
 
 
 @pytest.mark.process
-def test_the_death_of_a_nodes_supervising_keeper_is_detected_on_a_system_without_pidfd_open(
+def test_the_death_of_the_process_supervising_a_node_is_detected_without_pidfd_open(
     ground, monkeypatch
 ):
     monkeypatch.delattr(os, "pidfd_open", raising=False)
@@ -118,9 +118,7 @@ def test_a_nodes_exit_code_is_reported_when_sigchld_is_ignored(ground, sigchld_i
 
 @pytest.mark.process
 @pytest.mark.parametrize("part", ["keeper", "shim"])
-def test_a_node_is_reported_lost_because_of_sigterm_when_its_supervising_keeper_gets_sigterm(
-    ground, part
-):
+def test_a_node_is_reported_lost_when_its_supervising_process_gets_sigterm(ground, part):
     node = ground.start()
     node.wait_joined()
     os.kill(node.pids()[part], signal.SIGTERM)

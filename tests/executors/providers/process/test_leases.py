@@ -351,14 +351,14 @@ def test_remove_tree_returns_false_if_the_folder_could_not_be_removed(tmp_path, 
     assert not remove_tree(tmp_path / "kept")
 
 
-def test_a_local_node_fails_to_start_if_its_supervising_keeper_log_file_is_a_named_pipe(ground):
+def test_a_local_node_fails_to_start_if_its_internal_log_is_a_named_pipe(ground):
     node = ground.create()
     os.mkfifo(node.directory / "keeper.log")
     with pytest.raises(ProviderError, match="the node's processes cannot be started"):
         ground.bootstrap(node)
 
 
-def test_removing_a_folder_and_its_listed_files_does_not_follow_symlinks(tmp_path):
+def test_removing_a_flat_folder_does_not_follow_symlinks(tmp_path):
     theirs, lease, link = tmp_path / "theirs", tmp_path / "lease", tmp_path / "link"
     for folder in (theirs, lease):
         folder.mkdir()

@@ -100,7 +100,7 @@ def test_a_running_node_is_unaffected_by_a_second_start_call_or_a_cancel_call_wi
     assert all(identify(pid) for pid in before.values())
 
 
-def test_looking_up_the_startup_of_a_failed_local_node_reports_the_failure_again(
+def test_a_local_nodes_failure_is_reported_again_when_its_startup_status_is_queried(
     ground,
 ):
     node = ground.start("exit 3")

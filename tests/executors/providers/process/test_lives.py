@@ -127,7 +127,7 @@ def test_a_command_that_exits_just_before_a_stop_request_keeps_its_exit_code(new
 
 
 @pytest.mark.process
-def test_killing_a_commands_supervising_keeper_marks_the_command_as_lost_but_it_can_be_restarted(
+def test_a_command_can_be_restarted_after_its_supervising_process_is_killed(
     ground,
 ):
     node = live(ground, 1, GATED)
@@ -223,7 +223,7 @@ def test_a_job_succeeds_even_if_its_result_file_cannot_be_written(new):
     assert live(ground, 1, command).wait_end().is_success
 
 
-def test_the_result_file_of_a_job_with_many_outputs_fits_its_preallocated_size(tmp_path):
+def test_a_jobs_exit_record_fits_its_preallocated_disk_space_even_with_many_outputs(tmp_path):
     life = {"number": 1, "digest": "d" * 64, "may_end": True, "in_gang": False}
     record.begin(str(tmp_path), {**life, "results": [f"é{n}" for n in range(1000)]})
 
@@ -293,9 +293,7 @@ def test_a_code_update_on_a_local_node_replaces_the_old_code_and_keeps_files_tha
 
 
 @pytest.mark.process
-def test_local_outputs_are_fetched_by_hard_link_and_undeclared_files_get_a_warning(
-    new, tmp_path, warnings
-):
+def test_a_local_jobs_output_files_are_hard_linked_into_the_output_folder(new, tmp_path, warnings):
     paths, home = ("model.pt", "logs", "absent*"), tmp_path / "outputs" / "n-0"
     job = Lifecycle("never", outputs=paths, outputs_to=str(home.parent))
     command = "head -c 2000000 /dev/zero > model.pt; mkdir logs; echo a > logs/a; echo b > extra"
@@ -366,7 +364,7 @@ def test_a_missing_workdir_is_refused(new, tmp_path):
     ("command", "lifecycle", "needs_stop"),
     [("exit 3", Lifecycle("never"), False), (f"{STRAY} exit 3", Lifecycle("always"), True)],
 )
-def test_the_report_of_a_commands_exit_asks_for_cleanup_only_if_child_processes_remain(
+def test_an_exited_command_is_flagged_for_cleanup_only_if_child_processes_remain(
     new, command, lifecycle, needs_stop
 ):
     ground = new()

@@ -13,9 +13,7 @@ pytestmark = pytest.mark.process
 
 
 @pytest.mark.parametrize("moves", [True, pytest.param(False, marks=pytest.mark.proof)])
-def test_a_local_copy_hits_operation_timeout_only_when_making_no_progress(
-    tmp_path, monkeypatch, moves
-):
+def test_copying_code_to_a_local_node_times_out_only_when_stalled(tmp_path, monkeypatch, moves):
     (tmp_path / "app").mkdir()
     (tmp_path / "app/file").touch()
     (file := tmp_path / "cluster.toml").write_text(

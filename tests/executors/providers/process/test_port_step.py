@@ -34,7 +34,7 @@ def test_a_per_replica_port_offset_changes_only_the_port_in_the_readiness_check_
         ({"port": 80, "port_step": -1}, "port_step: expected"),
     ],
 )
-def test_an_invalid_port_step_is_rejected(ready, said):
+def test_an_invalid_port_offset_between_replicas_is_rejected(ready, said):
     with pytest.raises(ShapeFileError, match=said):
         Group("g", count=2, command="serve", ready=ready)
 

@@ -29,7 +29,9 @@ def serve(port):
 
 @pytest.mark.parametrize("kind", ["port", "command", "output", "unfinished output", "file"])
 @ANY_CONTAINMENT
-def test_a_local_node_joins_only_after_its_ready_check_passes(ground, kind, port, tmp_path):
+def test_a_local_node_joins_the_cluster_only_after_its_readiness_check_passes(
+    ground, kind, port, tmp_path
+):
     log = tmp_path / "app.log"
     log.write_text("listening, said an earlier life\n")
     ready, then = {
@@ -88,7 +90,7 @@ def test_a_command_exit_is_reported_without_waiting_for_the_ready_check(ground):
     node.wait_gone()
 
 
-def test_the_command_is_not_started_if_its_ready_port_is_already_taken(ground, port):
+def test_a_command_is_not_started_if_the_port_of_its_readiness_check_is_taken(ground, port):
     with socket.create_server(("127.0.0.1", port)):
         node = ground.start(ready=ReadyCheck(port=port))
         assert node.wait_lost().startswith(f"port {port} is taken by another program")

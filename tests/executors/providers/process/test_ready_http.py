@@ -106,9 +106,7 @@ def test_http_readiness_check_accepts_any_certificate_and_suggests_http_for_a_se
 
 
 @pytest.mark.process
-def test_a_node_joins_once_its_http_check_passes_and_is_reported_lost_when_the_check_keeps_failing(
-    ground, port
-):
+def test_a_node_is_in_the_cluster_only_while_its_http_readiness_check_passes(ground, port):
     # Given a server that is still loading
     ready = ReadyCheck(http=f"http://localhost:{port}/file", every=SHORT, failures=2)
     node = ground.start(serve(port), ready=ready)

@@ -42,7 +42,7 @@ def ran(ground, name, command="true", **boot):
     return keeper
 
 
-def test_a_task_that_reuses_a_supervising_keeper_gets_its_own_work_folder_env_vars_and_log(ground):
+def test_a_task_gets_a_clean_environment_when_it_reuses_a_supervising_process(ground):
     first = ran(ground, "n-0", "echo one; exit 3", env={"ONLY_FIRST": "1"})
     files = {os.readlink(one.path) for one in os.scandir(f"/proc/{first.pid}/fd")}
     assert not any(str(ground.state_dir) in name for name in files)
@@ -57,7 +57,7 @@ def test_a_task_that_reuses_a_supervising_keeper_gets_its_own_work_folder_env_va
     assert not node.processes() and identify(first.pid) is None
 
 
-def test_a_finished_tasks_supervising_keeper_is_not_reused_while_its_node_still_exists(ground):
+def test_a_supervising_process_is_not_reused_while_its_previous_node_exists(ground):
     first = live(ground, 1, "true")
     first.wait_end()
     assert stop(ground, first, 1).is_success and not first.processes()
@@ -78,7 +78,7 @@ def test_a_supervisor_process_is_reused_only_for_a_task_of_the_same_group_with_t
 @pytest.mark.parametrize(
     "change", ["renice -n 19 -p 1", "prlimit -p 1 --cpu=999", "mount -t tmpfs none $EMPTY"]
 )
-def test_a_supervising_keeper_is_not_reused_if_a_task_changed_its_niceness_or_rlimits_or_mounts(
+def test_a_supervising_process_is_not_reused_after_a_task_changed_its_os_settings(
     ground, tmp_path, change
 ):
     if "mount" in change and os.geteuid():
@@ -90,7 +90,7 @@ def test_a_supervising_keeper_is_not_reused_if_a_task_changed_its_niceness_or_rl
     assert identify(first.pid) is None
 
 
-def test_a_tasks_supervising_keeper_exits_instead_of_being_reused_if_exec_was_run_in_the_task(
+def test_a_supervising_process_is_not_reused_after_an_exec_session(
     ground,
 ):
     node = live(ground, 1, "until [ -e go ]; do sleep 0.01; done")
@@ -103,7 +103,7 @@ def test_a_tasks_supervising_keeper_exits_instead_of_being_reused_if_exec_was_ru
     assert identify(keeper_of(node).pid) is None
 
 
-def test_a_task_still_succeeds_if_the_idle_supervising_keeper_it_would_have_reused_was_killed(
+def test_killing_an_idle_supervising_process_does_not_harm_the_next_task(
     ground,
 ):
     first = ran(ground, "n-0")
@@ -115,9 +115,7 @@ def test_a_task_still_succeeds_if_the_idle_supervising_keeper_it_would_have_reus
 
 
 @pytest.mark.parametrize("by", ["waiting", "a close"])
-def test_a_supervising_keeper_kept_for_reuse_exits_after_a_timeout_or_when_the_provider_closes(
-    ground, monkeypatch, by
-):
+def test_an_idle_supervising_process_exits_on_timeout_or_provider_shutdown(ground, monkeypatch, by):
     first = ran(ground, "n-0")
 
     monkeypatch.setattr(spares, "WAIT_SECONDS", 0) if by == "waiting" else ground.provider.close()
@@ -125,9 +123,7 @@ def test_a_supervising_keeper_kept_for_reuse_exits_after_a_timeout_or_when_the_p
     until(lambda: not os.path.exists(f"/proc/{first.pid}"), "the end of the spare")
 
 
-def test_an_idle_supervising_keeper_exits_when_the_reconciler_is_killed_even_if_nodes_are_set_to_outlive_it(
-    containment, tmp_path
-):
+def test_an_idle_supervising_process_exits_when_the_reconciler_is_killed(containment, tmp_path):
     program = (
         f"import os, pathlib, {__name__} as here\n"
         f"ground = here.Ground(pathlib.Path({str(tmp_path)!r}), None, 1000)\n"
@@ -140,7 +136,7 @@ def test_an_idle_supervising_keeper_exits_when_the_reconciler_is_killed_even_if_
     until(lambda: identify(pid) is None, "the end of the spare")
 
 
-def test_a_task_that_reuses_an_earlier_tasks_supervising_keeper_survives_a_provider_restart(
+def test_a_task_that_reuses_a_supervising_process_survives_a_provider_restart(
     containment, tmp_path
 ):
     grounds = [Ground(tmp_path, containment, 1000) for _ in range(2)]

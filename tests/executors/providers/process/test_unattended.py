@@ -105,7 +105,7 @@ def test_a_node_left_without_a_reconciler_stops_after_the_most_recently_configur
     assert "saved" in (node.directory / "stdout.log").read_text()
 
 
-def test_a_provider_with_unattended_mode_off_also_ends_its_predecessors_nodes_when_it_closes(
+def test_a_provider_that_stops_its_nodes_on_close_also_stops_adopted_nodes(
     new,
 ):
     polite(new())
@@ -142,7 +142,7 @@ def test_a_local_node_started_before_a_reboot_is_listed_as_dead(new):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_restarted_provider_reports_a_node_as_lost_when_its_supervising_keeper_is_killed_or_hangs(
+def test_an_adopted_node_is_reported_lost_if_its_supervising_process_dies_or_hangs(
     new, monkeypatch, number
 ):
     polite(new()).touch("go")
@@ -194,7 +194,7 @@ def test_a_local_node_fails_to_start_if_the_disk_is_too_full_to_record_that_it_s
     node.wait_gone()
 
 
-def test_an_unattended_node_stops_if_its_folder_is_removed(new):
+def test_a_node_left_without_a_reconciler_stops_if_its_folder_is_removed(new):
     (node := new().start()).wait_joined()
     shutil.rmtree(node.directory)
     new()

@@ -83,7 +83,7 @@ def test_memory_shared_by_forked_workers_is_counted_once(start, tmp_path, monkey
     assert 60 * MB < measured(tmp_path, keeper)["memory"] < 128 * MB
 
 
-def test_a_nodes_resource_usage_includes_processes_tagged_by_its_env_var_but_not_its_supervising_keeper(
+def test_a_nodes_resource_usage_counts_its_workload_but_not_its_supervising_process(
     start, tmp_path
 ):
     env = {LEASE_VARIABLE: str(tmp_path)}

@@ -19,5 +19,5 @@ def machines():
 
 
 @pytest.mark.parametrize("law", LAWS)
-def test_slurm_provider_passes_the_conformance_law(slurm, law):
+def test_slurm_provider_passes_the_checks_required_of_every_provider(slurm, law):
     check(law, Subject(machines if law == "list_compares_every_tag" else provider))

@@ -281,7 +281,7 @@ def test_up_command_fails_and_queues_nothing_if_a_gang_scheduled_job_names_an_in
 
 
 @proof
-def test_a_slurm_gang_on_hosts_without_python_suggests_the_python_setting(project):
+def test_the_error_for_missing_python_in_a_slurm_gang_suggests_setting_its_path(project):
     project.write(gang(), 'python = "/opt/none/python3"')
     project.start("up")
     assert "/opt/none/python3: not found; set `python`" in project.until_failure()
@@ -336,7 +336,7 @@ def test_the_up_and_gc_commands_find_a_gangs_slurm_job_after_the_local_state_is_
 
 
 @pytest.mark.timeout(300)
-def test_a_new_reconciler_reports_the_exit_code_of_a_slurm_gang_member_that_failed_unattended(
+def test_a_slurm_gang_members_failure_during_a_reconciler_outage_is_reported_afterwards(
     project, slurm
 ):
     project.write(
@@ -355,7 +355,7 @@ def test_a_new_reconciler_reports_the_exit_code_of_a_slurm_gang_member_that_fail
 
 
 @pytest.mark.timeout(300)
-def test_a_gang_that_finishes_unattended_releases_its_slurm_job(project, slurm):
+def test_a_finished_gang_releases_its_slurm_job_even_while_the_reconciler_is_down(project, slurm):
     project.write(gang(f"{WAITS}; {FACTS} > result"), project.through_login(), FINISH)
     project.start("up")
     until_started(slurm)

@@ -115,7 +115,7 @@ def test_up_command_fails_if_the_slurm_partition_excludes_the_users_groups(proje
     assert "`partition`" in said
 
 
-def test_a_queued_slurm_job_is_checked_against_its_partitions_qos_limit_instead_of_its_own_qos_limit(
+def test_a_slurm_partitions_qos_limit_takes_precedence_over_the_jobs_qos_limit(
     slurm,
 ):
     slurm.limit("MaxTRESPerUser=cpu=1")

@@ -29,7 +29,7 @@ def sleepers(slurm):
     return slurm.run("pgrep", "-xf", "(/usr/bin/)?sleep 600", check=False).split()
 
 
-def test_down_command_gives_the_srun_task_on_each_host_of_a_node_time_to_save(
+def test_down_command_lets_the_srun_tasks_on_every_host_exit_gracefully(
     project,
 ):
     facts = (

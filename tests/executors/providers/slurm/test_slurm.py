@@ -169,7 +169,7 @@ def test_a_slurm_job_accepted_after_sbatch_timed_out_is_adopted(project, slurm):
 
 
 @pytest.mark.server
-def test_a_slurm_job_without_python_suggests_the_python_setting(project):
+def test_the_error_for_missing_python_in_a_slurm_job_suggests_setting_its_path(project):
     project.write(SERVICE, 'python = "/opt/none/python3"')
     project.start("up")
     reason = project.until_failure()
@@ -487,5 +487,5 @@ def test_a_slurm_job_is_resubmitted_without_exclude_if_the_only_host_is_on_the_a
     assert ["--exclude=box" in words for words in asked] == [True, False]
 
 
-def test_avoided_hosts_are_added_to_those_that_the_user_excludes():
+def test_hosts_to_avoid_are_appended_to_the_users_sbatch_exclude_flag():
     assert excluding(["--exclude=a[1-2]", "--exclusive"], ["b"])[-1] == "--exclude=a[1-2],b"

@@ -257,7 +257,7 @@ def test_sbatch_errors_are_classified_as_ambiguous_throttled_retryable_or_needin
         ("Unspecified error", "`partition`, `account`, `qos`, `time`, `cpus`, `memory`, `gpu` and `sbatch`"),
     ],
 )  # fmt: skip
-def test_an_sbatch_refusal_names_the_shape_file_key_to_check(error, advice):
+def test_an_sbatch_refusal_names_the_setting_to_check(error, advice):
     failure = failure_of_sbatch(Finished(1, "", error), lambda: ["cpu", "gpu"])
     assert str(failure).endswith(f"; check {advice}")
 

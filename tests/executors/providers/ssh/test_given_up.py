@@ -51,9 +51,7 @@ def give_up(user, lab):
 
 
 @pytest.mark.server
-def test_nodes_abandoned_on_an_offline_host_are_removed_on_its_return_even_if_it_left_the_config(
-    user, lab
-):
+def test_abandoned_nodes_are_cleaned_up_even_on_a_host_that_is_no_longer_configured(user, lab):
     host, mend = give_up(user, lab)
     (user.folder / "cluster.toml").write_text(LOCAL)
 

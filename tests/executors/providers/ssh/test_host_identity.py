@@ -52,9 +52,7 @@ def test_a_renamed_host_keeps_its_state_folder_but_a_cloned_host_gets_a_new_fold
     assert [folder_of(**later), folder_of(**later), folder_of()] == [folder, folder, "host-gpu"]
 
 
-def test_a_host_recognizes_its_pre_upgrade_state_folder_by_hostname_by_boot_id_or_by_a_node_in_it(
-    folder_of, tmp_path
-):
+def test_a_host_finds_the_state_folder_that_an_older_release_created_for_it(folder_of, tmp_path):
     for name, boot in ("a", "0"), ("b", "0"), ("c", "1"), ("d", "0"):
         (place := tmp_path / f"host-{name}/cr-{name}").mkdir(parents=True)
         (place / "start.json").write_text(json.dumps({"boot": boot}))
@@ -65,7 +63,7 @@ def test_a_host_recognizes_its_pre_upgrade_state_folder_by_hostname_by_boot_id_o
     assert folder_of("h3", boot="4", hardware="0d") == "host-gpu"
 
 
-def test_a_host_keeps_its_state_folder_when_its_identity_file_is_corrupt(folder_of, tmp_path):
+def test_a_host_keeps_its_state_folder_even_if_the_folders_metadata_is_corrupt(folder_of, tmp_path):
     (tmp_path / folder_of() / "host.json").write_text("[")
 
     assert [folder_of(), folder_of(name="other")] == ["host-gpu"] * 2
@@ -85,7 +83,7 @@ def test_machines_that_share_a_disk_are_told_apart_by_hardware_address(
 
 
 @pytest.mark.server
-def test_hosts_sharing_a_hostname_and_home_keep_their_own_nodes_after_a_rename(
+def test_two_hosts_with_the_same_hostname_keep_their_nodes_when_one_is_renamed(
     lab, start, tmp_path
 ):
     hosts = [lab.isolated_host(), lab.isolated_host()]

@@ -100,7 +100,7 @@ MPI = "# Räume\n\ngpu1 slots=8 max_slots=8\ngpu[2-3]\tslots = 2 labels=old, sma
     ],
     ids=["plain", "windows", "utf-16", "cp1252"],
 )
-def test_a_host_file_beside_the_shape_file_adds_its_hosts(read, content):
+def test_hosts_from_a_hosts_file_are_added_to_those_in_the_cluster_file(read, content):
     loading = read("hosts = ['login']\nhosts_file = 'hosts'", file=content)
 
     old = [SshHost(name, 2, labels=("old", "small")) for name in ("gpu2", "gpu3")]
@@ -149,7 +149,7 @@ def test_hosts_are_chosen_by_label_pattern_range_or_name(words, chosen):
     assert len(chosen_by(words.split(), hosts)) == chosen
 
 
-def test_a_groups_provider_options_stay_empty_unless_the_group_is_restricted_to_certain_hosts(read):
+def test_a_groups_host_selector_is_stored_in_its_provider_options(read):
     loading = read(LAB, group("any", 1) + group("some", 1, "hosts = 'a100'"))
 
     chosen = {"hosts": "a100", "enable": "hosts"}

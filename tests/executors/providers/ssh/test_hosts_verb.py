@@ -66,7 +66,7 @@ def test_hosts_table_shows_the_slots_gpus_and_nodes_of_each_host():
     ]
 
 
-def test_hosts_table_shows_nodes_that_use_gpus_as_an_extra_count_and_not_as_used_slots():
+def test_hosts_table_counts_gpu_nodes_separately_from_used_slots():
     gpus = HostGpu(0, "A100", "w-0"), HostGpu(1, "A100", "w-1")
 
     _, row = host_lines([HostView("a", "ssh", "up", slots=1, nodes=("w-0", "w-1"), gpus=gpus)])

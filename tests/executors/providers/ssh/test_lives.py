@@ -201,7 +201,7 @@ def test_an_ssh_command_can_be_started_again_after_failing_on_an_unreadable_code
     job.destroy()
 
 
-def test_an_ssh_command_that_ended_unattended_is_reported_and_not_repeated(lab, provider):
+def test_an_ssh_command_that_finished_while_the_provider_was_down_is_not_rerun(lab, provider):
     host = lab.host()
     job = Job(provider())
     line = "echo >> ~/starts; until rm ~/end 2>&-; do sleep 0.02; done; wc -l < ~/starts"
@@ -372,7 +372,7 @@ def test_outputs_of_a_node_abandoned_on_an_unreachable_host_are_kept_when_the_ho
 
 
 @pytest.mark.parametrize("is_rented", [False, True])
-def test_a_new_reconciler_reports_and_restarts_a_remote_service_that_exited_unattended(
+def test_a_remote_service_that_exited_during_a_reconciler_outage_is_restarted_afterwards(
     lab, provider, start, tmp_path, is_rented
 ):
     lab.host()

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.server
 
 
 @pytest.mark.parametrize("kind", ["hosts", "cloud"])
-def test_a_remote_server_with_an_http_readiness_check_is_stopped_only_after_its_client_has_exited(
+def test_cluster_shutdown_stops_a_remote_client_before_the_server_that_it_uses(
     lab, start, tmp_path, kind
 ):
     # Given a server, and a client that names it and has a stop_signal

@@ -89,7 +89,7 @@ def test_a_nodes_slot_on_an_ssh_host_is_freed_only_after_a_timeout_once_the_reco
     assert found == {"cr-short": (False, False), "cr-long": (False, True)}
 
 
-def test_nodes_started_with_no_slot_limit_do_not_use_up_host_slots_for_nodes_that_have_a_limit(
+def test_nodes_exempt_from_a_hosts_slot_limit_do_not_count_towards_that_limit(
     tmp_path,
 ):
     agent = NodeDirectories(str(tmp_path))
@@ -155,7 +155,7 @@ def test_a_reserved_slot_survives_a_reconciler_restart_and_is_freed_when_its_nod
 
 
 @pytest.mark.server
-def test_a_failing_node_keeps_its_slot_while_the_other_hosts_are_full(lab, start):
+def test_a_crash_looping_node_keeps_its_host_slot_if_the_other_hosts_are_full(lab, start):
     hosts = [lab.host(), lab.host()]
     late = group("late", 1, f"test -e ~/model || exit 1; {SERVE}")
     cluster = start(shape(group("full", 1, hosts="h1"), late))

@@ -95,7 +95,7 @@ def test_apply_command_uploads_only_the_edited_file(user, lab):
     assert (seen.parent / "weights").read_bytes() == NOISE
 
 
-def test_a_slow_upload_completes_despite_exceeding_the_join_timeout_and_being_disconnected(
+def test_a_slow_interrupted_upload_completes_despite_the_nodes_startup_timeout(
     user, lab, pings, monkeypatch
 ):
     clock = SteppedClock()
@@ -140,7 +140,7 @@ def test_uploading_a_code_folder_succeeds_even_if_a_log_file_in_it_keeps_growing
     started.destroy()
 
 
-def test_a_damaged_snapshot_fails_the_upload_and_the_command_does_not_start(lab, job, tmp_path):
+def test_a_command_does_not_start_if_its_code_snapshot_is_damaged(lab, job, tmp_path):
     host = lab.host()
     saved = code.snapshot(app(tmp_path), tmp_path / "snapshots")
     tree = code.saved_tree(saved)

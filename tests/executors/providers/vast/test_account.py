@@ -99,7 +99,7 @@ def test_a_deleted_vast_machine_is_recognized_as_gone_with_a_new_api_key_of_the_
     assert not [*tmp_path.glob("state/*/vast/*")]
 
 
-def test_with_a_restricted_vast_api_key_an_unlisted_machine_counts_as_deleted_if_another_is_listed(
+def test_a_restricted_vast_api_key_can_confirm_a_deletion_from_a_nonempty_machine_list(
     fake,
 ):
     fake.restricted = [KEY, NEW]

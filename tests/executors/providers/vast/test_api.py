@@ -136,9 +136,7 @@ def test_a_vast_offer_that_misses_a_built_in_quality_threshold_is_used_only_if_t
     ("lack", "said"),
     [({"inet_up": 9}, "the default floor min_up_mbps"), ({"dph_base": 9}, "can be met from $9")],
 )
-def test_when_no_vast_offer_matches_the_error_says_why_the_offer_with_enough_gpus_was_rejected(
-    fake, vast, lack, said
-):
+def test_an_empty_vast_search_explains_why_the_closest_offer_was_rejected(fake, vast, lack, said):
     fake.offers = [*(offer(n) for n in range(150)), offer(150, num_gpus=2, **lack)]
 
     assert said in str(error_of(vast.offers, shape(gpu="2", max_price="5")))
@@ -153,7 +151,7 @@ def test_cpus_and_memory_are_minimums_for_vast_offers(fake, vast):
     ]
 
 
-def test_requiring_a_minimum_cuda_version_does_not_filter_out_a_vast_offer_for_an_h100(fake, vast):
+def test_a_vast_offer_that_meets_the_minimum_cuda_version_is_accepted(fake, vast):
     fake.offers = [offer(0, gpu_name="H100 SXM", compute_cap=900)]
 
     assert [one.id for one in vast.offers(shape(gpu="H100", min_cuda="12.4"))] == ["1000"]
@@ -193,7 +191,7 @@ def test_retrying_a_vast_rental_after_a_lost_reply_fails_because_the_offer_is_ta
 
 
 @pytest.mark.parametrize(("offers", "needs_user"), [(9, [False, False, True]), (2, [False, True])])
-def test_a_refused_vast_rental_only_skips_that_offer_but_repeated_refusals_ask_the_user_to_act(
+def test_a_refused_vast_rental_needs_user_action_only_if_refusals_persist(
     fake, vast, offers, needs_user
 ):
     del fake.offers[offers:]
@@ -485,7 +483,7 @@ def test_vast_doctor_checks_the_api_key_offers_and_credit(fake, key, credit, cou
     ("finishes", "options", "days"),
     [(False, {}, 2), (True, {}, 8), (True, {"min_duration": "86400"}, 2)],
 )
-def test_jobs_that_may_outlive_the_reconciler_default_to_vast_machines_rentable_for_at_least_a_week(
+def test_jobs_that_may_outlive_the_reconciler_skip_vast_offers_that_expire_soon(
     fake, finishes, options, days
 ):
     fake.offers = [offer(number, duration=number * 86400.0) for number in (2, 8)]

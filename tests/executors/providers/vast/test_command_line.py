@@ -194,7 +194,7 @@ def test_a_job_continues_from_its_checkpoint_when_its_offline_vast_host_returns(
     assert not fake.existing()
 
 
-def test_lowering_the_fetch_timeout_makes_a_run_stop_waiting_for_an_offline_machine_and_replace_it(
+def test_lowering_the_output_download_timeout_ends_the_wait_for_an_offline_machine(
     project,
 ):
     rental = kept_offline_rental(project)
@@ -307,7 +307,7 @@ def test_the_vast_account_key_is_masked_in_copied_files(project):
     assert f"| KEY={'*' * len(KEY)}\n" in said
 
 
-def test_up_command_rents_nothing_if_the_time_reserved_for_shutdown_costs_more_than_the_total_budget(
+def test_up_command_rents_nothing_if_the_budgets_safety_margin_exceeds_the_budget(
     project,
 ):
     project.write(SERVICE, "budget = { total = 0.05, margin = '1h' }")

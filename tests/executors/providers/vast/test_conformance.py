@@ -36,5 +36,5 @@ def subject(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "law", [*OF_A_KIND, *OF_A_MACHINE, *proofs(*others(OF_A_KIND, OF_A_MACHINE))]
 )
-def test_vast_provider_passes_the_conformance_law(subject, law):
+def test_vast_provider_passes_the_checks_required_of_every_provider(subject, law):
     check(law, subject)

@@ -52,7 +52,7 @@ def exit_code(project):
     [f"restart = 'on-failure'\n{OUTPUTS}", f"restart = 'never'\n{OUTPUTS}", "restart = 'never'"],
     ids=["retries", "no retries", "no outputs"],
 )
-def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_vast_machine_stops(project, keys):
+def test_a_vast_job_that_succeeded_while_the_reconciler_was_down_is_not_rerun(project, keys):
     rental = start_job(project, keys)
     project.kill()
     end_job(rental, 0)
@@ -80,7 +80,7 @@ def test_an_unsuccessful_job_on_a_stopped_vast_machine_fails_and_keeps_its_outpu
     assert (project.folder / "outputs/worker-0/model").exists()
 
 
-def test_a_job_that_succeeds_while_the_reconciler_is_paused_is_collected_from_its_stopped_vast_machine(
+def test_a_resumed_reconciler_downloads_a_finished_jobs_outputs_from_a_stopped_vast_machine(
     project,
 ):
     rental = start_job(project, f"restart = 'on-failure'\n{OUTPUTS}")

@@ -72,7 +72,9 @@ def test_restarts_in_the_same_container_keep_files_but_no_processes(make, engine
 
 
 @pytest.mark.parametrize("shell", EACH_SHELL)
-def test_a_container_refuses_to_start_a_stopped_or_outdated_command(make, engine, shell):
+def test_a_container_refuses_a_start_request_that_was_already_cancelled_or_superseded(
+    make, engine, shell
+):
     image = engine.add_image(f"localhost/with:{shell}", root_files(shell))
     node = Lives(make(user="1234"), image=image)
     node.live(3, POLITE, ready=ReadyCheck(output="on")).ready()
@@ -187,7 +189,7 @@ def test_the_container_of_a_job_with_no_declared_outputs_is_kept_only_if_the_job
         ("echo >model", "", True, 0),
     ],
 )
-def test_a_container_with_unfetched_files_is_kept_if_its_job_declared_no_outputs_except_a_summary(
+def test_declaring_only_a_summary_file_does_not_discard_a_containers_unfetched_files(
     make, engine, tmp_path, line, summary, is_fetched, kept
 ):
     node, job = Lives(make()), {"outputs": ("m",), "summary": summary}

@@ -6,7 +6,7 @@ from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.providers.remote.agent.link import decoded
 
 
-def test_an_agent_reply_with_a_non_utf8_file_name_is_decoded():
+def test_a_remote_machines_reply_with_a_non_utf8_file_name_can_be_decoded():
     line = encoded({"id": 1, "lost": [os.fsdecode(b"caf\xe9.txt"), "é😀"]})
 
     assert decoded(line) == {"id": 1, "lost": ["caf?.txt", "é😀"]}

@@ -19,9 +19,7 @@ def sent(folder, *keys):
 
 
 @pytest.mark.parametrize("piece", [7, 64, 1024 * 1024])
-def test_upload_masks_the_account_key_in_every_file_and_keeps_other_content(
-    tmp_path, monkeypatch, piece
-):
+def test_the_cloud_accounts_api_key_is_masked_in_every_uploaded_file(tmp_path, monkeypatch, piece):
     monkeypatch.setattr(withheld_keys, "SCAN_BYTES", piece)
     files = {".env": f"A=1\nKEY={KEY}\n", "key": KEY, "train.py": "print('short')\n" * 20}
     for name, text in files.items():

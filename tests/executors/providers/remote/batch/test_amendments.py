@@ -54,9 +54,7 @@ def amend(cluster, **keys):
 
 
 @pytest.mark.parametrize("keys", [{}, {"count": 2, "together": True}])
-def test_restarting_a_queued_job_replaces_its_machine_only_if_the_machine_can_never_start(
-    pods, keys
-):
+def test_restarting_a_queued_job_resubmits_it_only_if_it_could_never_start(pods, keys):
     pods.batch.is_holding, count = True, keys.get("count", 1)
     with pods.running("touch state", **keys) as cluster:
         await_waits(cluster, WaitKind.QUEUE, count)
@@ -95,7 +93,7 @@ def test_a_job_that_failed_because_its_pod_was_deleted_can_be_restarted(pods):
         pytest.param({"outputs": None}, False, id="with new outputs"),
     ],
 )
-def test_changing_the_fetch_timeout_takes_effect_on_a_pod_that_is_already_running(
+def test_a_running_pod_obeys_a_changed_timeout_for_downloading_its_outputs(
     pods, delivered_timeouts, before, takes_over
 ):
     command, timeout = f"touch state; {WAITS}", timedelta(seconds=1.5)
@@ -116,7 +114,7 @@ def test_changing_the_fetch_timeout_takes_effect_on_a_pod_that_is_already_runnin
     assert pods.starts() == ["x"]
 
 
-def test_a_running_job_edited_to_declare_only_its_summary_as_output_still_has_its_other_files_saved(
+def test_reducing_a_running_jobs_declared_outputs_to_its_metrics_file_loses_no_files(
     pods,
 ):
     command = f"touch state m model; {WAITS}"

@@ -155,7 +155,7 @@ def test_a_failed_ssh_login_says_which_step_failed_and_is_not_retried_for_every_
 
 
 @pytest.mark.server
-def test_a_login_host_without_python_suggests_the_python_setting(lab):
+def test_the_error_for_missing_python_on_a_login_host_suggests_setting_its_path(lab):
     with on(lab, python="python0") as programs, pytest.raises(NotRun) as raised:
         programs.run(["true"])
 

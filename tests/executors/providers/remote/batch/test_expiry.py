@@ -193,7 +193,7 @@ def succeed_unwatched(site):
     "is_listed",
     [True, False],
 )
-def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_machine_ends(site, is_listed):
+def test_a_batch_job_that_succeeded_while_the_reconciler_was_down_is_not_rerun(site, is_listed):
     command = succeed_unwatched(site)
     if not is_listed:
         site.batch.machines.clear()
@@ -262,7 +262,9 @@ def test_gc_on_a_shared_disk_removes_a_stale_node_folder_but_keeps_its_outputs(s
 
 
 @pytest.mark.process
-def test_a_failed_fetch_reports_that_state_dir_is_not_shared_with_the_login_host(site, monkeypatch):
+def test_a_failed_output_download_explains_that_the_login_host_cannot_see_the_state_folder(
+    site, monkeypatch
+):
     monkeypatch.setenv("HOME", str(site.folder / "node"))
     site.batch = Batch(CommandAddress(("env", f"HOME={site.folder}/login"), name="login"))
     site.provider = lambda: MachinesProvider(site.batch, state_dir="~/state")

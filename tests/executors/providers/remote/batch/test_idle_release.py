@@ -38,7 +38,7 @@ def events_until(cluster, kind):
     ("unattended", "poll_interval", "seconds"),
     [(0, 0, 300), (600, 0, 600), (72 * HOUR, 0, 900), (72 * HOUR, 600, 1500)],
 )
-def test_an_unused_slurm_job_or_pod_ends_within_minutes_even_if_the_unattended_timeout_is_long(
+def test_a_slurm_job_or_pod_that_is_never_used_ends_within_minutes(
     unattended, poll_interval, seconds
 ):
     assert words.unused_timeout(unattended, poll_interval) == seconds
@@ -80,7 +80,7 @@ def test_a_new_reconciler_emits_no_failure_event_for_a_succeeded_job_whose_machi
 
 @pytest.mark.process
 @pytest.mark.parametrize("keys", [{"retries": 1}, {"restart": "always", "retries": None}])
-def test_a_new_reconciler_uses_a_new_machine_to_retry_a_command_that_failed_unattended(jobs, keys):
+def test_a_command_that_failed_while_the_reconciler_was_down_retries_on_a_new_machine(jobs, keys):
     command = f"{WAITS}; exit 3"
     jobs.leave(command, marks=1, **keys)
 
@@ -110,7 +110,7 @@ def test_a_finished_jobs_machine_is_not_released_if_its_folder_is_not_on_a_share
 
 
 @pytest.mark.process
-def test_an_unattended_gangs_machines_are_released_only_after_the_last_member_ends(jobs):
+def test_without_a_reconciler_a_gang_keeps_its_machines_until_its_last_member_ends(jobs):
     keys = {"count": 2, "together": True, "outputs": None}
     jobs.leave(WAITS, marks=2, **keys)
 
@@ -154,7 +154,7 @@ def test_a_new_reconciler_does_not_rerun_a_succeeded_job_whose_pod_has_ended(pod
 
 
 @pytest.mark.process
-def test_a_job_stopped_because_no_reconciler_was_running_later_resumes_in_the_same_pod_with_its_files(
+def test_a_job_stopped_by_a_long_reconciler_outage_resumes_in_the_same_pod(
     pods,
 ):
     command = f"test -f state && exit 0; echo 7 > state; {WAITS}"
@@ -170,7 +170,7 @@ def test_a_job_stopped_because_no_reconciler_was_running_later_resumes_in_the_sa
 
 
 @pytest.mark.process
-def test_a_pod_with_no_reconciler_and_no_output_files_exits_without_waiting_for_a_fetch(pods):
+def test_an_abandoned_pod_exits_if_it_has_no_output_files_to_keep(pods):
     command = f"{WAITS}; touch state"
     pods.leave(command, fetch_timeout=HOUR)
 

@@ -218,7 +218,7 @@ def test_cleaning_up_a_leftover_job_asks_the_scheduler_for_its_job_list_only_onc
     assert (scheduler.held(), scheduler.calls["list"]) == ([], 1)
 
 
-def test_whether_a_crashed_job_submission_succeeded_stays_unknown_until_the_scheduler_is_next_polled(
+def test_the_outcome_of_a_crashed_job_submission_is_unknown_until_the_next_scheduler_poll(
     tmp_path,
 ):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
@@ -324,9 +324,7 @@ def test_a_successful_job_returns_its_machine_to_the_batch_scheduler(tmp_path):
 
 
 @pytest.mark.process
-def test_a_node_fails_when_the_scheduler_lists_its_still_reachable_machine_as_evicted(
-    tmp_path, hasty
-):
+def test_a_node_evicted_by_the_scheduler_fails_even_if_it_is_still_reachable(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -337,7 +335,7 @@ def test_a_node_fails_when_the_scheduler_lists_its_still_reachable_machine_as_ev
 
 
 @pytest.mark.process
-def test_a_gang_scheduled_job_reports_a_cancelled_machine_without_waiting_for_its_other_queued_machine(
+def test_a_gang_members_cancellation_is_reported_while_another_member_is_still_queued(
     tmp_path, hasty
 ):
     scheduler = Scheduler(tmp_path, is_full=True)
@@ -397,7 +395,7 @@ def test_a_node_suspended_by_the_scheduler_is_not_declared_lost_however_long_it_
 
 
 @pytest.mark.process
-def test_a_fetch_error_indicates_whether_the_scheduler_is_unreachable(tmp_path, hasty):
+def test_an_output_download_error_says_whether_the_scheduler_is_unreachable(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY) as cluster:

@@ -35,7 +35,7 @@ def running(held, command=SLEEP, **settings):
     return cluster
 
 
-def test_a_relay_server_outage_restarts_no_node_of_a_foreground_run(held):
+def test_a_node_survives_an_outage_of_the_server_that_relays_its_connection(held):
     cluster = running(held)
     (way,) = held.provider._links.connected()
 
@@ -70,7 +70,7 @@ def test_machine_termination_stops_the_command_gracefully_and_is_reported_as_a_f
     until((tmp_path / "saved").exists, "the command has had its time")
 
 
-def test_closing_the_provider_makes_the_entrypoint_process_of_its_batch_machine_exit(held):
+def test_closing_the_provider_ends_the_entrypoint_process_of_its_pod(held):
     cluster = running(held)
 
     cluster.close(drain=False)
@@ -96,7 +96,7 @@ def die_with_a_node(folder, lifecycle):
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9
 
 
-def test_a_batch_machine_exits_once_its_reconciler_has_been_dead_for_the_unattended_timeout(held):
+def test_a_pod_exits_after_a_timeout_once_the_reconciler_has_died(held):
     machine = first_process(held, str(held.folder / "m0"))
 
     die_with_a_node(held.folder, None)
@@ -105,7 +105,7 @@ def test_a_batch_machine_exits_once_its_reconciler_has_been_dead_for_the_unatten
     assert machine.stderr.read() == b"no reconciler was there for 0.05 s\n"
 
 
-def test_an_unattended_machine_stays_up_longer_when_its_job_declares_outputs(held):
+def test_an_abandoned_pod_stays_up_longer_if_its_job_declares_outputs(held):
     name = str(held.folder / "m0")
     machine = first_process(held, name)
 

@@ -386,7 +386,7 @@ def test_doctor_command_falls_back_to_listing_machines_if_a_plug_in_has_no_diagn
     assert bad.advice
 
 
-def test_a_provider_with_the_owner_setting_finds_its_machines_even_from_a_new_state_directory(
+def test_setting_an_owner_name_lets_a_provider_find_its_machines_without_local_state(
     tmp_path, monkeypatch
 ):
     cloud, found = Cloud(), []
@@ -400,7 +400,7 @@ def test_a_provider_with_the_owner_setting_finds_its_machines_even_from_a_new_st
     assert found == [0, 1, 0]
 
 
-def test_a_bad_host_is_rented_as_a_last_resort_when_nothing_else_is_on_offer_or_already_rented(
+def test_a_host_on_the_avoid_list_is_rented_only_as_a_last_resort(
     paused_clock,
 ):
     cloud, told = Seller(stock=2), Told()

@@ -96,7 +96,7 @@ def test_a_finished_jobs_machine_shuts_down_early_only_if_its_outputs_survive_th
     assert (end_after(300), end_after(None)) == (300, HOUR)
 
 
-def test_a_request_to_postpone_shutdown_only_under_a_hard_deadline_is_ignored_if_there_is_none(
+def test_postponing_a_machines_shutdown_can_be_made_conditional_on_having_a_hard_deadline(
     tmp_path, monkeypatch
 ):
     (orders := tmp_path / "orders").touch()
@@ -176,7 +176,7 @@ def test_a_corrupt_deadline_file_resets_the_shutdown_timer_as_on_first_boot(rack
 
 
 @pytest.mark.server
-def test_shutdown_timer_restores_a_corrupt_or_deleted_control_file(rack):
+def test_a_machines_shutdown_timer_restores_its_corrupt_or_deleted_deadline_file(rack):
     box = rack.boot(script())
     left(box)
 

@@ -82,7 +82,7 @@ def start(cloud, tmp_path):
     ],
     ids=["a service", "a job in the foreground", "a service with a limit", "a background job"],
 )
-def test_an_abandoned_machines_lifetime_is_computed_from_the_unattended_and_time_limit_settings(
+def test_an_abandoned_machines_lifetime_is_computed_from_the_configured_timeouts(
     unattended, keys, seconds
 ):
     provider = MachinesProvider(Cloud(), unattended=unattended)
@@ -289,7 +289,7 @@ def test_a_run_with_a_budget_plans_to_stop_earlier_to_leave_time_for_fetching_la
 
 
 @pytest.mark.server
-def test_a_machine_is_stopped_when_its_fetch_fails_and_restarted_for_another_fetch(
+def test_a_machine_is_powered_off_between_attempts_to_download_its_outputs(
     cloud, start, tmp_path, monkeypatch
 ):
     clock, must_stop = SteppedClock(), logins.Resumptions.must_stop

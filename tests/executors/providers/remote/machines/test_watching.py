@@ -186,9 +186,7 @@ def test_a_hanging_call_to_list_machines_blocks_neither_an_address_lookup_nor_de
 
 
 @pytest.mark.slow
-def test_a_queued_machine_shows_its_wait_reason_and_is_exempt_from_endpoint_timeout(
-    monkeypatch, hasty
-):
+def test_a_queued_machine_does_not_time_out_waiting_for_its_address(monkeypatch, hasty):
     cloud = Seller()
     cloud.boots = True
     cloud.rent = lambda order: cloud.create(
@@ -368,7 +366,7 @@ def test_an_offline_machine_is_destroyed_once_the_time_allowed_for_it_to_return_
 
 
 @pytest.mark.process
-def test_a_powered_off_machine_that_cannot_be_restarted_is_kept_until_the_fetch_timeout_expires(
+def test_a_powered_off_machine_is_kept_until_the_deadline_for_downloading_its_outputs(
     monkeypatch, tmp_path, hasty
 ):
     cloud, clock = Cuttable(tmp_path), SteppedClock()
@@ -424,7 +422,7 @@ def test_the_providers_empty_machine_list_is_distrusted_while_any_machine_is_sti
         assert (restarts(cluster), len(cloud.made)) == (0, 2)
 
 
-def test_if_the_cloud_suddenly_lists_no_machines_only_one_booting_machine_is_presumed_gone(
+def test_an_empty_cloud_listing_does_not_mark_all_booting_machines_as_gone(
     paused_clock, monkeypatch
 ):
     monkeypatch.setattr(listing, "AGE_S", 0)
@@ -559,9 +557,7 @@ def test_a_job_without_declared_outputs_still_has_its_files_fetched_unless_that_
 
 @pytest.mark.process
 @pytest.mark.parametrize("reuse", [False, True])
-def test_a_job_whose_only_output_is_its_summary_file_has_its_other_files_saved_to_the_state_folder(
-    tmp_path, reuse
-):
+def test_a_job_that_declares_only_a_metrics_file_still_has_its_other_files_saved(tmp_path, reuse):
     out = tmp_path / "out"
     job = Lifecycle("never", outputs=("m",), summary="m", outputs_to=str(out), reuse=reuse)
     shape = workers(2, "touch m model", lifecycle=job)
