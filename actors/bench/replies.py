@@ -66,7 +66,10 @@ def shape_of(nodes: int, *, in_flight: int | None = None) -> ClusterShape:
 
 
 def session_of(start: PlannedEffect) -> BootstrapSessionId:
-    """Make up a session id for this simulated node startup, unique to the node's attempt."""
+    """Return a fake session id for `start`, a simulated operation that starts a node.
+
+    The id is derived from the attempt id, so a replacement node gets a different id.
+    """
     return BootstrapSessionId(start.operation.attempt * 100)
 
 
@@ -121,7 +124,7 @@ class StubExecutors:
         self.submit = submit or self.effects.append
 
     def take(self) -> list[PlannedEffect]:
-        """Return the effects that were submitted since the last call."""
+        """Return the provider calls that have been requested so far, and clear that list."""
         effects = self.effects.copy()
         self.effects.clear()
         return effects

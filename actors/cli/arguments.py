@@ -529,12 +529,14 @@ class _Ignored(argparse.Action):
 
 
 def duration(text: str) -> timedelta:
-    """Parse a duration."""
+    """Parse a duration with units, such as "2m", or in seconds, such as "120"."""
     return parse_text(text)
 
 
 def unattended(text: str) -> Unattended:
-    """Parse a duration, or the word "finish"."""
+    """Parse the option that says how long nodes keep running without a reconciler: a duration, or
+    the word "finish".
+    """
     return FINISH if text == FINISH else parse_text(text)
 
 

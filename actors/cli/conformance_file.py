@@ -41,14 +41,18 @@ def _without_ipv6(match: re.Match[str]) -> str:
 
 
 class ReportFile:
-    """The shareable report file of `doctor --conformance`.
+    """Writes the results of `doctor --conformance` to a text file, redacted so that the user can
+    share it.
 
-    The checks cost money, so each result is written immediately and survives if the process is
-    killed.
+    Each result is written at once.  The checks rent real machines, so results should not be lost if
+    the process is killed.
     """
 
     def __init__(self, *about: str) -> None:
-        """Create the file with a header.  Write errors are stored in `fault`, not raised."""
+        """Create the report file of `doctor --conformance`, with the lines `about` in its header.
+
+        A write error is stored in `self.fault`, not raised.
+        """
         now = datetime.now(UTC)
         self.path: Path = default_state_dir() / "conformance" / f"{now:%Y-%m-%dT%H%M%S}.txt"
         self.fault = ""

@@ -67,7 +67,10 @@ def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
 
 
 def keep_log(path: Path, options: Options) -> None:
-    """Add a log file at this path, rotated at `KEPT_MAX` bytes with one older file kept."""
+    """Also write this process's log messages to the file at `path`.
+
+    The file is rotated at `KEPT_MAX` bytes, and one older file is kept.
+    """
 
     def append(text: str, _is_last: bool) -> None:
         with suppress(OSError):  # There may be room again later.
@@ -110,9 +113,9 @@ def restore_log() -> None:
 
 
 def _log_file(path: str, inform: Callable[[str], None]) -> Writer:
-    """Return a log sink that appends to this path, and reopens it after logrotate.
+    """Return a log sink that appends to the file at `path`, and reopens the file if it is rotated.
 
-    The sink stops after its first failed write.
+    If a write fails, the sink calls `inform` with an error message and writes nothing more.
     """
     file: TextIO = open(path, "a", encoding="utf-8")  # noqa: SIM115  # closed below
 

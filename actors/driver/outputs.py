@@ -43,7 +43,9 @@ class Withdraw(Struct, frozen=True, gc=False):
 
 @final
 class Expire(Struct, frozen=True, gc=False):
-    """An instruction to cancel an overdue operation, unless it has begun."""
+    """An instruction to cancel a provider call that has timed out, unless the call has already
+    begun.
+    """
 
     node: LogicalNodeId
     operation: OperationId
@@ -69,7 +71,9 @@ class Tell(Struct, frozen=True, gc=False):
 
 @final
 class WakeAt(Struct, frozen=True, gc=False):
-    """An instruction to send the driver a DeadlineDue at `moment`, replacing any earlier timer."""
+    """An instruction to set a timer that wakes the driver at `moment`, replacing any earlier
+    timer.
+    """
 
     moment: datetime | None
     """The time at which to wake the driver, or None to cancel the timer."""
@@ -114,10 +118,10 @@ publish and log.
 
 @final
 class Answered(Struct, frozen=True):
-    """Tells the driver how an instruction went, for example that a provider call was cancelled in
-    time or could not be submitted.
+    """Immediate feedback to the driver about one of its instructions.
 
-    The driver handles this answer before its next message.
+    It may say that a provider call could not be submitted, or was cancelled before it started.  It
+    is passed to the driver directly, ahead of any queued messages.
     """
 
     output: Submit | Withdraw | Expire | Retire
@@ -130,10 +134,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def warning(self) -> tuple[str, LogicalNodeId, NodeAttemptId] | None:
-        """Return a warning, as (text, node, attempt), if the instruction raised an exception.
+        """Return a warning if cancelling a provider call or cleaning up after a node raised an
+        exception.
 
-        Return None if it succeeded.  Also return None for a `Submit` instruction, whose errors the
-        `failure` property reports.
+        The result is (text, node id, attempt id), or None if there was no such exception.
         """
         output, error = self.output, self.error
         if error is None or isinstance(output, Submit):
@@ -147,10 +151,10 @@ class Answered(Struct, frozen=True):
 
     @property
     def failure(self) -> NodeObserved | None:
-        """Return a message that tells the driver that its provider call has failed.
+        """Return a message that tells the driver that a provider call it requested was never made.
 
-        That is the case if submitting the call raised an exception, or if a `Withdraw` cancelled
-        the call before it began.  Otherwise return None.
+        That happens if submitting the call raised an exception, or if the call was withdrawn before
+        it began.  Otherwise return None.
         """
         output, error = self.output, self.error
         if isinstance(output, Submit) and error is not None:
@@ -167,11 +171,11 @@ def _failed(node: LogicalNodeId, operation: OperationId, error: EffectError) -> 
 
 
 def released_by(action: NodeAction, node: ManagedNode) -> list[Output]:
-    """Return the cleanup instructions that follow from `action`.  `node` is the state after it.
+    """Return the cleanup instructions needed after `action` has been applied to `node`.
 
-    If the action begins to stop the node, a `Withdraw` cancels any pending provider call.  If it
-    marks the node as destroyed, a `Retire` discards the executors' data about the node's attempt.
-    Other actions need no cleanup.
+    When a node begins to stop, its pending provider call is cancelled (`Withdraw`).  When its
+    machine is gone, the executors are told to drop what they keep about it (`Retire`).  For other
+    actions, the list is empty.
     """
     if (type(action) is BeginDelete or type(action) is EndLife) and node.pending is not None:
         # It must not begin now: it could make a machine, or start a command, only to end it.

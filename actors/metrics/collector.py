@@ -38,7 +38,7 @@ def sync_of(cluster: "Cluster | AsyncCluster") -> Cluster:
 
 
 class MetricsCollector:
-    """A collector for a registry of prometheus-client.  Its methods may be called from any thread.
+    """Supplies the metrics of clusters to a prometheus-client registry.  It is thread-safe.
 
     ```python
     prometheus_client.REGISTRY.register(MetricsCollector(cluster))
@@ -49,9 +49,10 @@ class MetricsCollector:
     """
 
     def __init__(self, *clusters: "Cluster | AsyncCluster") -> None:
-        """Collect the metrics of these clusters.
+        """Create a collector for `clusters`, labelling each with its run id.
 
-        Raises ClusterError if the `metrics` extra is not installed, and the errors of `add`.
+        Raises ValueError if two of them have the same id, and ClusterError if prometheus-client
+        (the `metrics` extra) is not installed.
         """
         refuse_without_library()
         self._lock = threading.Lock()

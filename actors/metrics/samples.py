@@ -97,7 +97,9 @@ class GroupCensus(Struct):
 
 
 class Census(Struct, frozen=True):
-    """The metric values that require a scan of all nodes."""
+    """A snapshot of the metrics that are costly to compute because every node must be examined,
+    such as the number of nodes in each state.
+    """
 
     groups: dict[NodeGroupId, GroupCensus]
     converged: bool
@@ -106,13 +108,16 @@ class Census(Struct, frozen=True):
 
 
 class CensusTaker:
-    """Computes and caches a cluster's node counts for scrapes.  It is thread-safe."""
+    """Counts a cluster's nodes by group and state, for the Prometheus metrics.
+
+    The counts are cached briefly, so that frequent requests stay cheap.  This class is thread-safe.
+    """
 
     def __init__(self, assembly: Assembly, why_stalled: WhyStalled | None = None) -> None:
-        """Start with an empty cache of node counts.
+        """Prepare to count a cluster's nodes.  `assembly` gives access to the cluster's state.
 
-        `why_stalled` is an extra check for the `stalled` metric: given the cluster's status, it
-        returns why the run is stuck, or None.
+        `why_stalled(status)` is an extra check for a stuck run.  If it returns a reason, the
+        `stalled` metric is set.
         """
         self._assembly, self._why_stalled = assembly, why_stalled
         self._lock = threading.Lock()
@@ -194,7 +199,10 @@ def values_of(assembly: Assembly, census: Census) -> Iterator[Value]:
 
 
 def _of_usage(group: GroupCensus, labels: dict[str, str]) -> Iterator[Value]:
-    """Yield a group's usage samples.  Unmeasured values are omitted, as zero would look idle."""
+    """Yield the Prometheus samples for a group's CPU, memory and GPU usage, and for its idle nodes.
+
+    Unmeasured values are omitted, because zero would look idle.
+    """
     yield Value("nodes_idle", labels, group.idle)
     yield Value("idle_dollars_per_second", labels, group.idle_per_hour / HOUR_S)
     if cores := [usage.cpu for usage in group.usage if usage.cpu is not None]:

@@ -105,7 +105,7 @@ class AsyncCluster:
         return self.sync.story(node)
 
     def possibly_left(self) -> tuple[LeftLease, ...]:
-        """Return every machine of the run that exists or may exist."""
+        """Return the run's machines that are not known to be destroyed."""
         return self.sync.possibly_left()
 
     def unchecked(self) -> tuple[Unchecked, ...]:
@@ -115,13 +115,14 @@ class AsyncCluster:
         return self.sync.unchecked()
 
     def drain_timeout(self) -> timedelta:
-        """Return how long `drain()` would wait for all nodes to stop if it were called now."""
+        """Return the current default timeout of `drain()`, which deletes all nodes."""
         return self.sync.drain_timeout()
 
     def events(self, *, past: bool = False) -> AsyncIterator[ClusterEvent]:
-        """Iterate over new events until the cluster is closed.  `past` includes earlier events.
+        """Return an async iterator over the cluster's events, which ends when the cluster closes.
 
-        A cancelled read loses no event.
+        It starts with the next event, or with earlier events if `past` is true.  Waiting for an
+        event can be cancelled without losing it.
         """
         return _Events(self.sync._assembly.subscriptions.reader(past=past))
 
@@ -237,7 +238,7 @@ class Starting(Coroutine[Any, Any, AsyncCluster]):
         return self._start.throw(*error)
 
     def close(self) -> None:
-        """Close the wrapped coroutine."""
+        """Close the coroutine that starts the cluster."""
         self._start.close()
 
     async def __aenter__(self) -> AsyncCluster:
@@ -249,7 +250,11 @@ class Starting(Coroutine[Any, Any, AsyncCluster]):
 
 
 class _Events(AsyncIterator[ClusterEvent]):
-    """Iterates over cluster events.  Unlike a generator, it survives a cancelled read."""
+    """An async iterator over a cluster's events.
+
+    It stays usable after a wait for the next event is cancelled, which would end an async
+    generator.
+    """
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader

@@ -479,7 +479,7 @@ class RunService:
             self._run.update(left=names, error=error, keeps_trying=True, is_detached=is_detached)
 
     def leave(self, why: str | None) -> None:
-        """Report that the reconciler exits and leaves the nodes running."""
+        """Save a final status, and tell the user that the nodes stay up as the reconciler exits."""
         if self._handler is not None:
             self._handler.leave()
         self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")

@@ -454,10 +454,10 @@ class Supervisor:
             self._converging = self._submit(self._converged, self._cluster.wait_converged)
 
     def _jobs_may_be_gone(self) -> None:
-        """Handle a change of the shape that may have removed the run's last job.
+        """Start waiting for all nodes to be ready, unless such a wait is in progress.
 
-        A run with only services reports when all of its nodes are ready, so start waiting for that,
-        unless such a wait is in progress.
+        A shape change may have removed the last job, and a run without jobs must tell the user when
+        it is ready.
         """
         if self._converging is None:
             self._await_convergence()

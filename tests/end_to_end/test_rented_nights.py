@@ -218,7 +218,9 @@ def freeze_keeper(box):
 
 
 @ON_VAST
-def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
+def test_a_rented_machine_stays_on_when_the_process_supervising_its_job_is_suspended(
+    cloud,
+):
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}")
     leave(cloud, "killed")
 
@@ -234,7 +236,9 @@ def test_a_machine_keeps_running_its_job_while_its_keeper_is_frozen(cloud):
 
 
 @ON_EC2
-def test_a_machine_with_a_frozen_keeper_stops_at_the_jobs_time_limit(cloud):
+def test_a_rented_machine_enforces_the_time_limit_even_if_job_supervision_hangs(
+    cloud,
+):
     began_at = time.time()
     box = start(cloud, f"restart = 'never'\n{OUTPUTS}time_limit = '{NEVER_S:g}s'")
     leave(cloud, "killed")
@@ -272,9 +276,7 @@ def test_only_the_disk_of_a_stopped_machine_counts_towards_the_estimated_cost(cl
 @pytest.mark.parametrize(
     ("cloud", "how"), [("vast", "up"), *proofs(("ec2", "frozen"))], indirect=["cloud"]
 )
-def test_time_that_a_machine_spends_powered_off_does_not_use_up_the_budget_of_a_queued_job(
-    cloud, clock, how
-):
+def test_a_powered_off_machine_is_not_charged_to_the_budget_as_if_running(cloud, clock, how):
     top = f"budget = {{ total = 0.80, margin = {5 * CENT_S} }}"
     box = start(cloud, f"{RETRIES}count = 2\nparallel = 1", top, JOB.replace("until", SECOND))
     leave(cloud, "frozen" if how == "frozen" else "killed")
@@ -356,7 +358,7 @@ def test_a_job_that_fails_unattended_keeps_its_exit_code_and_outputs(cloud, outp
 
 
 @ON_EC2
-def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cloud, clock):
+def test_a_job_without_a_reconciler_saves_its_work_and_stops_when_the_budget_runs_out(cloud, clock):
     box = start(cloud, top="budget = { total = 0.30 }")
     leave(cloud, "killed")
     paid_s = int(box.read(timer.ORDERS).split()[1]) - box.paused_uptime
@@ -374,7 +376,7 @@ def test_an_unattended_job_is_stopped_at_its_budget_and_its_last_save_is_kept(cl
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("cause", ["taken", *proofs("broken")])
-def test_a_stopped_machine_that_cannot_restart_is_kept_beyond_fetch_timeout(cloud, cause):
+def test_a_machine_that_cannot_boot_is_kept_until_its_outputs_are_fetched(cloud, cause):
     cloud.configure(SOON_LOST)
     box, project = start(cloud, f"{RETRIES}fetch_timeout = '1s'"), cloud.project
     (rental,) = cloud.machines()
@@ -486,7 +488,7 @@ def test_time_in_which_the_reconciler_is_frozen_does_not_count_against_fetch_tim
 
 
 @ON_VAST
-def test_down_command_completes_a_fetch_that_was_interrupted_when_the_budget_ran_out(cloud, clock):
+def test_down_command_completes_a_fetch_that_was_interrupted_by_the_budget_limit(cloud, clock):
     clock.stay_awake()
     top = f"budget = {{ total = 0.30, margin = {10 * CENT_S} }}\n{PATIENT}"
     box, project = start(cloud, PATIENT_FETCH, top, LARGE_JOB), cloud.project
@@ -567,7 +569,7 @@ def test_a_rented_machine_without_a_reconciler_destroys_itself_after_the_unatten
 
 @pytest.mark.parametrize("cloud", ["vast"], indirect=True)
 @pytest.mark.parametrize("unattended", ["finish", *proofs("1h")])
-def test_a_machine_destroys_itself_and_stops_adding_cost_after_the_api_key_expires(
+def test_if_the_api_key_expires_a_finished_jobs_machine_destroys_itself_and_stops_costing_money(
     cloud, clock, unattended
 ):
     clock.stay_awake()

@@ -85,7 +85,9 @@ def of_results(words: list[str], runs: list[Controlled], options: Options, outpu
 
 
 def of_runs(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
-    """Forward a subcommand for a running or ended run to its controller; return the exit code."""
+    """Forward the command line `words` to the remote host that manages `runs`, and return the exit
+    code.
+    """
     run = runs[0]
     verb = str(options.verb)
     overrides = dict[str, Any]()
@@ -138,11 +140,11 @@ def of_runs(words: list[str], runs: list[Controlled], options: Options, output: 
 
 
 def _applied_since(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the run's current shape file from the local path that the controller host has reported.
+    """Load the local shape file `file`, which the controller host says the run now uses.
 
-    The user must have applied `file` from this machine before, so that a controller cannot obtain
-    arbitrary files.  For any other file, return None, or raise RequestRefused if the subcommand is
-    `apply`.
+    A controller must not be able to make this machine upload arbitrary files.  So `file` is loaded
+    only if the user has applied it from this machine before.  Otherwise the result is None, except
+    that the `apply` subcommand raises RequestRefused.
     """
     if file not in run.applied and options.verb == "apply":
         raise RequestRefused(f"the run now has the file {file!r}; name that or another to apply")
@@ -152,11 +154,11 @@ def _applied_since(file: str, run: Controlled, options: Options) -> "Project | N
 def _without_record(
     link: Link, run: Controlled, name: str | None, options: Options
 ) -> tuple[Controlled, str]:
-    """Rebuild this machine's missing record of a run, by reading the shape file and asking the
-    controller host.
+    """Work out the settings of a remote run of which this machine has no saved record.
 
-    Return (record, error).  The error says why the run's outputs cannot be downloaded, and is empty
-    if they can.
+    The settings come from the shape file and from the controller host, which is asked for the run
+    called `name`.  Return (settings, problem).  `problem` says why the run's outputs cannot be
+    fetched, and is "" if they can.
     """
     try:
         chosen = requests.ask(link, requests.Ask(name), requests.Chosen)
@@ -181,10 +183,11 @@ def _without_record(
 
 
 def _to_change(file: str, run: Controlled, options: Options) -> "Project | None":
-    """Load the project's shape file for a subcommand that changes the run, such as `scale`.
+    """Load the local shape `file`, so that the project can be uploaded before a subcommand such as
+    `scale` changes the remote run.
 
-    If the file cannot be used, raise RequestRefused for `apply`.  For other subcommands return
-    None, so that they use the last applied version.
+    If the file is unusable, return None, and the subcommand goes ahead with the version last
+    applied.  `apply` cannot do that, so in its case raise RequestRefused.
     """
     try:
         return _project(file, run, starts=False)
@@ -219,7 +222,11 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
 def of_file(
     words: list[str], file: str, runs: list[Controlled], options: Options, output: Output
 ) -> int:
-    """Forward `up`, `doctor`, `offers` or `gc` to the controller that the shape file names."""
+    """Run a subcommand that takes a shape file (`up`, `doctor`, `offers` or `gc`) on the controller
+    host named in `file`.
+
+    `words` is the original command line.  Return the exit code.
+    """
     starts = options.verb == "up"
     verb = options.verb
     if starts:
@@ -248,7 +255,9 @@ def _refuse_options(options: Options) -> None:
 
 
 def run(words: list[str], options: Options, output: Output) -> int:
-    """Carry out `run -H`: build the shape from the options, and start it on the controller."""
+    """Carry out `run -H HOST`, which starts the user's command as a job that the remote HOST
+    manages.
+    """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.cli.run import declared
 
@@ -264,10 +273,11 @@ def run(words: list[str], options: Options, output: Output) -> int:
 
 
 def _start(project: "Project", verb: requests.Verb, options: Options, output: Output) -> int:
-    """Upload the project to the controller host, run the subcommand there, and return its exit
-    code.
+    """Upload the project to the controller host, run the subcommand `verb` there, and return its
+    exit code.
 
-    If the subcommand started a run that has now finished, also download the outputs.
+    After `up` or `run`, also fetch the outputs, unless the subcommand was interrupted or the run
+    continues in the background.
     """
     from cluster_reconciler.actors.cli.controller.outputs import awaits_fetch, look
 
@@ -334,11 +344,10 @@ def _upload_results(link: Link, project: "Project", output: Output) -> None:
 
 
 def _refuse_unless_own(run: Controlled) -> None:
-    """Raise RequestRefused unless the run that is active on the controller host was started from
-    this machine.
+    """Raise RequestRefused unless this machine has a record of starting the remote `run`.
 
-    The controller stores projects by path, so another machine's project at the same path would be
-    overwritten.
+    Two machines may have different projects at the same path.  The controller host stores uploads
+    by path, so without this check one project could overwrite the other while it runs.
     """
     if not any(
         record.is_open and run.file in {record.file, *record.applied}
@@ -352,10 +361,13 @@ def _refuse_unless_own(run: Controlled) -> None:
 
 
 def _project(file: str, earlier: Controlled | None, *, starts: bool) -> "Project":
-    """Load the shape file, and work out which files and secrets the controller needs for it.
+    """Load a shape file, and work out which files and secrets to send to its controller host.
 
-    An invalid file is rejected before any upload.  Otherwise a typo in the `env_file` key could
-    cause the secrets file to be uploaded as ordinary code.
+    `earlier` holds the run's saved settings, if any.  With `starts`, raise RequestRefused if the
+    run is already active locally.
+
+    An invalid file raises RequestRefused too, because a typo in it could get secrets uploaded as
+    ordinary code.
     """
     from cluster_reconciler.actors.cli.controller.project import project_of
     from cluster_reconciler.actors.control.client.selection import hint
@@ -395,7 +407,7 @@ def _recording() -> Iterator[None]:
 
 
 def _hand_over(link: Link, run: Controlled) -> None:
-    """Send the run's secrets to the controller, if it uses any."""
+    """Send any secrets that the run needs to the remote host that manages the run."""
     if run.variables or run.secret_files or run.clouds:
         from cluster_reconciler.actors.cli.controller.project import secrets_of
 
@@ -403,7 +415,7 @@ def _hand_over(link: Link, run: Controlled) -> None:
 
 
 def _hold(link: Link, project: "Project", output: Output) -> None:
-    """Lock the project's paths on the controller, waiting for other commands that use them."""
+    """Lock the remote copies of the project's files, waiting if another command is using them."""
     with requests.begin(link, requests.Hold([*project.code, *project.data])) as stream:
         while path := requests.reply_in(stream, str):
             cause = f"another command uses {path} on {project.run.host}"
@@ -446,12 +458,14 @@ def _download_outputs(
     *,
     lacks: str = "",
 ) -> int:
-    """Download the runs' outputs from the controller host, and return the subcommand's exit code.
+    """Finish a remote subcommand by fetching the outputs of `runs` from the controller host.
+    Return the exit code.
 
-    `code` is the exit code so far; if nonzero, it takes precedence over a download failure.
-    `lacks` is an error message from an earlier step, to print along with any download errors.
+    A nonzero `code` from the subcommand is passed on.  Otherwise the exit code says whether the
+    fetch succeeded.  If the caller already knows why outputs cannot be fetched, it passes that
+    message as `lacks`, which is printed and counts as a failure.
 
-    Once all outputs of an ended run have arrived, its local record is marked as finished.
+    A run that has ended and is fully fetched is marked as finished in this machine's records.
     """
     from cluster_reconciler.actors.cli.controller.outputs import download_outputs, is_over
     from cluster_reconciler.actors.cli.controller.records import download_records
@@ -480,7 +494,9 @@ def _download_outputs(
 
 
 def ps(runs: list[Controlled], options: Options, output: Output) -> int:
-    """List the runs started from this machine, or with -H all runs on that controller."""
+    """List the local and remote runs started from this machine, or with `-H HOST` all runs that
+    HOST manages.
+    """
     from concurrent.futures import ThreadPoolExecutor
 
     from cluster_reconciler.actors.cli.running import tables

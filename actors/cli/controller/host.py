@@ -111,10 +111,12 @@ class _Host:
         return f"{self._folder}/{kind}/{sha256(os.fsencode(path)).hexdigest()[:16]}"
 
     def _hold(self, paths: list[str], stream: Stream) -> None:
-        """Lock these uploaded project paths exclusively, and their parent folders in shared mode.
+        """Lock the uploaded copies of `paths`, so that no other command can change them.
 
-        The parents are locked because projects may be nested.  All commands lock in sorted order,
-        so they cannot deadlock.
+        Send each busy path on `stream` before waiting for it, and send "" when locking is done.
+
+        Parent folders get a shared lock, because one project may be inside another.  Locks are
+        taken in sorted order, to avoid deadlock.
         """
         above = {str(parent) for path in paths for parent in Path(path).parents}
         for path in sorted({*above, *paths}):
@@ -210,9 +212,9 @@ def _request_in(stream: Stream) -> requests.Request:
 
 
 def _own_id() -> str:
-    """Return the random id of this controller's state directory, creating it on first use.
+    """Return the random id by which clients recognize this host, creating the id on first use.
 
-    The id is empty if it could not be written, as on a full disk.
+    The id is kept in the state directory.  Return "" if it cannot be written, as on a full disk.
     """
     path = default_state_dir() / "controller/id"
     with suppress(OSError):

@@ -31,8 +31,9 @@ class _Request(Struct, frozen=True, tag=True):
 
 
 class Begin(_Request, frozen=True):
-    """The first request to a controller, which gives the user's working directory and gets no
-    reply.
+    """The first message from the user's machine to a controller host.
+
+    It tells the controller which directory the user is working in.  No reply is sent.
     """
 
     host: str
@@ -42,7 +43,7 @@ class Begin(_Request, frozen=True):
 
 
 class Secrets(_Request, frozen=True):
-    """Passes the run's secrets to the controller.  It gets no reply."""
+    """A one-way message that passes a run's secrets to the remote host that manages the run."""
 
     variables: dict[str, str]
     files: dict[str, bytes]
@@ -57,25 +58,25 @@ class Secrets(_Request, frozen=True):
 
 
 class Hold(_Request, frozen=True):
-    """Asks the controller host to lock its copies of these project paths, so that two commands do
-    not change them at the same time.
+    """A request to lock the controller host's copies of `paths`, so that no other command changes
+    them meanwhile.
 
-    There may be several replies.  Each names a path whose lock another command still holds.  The
-    last reply is an empty string, which means that all locks are acquired.
+    While the controller waits for a lock, it replies with the path that is busy.  Once it holds all
+    the locks, it replies with an empty string.
     """
 
     paths: list[str]
 
 
 class Mirror(_Request, frozen=True):
-    """Announces the upload of the file or folder at `path`, which follows on the same stream."""
+    """Tells the remote host that an upload of the file or folder `path` follows this message."""
 
     path: str
     is_data: bool
 
 
 class Verb(_Request, frozen=True):
-    """Asks the controller to run a subcommand."""
+    """Asks the remote host that manages runs to execute a subcommand, such as `status`."""
 
     words: list[str]
     options: dict[str, Any] = {}
@@ -107,11 +108,11 @@ class Runs(_Request, frozen=True):
 
 
 class Look(_Request, frozen=True):
-    """Asks the controller host whether a run is active, and which output folders exist.
+    """A request to the controller host to check whether a run is active, and which output folders
+    exist.  The reply is a `Found`.
 
-    The run is identified by its shape file, `file`, or by any of `names`.  A run whose record
-    cannot be read yet might have any name, so it matches whenever `names` is given.  The reply is a
-    `Found`.
+    A run matches if its shape file is `file`, or if its name is in `names`.  To be safe, a run
+    whose name cannot be read yet matches every name.
     """
 
     file: str
@@ -133,9 +134,9 @@ class SendRecords(_Request, frozen=True):
 
 
 class Ask(_Request, frozen=True):
-    """Passes an encoded control-protocol request to a run's reconciler.
+    """Asks the controller host to relay the encoded `request` to the reconciler of `run`.
 
-    If `request` is empty, the reply is a `Chosen` that identifies the run.
+    An empty `request` only looks up the run's name, its shape file, and whether it has ended.
     """
 
     run: str | None
@@ -149,7 +150,9 @@ class Serve(_Request, frozen=True):
 
 
 class Visit(_Request, frozen=True):
-    """Asks the controller to connect this stream to the dashboard's port."""
+    """Asks the remote host for a tunnel to its dashboard, over the stream that carries this
+    request.
+    """
 
 
 Request = (
@@ -166,10 +169,9 @@ class Result(Struct, frozen=True):
 
 
 class Found(Struct, frozen=True):
-    """The controller's report of whether a run is up, and of its output folders.
+    """The controller host's reply that says whether a run is active, and lists its output folders.
 
-    The controller checks `is_up` before it lists the folders, so the list is complete for a run
-    that has ended.
+    If `is_up` is false, the list is final: it was made after the run was seen to have ended.
     """
 
     is_up: bool
@@ -183,7 +185,7 @@ class Found(Struct, frozen=True):
 
 
 class Chosen(Struct, frozen=True):
-    """The run that the controller has selected for a subcommand."""
+    """The remote host's reply that says which run the user's subcommand refers to."""
 
     name: str
     file: str
@@ -229,6 +231,10 @@ def reply_in(stream: Stream, kind: type[T]) -> T:
 
 
 def ask(link: Link, request: Request, kind: type[T]) -> T:
-    """Send a request, and return the value of its reply.  Raises ControlError and Broken."""
+    """Send a request to the remote host at the other end of `link`, and return its reply as a
+    `kind`.
+
+    Raises ControlError if the request fails, and Broken if the connection is lost.
+    """
     with begin(link, request) as stream:
         return reply_in(stream, kind)

@@ -120,7 +120,11 @@ class AttachedSession:
                 self._stop_if_due(run)
 
     def _stop_if_due(self, run: Connection) -> None:
-        """End the run after a signal, a closed stdout or a timeout, as a foreground `up` would."""
+        """Ask the run to shut down after a signal, a closed stdout pipe, or an expired `--timeout`.
+
+        If the run is set to finish its jobs unattended, a closed pipe or a signal other than Ctrl-C
+        raises ControlError instead, and the jobs continue.
+        """
         limit = self._options.timeout
         if self._signals:
             first = self._signals[0]

@@ -64,11 +64,11 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
 
 
 def _with_idle_timeout(options: Options) -> Loading | None:
-    """Return the loaded shape file if a foreground `up` needs a background reconciler, or else
-    None.
+    """Load and return the shape file if it uses `idle_timeout` to keep machines after the jobs end.
 
-    It needs one when a group sets `idle_timeout`, because the idle machines outlive the `up`
-    command.
+    Such machines outlive a foreground `up`, so the caller must start a background reconciler for
+    them.  Return None for other files, and for options such as `--service` that make this process
+    the reconciler.
     """
     # `run` sets `once` only to get its style of output.
     is_once = options.once and options.verb == "up"
@@ -166,7 +166,10 @@ class UpSession:
         return _CODES[ending]
 
     def _print_report(self, code: int) -> bool:
-        """Print the final report, and return whether all of stdout could be written in time."""
+        """Print the final report of `up`.
+
+        Return False if some of stdout was lost, because a write failed or the reader was too slow.
+        """
         report = replace(self._supervisor.report(), exit_code=code)
         return self._screen.end(report, self._supervisor.way_out())
 
@@ -195,7 +198,9 @@ class UpSession:
             raise RequestRefused(DECLINED)
 
     def started(self, desired: DesiredShape) -> None:
-        """Report the successful start, and connect the metrics and the screen to the cluster."""
+        """Announce that the cluster has started, and begin to show its status on the terminal and
+        in the metrics.
+        """
         if self._metrics is not None:
             name = printable(desired.file.name) or None
             self._metrics._add(desired.cluster, name, desired.provisioning.why_stalled)
@@ -203,7 +208,9 @@ class UpSession:
         self._screen.follow(desired.cluster.status, self._service.hint)
 
     def stopped(self) -> None:
-        """Close the metrics server, so that the next reconciler can use its port."""
+        """Close the metrics server once the cluster has stopped, so that a later `up` can use the
+        port.
+        """
         self._port.close()
 
     # -- interruptions ----------------------------------------------------------------------------

@@ -45,7 +45,10 @@ class Forward:
         local_port: int,
         on_error: Callable[[str], None],
     ) -> None:
-        """Start listening.  Raises RequestRefused if a port is invalid or unavailable."""
+        """Start forwarding connections from `local_port` to the node's `port`.
+
+        Raises RequestRefused if a port is invalid or unavailable.
+        """
         for number, least in (port, 1), (local_port, 0):
             if type(number) is not int or not least <= number <= 65535:
                 raise RequestRefused(f"expected a port from {least} to 65535, found {number!r}")
@@ -139,7 +142,11 @@ class Forward:
                 raise
 
     def _report(self, text: str) -> None:
-        """Report an error unless it repeats the last one, since a browser retries every second."""
+        """Pass the error message to the error callback, unless it is the same as the previous
+        message.
+
+        A browser may retry a forwarded port every second, which would flood the user with copies.
+        """
         with self._error_lock:
             is_news, self.last_error = text != self.last_error, text
         if is_news and not self._closed.is_set():

@@ -78,29 +78,36 @@ class Controlled(Struct, frozen=True):
 
     @property
     def path(self) -> Path:
-        """Return the path of the file that stores this record."""
+        """Return the path of the local JSON file that describes this remote run."""
         text = ascii(self.file or (self.names, self.directory)).encode()
         return default_state_dir() / "controllers" / f"{crc32(text):08x}{adler32(text):08x}.json"
 
     @property
     def name(self) -> str:
-        """Return the run's latest name, which `--run` accepts."""
+        """Return the run's name, as `--run` accepts it.
+
+        If the user has edited the name in the shape file, this is the most recently used name.
+        """
         return self.names[0] if self.names else ""
 
     def is_called(self, name: str) -> bool:
-        """Return whether `name` is one of the run's names, or a NAME@HASH id from `ps --all`."""
+        """Return whether `name` is one of this run's names, ignoring any `@HASH` suffix from `ps
+        --all`.
+        """
         return name in self.names or name.rpartition("@")[0] in filter(None, self.names)
 
     def is_of(self, file: str) -> bool:
-        """Return whether `file` is this run's shape file.
+        """Return whether this run was started from the shape file `file`.
 
-        If the original file no longer exists, as after a move, any file that was applied to the run
-        counts too.
+        If the original shape file has been moved or deleted, also accept any file that the user has
+        since passed to `apply`.
         """
         return file == self.file or (file in self.applied and not os.path.exists(self.file))
 
     def save(self) -> None:
-        """Write the record atomically, and sync it to disk.  Raises OSError."""
+        """Save this remote run's settings to a local file, atomically and durably.  Raises
+        OSError.
+        """
         from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
 
         self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -112,10 +119,12 @@ class Controlled(Struct, frozen=True):
 
     @contextmanager
     def starting(self, host_id: str) -> Iterator[None]:
-        """Record the run as active, and keep other commands from marking it finished during the
-        block.
+        """Save the record of this run as active, and hold a lock while the `with` block starts the
+        run.
 
-        Raises OSError, and RequestRefused if the run was started on another controller first.
+        The lock stops other commands from marking the run as finished meanwhile.  Raises
+        RequestRefused if the run is already active on another controller host, and OSError on a
+        disk error.
         """
         with locked(self.path.with_suffix(".lock"), fcntl.LOCK_SH):
             with locked(self.path.with_name("lock"), fcntl.LOCK_EX):
@@ -126,10 +135,11 @@ class Controlled(Struct, frozen=True):
             yield
 
     def close_if(self, is_over: Callable[["Controlled"], bool]) -> None:
-        """Mark this run as finished if `is_over(record)` is true for its current record on disk.
+        """Reload this remote run's record from disk, and save it as finished if `is_over(record)`
+        returns true.
 
-        A lock keeps other commands from starting the run during the check.  If another command
-        already holds that lock, do nothing.
+        This holds a lock, so the run cannot be started again between the check and the save.  If
+        another command has that lock, nothing is done.
         """
         lock = locked(self.path.with_suffix(".lock"), fcntl.LOCK_EX | fcntl.LOCK_NB)
         with suppress(OSError), lock:
@@ -148,7 +158,10 @@ def locked(path: Path, mode: int) -> Iterator[None]:
 
 
 def controlled_runs() -> list[Controlled]:
-    """Return the records of runs on controllers, latest first, and delete the expired ones."""
+    """Return the runs that this machine has started on remote hosts, latest first.
+
+    The saved records of runs that ended long ago are deleted along the way.
+    """
     records = []
     with suppress(Exception):  # There is no state directory, and so there are no records.
         for path in (default_state_dir() / "controllers").glob("*.json"):
@@ -162,10 +175,10 @@ def controlled_runs() -> list[Controlled]:
 
 
 def is_kept_elsewhere(run_id: int) -> bool:
-    """Return whether another machine may be managing a run with this id.
+    """Return whether another machine may be managing an active run with this id.
 
-    On the user's machine, this looks among the runs that were started on controller hosts.  On a
-    controller host, it looks among the run ids that the user's machine has sent.
+    This works in both directions between the user's computer and the remote hosts on which it
+    starts runs.
     """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open
@@ -173,10 +186,11 @@ def is_kept_elsewhere(run_id: int) -> bool:
 
 
 def why_not_at(host: str, file: str, name: str) -> str | None:
-    """Check whether the run with this shape file or name may be started on `host`.
+    """Return an error message if a run cannot start on `host` because it is still active on another
+    controller host.  Otherwise return None.
 
-    Return an error message if the run is active on a different controller host, or else None.  An
-    empty `host` means this machine.  `file` must be a path returned by `full_name`.
+    The run is looked up by its `name` or by its shape `file`, which must be a path returned by
+    `full_name`.  An empty `host` means this machine.
     """
     from shlex import quote  # noqa: PLC0415
 

@@ -11,8 +11,9 @@ from cluster_reconciler.messages.lifecycle import folder_name
 
 
 def original_outputs_folder(view: NodeView) -> str:
-    """Return the folder that the node's outputs were originally fetched to, or "" if it has
-    none.
+    """Return the path to which the node's outputs were first fetched, or "" if none were fetched.
+
+    A later run may have moved them since, to make room for its own outputs.
     """
     above, name = os.path.split(view.outputs or "")
     if view.origin and name and name != folder_name(view.node):

@@ -11,16 +11,21 @@ PROJECT_FILES = (PROJECT_FILE, "cluster.yaml", "cluster.yml", "cluster.json")
 
 
 def full_name(file: str) -> str:
-    """Return the file's absolute path, with the links in its folder resolved.
+    """Return the absolute path of `file`, resolving symbolic links in all but the last component.
 
-    The file itself is not resolved, because it may be a link whose target changes.
+    The file itself may be a link, and its path should stay the same when that link is pointed
+    elsewhere.
     """
     folder, name = os.path.split(os.path.abspath(file))
     return os.path.join(os.path.realpath(folder), name)
 
 
 def typed_name(file: str) -> str:
-    """Return the file's absolute path without resolving links, not even those in `$PWD`."""
+    """Return the absolute path of `file` as the user sees it in the shell, with symbolic links left
+    in place.
+
+    A relative path is joined to `$PWD`, because `os.getcwd()` would resolve the links.
+    """
     with suppress(OSError):
         typed = os.path.abspath(os.path.join(os.environ.get("PWD", ""), file))
         if full_name(typed) == full_name(file):
@@ -42,10 +47,11 @@ def project_of(directory: Path | None) -> Path | None:
 
 
 def changes_hands(owner: Path, file: Path) -> bool:
-    """Return whether applying a new shape file transfers the run to another project.
+    """Return whether switching a run's shape file from `owner` to `file` moves the run to another
+    project.
 
-    `owner` is the run's current shape file, and `file` is the new one.  If `owner` is in a project
-    and `file` is outside any project, the run stays in its project.
+    If `file` is in no project, the run normally stays.  It moves only if `owner` is in no project
+    either, and `file` lies outside the directory of `owner`.
     """
     old = project_of(owner.parent)
     new = project_of(file.parent)

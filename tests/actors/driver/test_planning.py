@@ -185,7 +185,7 @@ def test_a_node_is_retried_when_its_backoff_ends_even_if_the_planners_cached_dec
 # -- what else the tick compares ------------------------------------------------------------------
 
 
-def test_the_periodic_check_expires_an_overdue_operation_that_incremental_planning_missed(
+def test_the_periodic_full_scan_catches_a_timed_out_provider_call_that_the_incremental_planner_missed(
     monkeypatch,
 ):
     monkeypatch.setattr(IncrementalReconciler, "overdue", lambda *_: [])
@@ -199,7 +199,7 @@ def test_the_periodic_check_expires_an_overdue_operation_that_incremental_planni
     assert cluster.node().pending is None
 
 
-def test_the_periodic_check_detects_wrongly_reported_convergence(monkeypatch):
+def test_the_periodic_scan_of_all_nodes_detects_wrongly_reported_convergence(monkeypatch):
     monkeypatch.setattr(IncrementalReconciler, "is_converged", lambda *_: True)
     cluster = production()
     cluster.drive()
@@ -209,7 +209,7 @@ def test_the_periodic_check_detects_wrongly_reported_convergence(monkeypatch):
     assert [event.kind for event in cluster.events if event.kind in turns] == [*turns]
 
 
-def test_the_periodic_check_detects_a_wrong_count_of_running_operations():
+def test_the_periodic_scan_of_all_nodes_detects_a_wrong_count_of_pending_provider_calls():
     cluster = production()
     until_its_create_waits(cluster)
     gate = (MEMORY, False)

@@ -42,7 +42,7 @@ def test_the_planner_reports_no_plan_before_the_first_reconcile_pass():
     assert Asked(creating()).named() is None
 
 
-def test_a_warning_about_two_mismatched_plans_shows_each_plan_from_the_first_difference(
+def test_a_warning_shows_where_the_incremental_and_full_plans_first_differ(
     monkeypatch,
 ):
     # given an incremental plan with the last of four actions in the second one's place
@@ -96,7 +96,9 @@ def test_checking_the_incremental_planner_against_a_full_scan_detects_a_wrong_co
     assert asked.told == [f"{DIFFERS}converged is {not converged}; of all nodes it is {converged}"]
 
 
-def test_planning_falls_back_to_full_scans_after_an_incremental_exception(monkeypatch):
+def test_the_plan_is_computed_from_scratch_when_the_incremental_planner_raises_an_exception(
+    monkeypatch,
+):
     def raising(*_given):
         raise LookupError("a slot")
 

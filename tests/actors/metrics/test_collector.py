@@ -201,7 +201,7 @@ def test_promtool_accepts_the_metrics_of_several_clusters(rented):
     promtool("check", "metrics", text=text)
 
 
-def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monkeypatch):
+def test_metrics_are_collected_without_messaging_or_waiting_for_a_busy_driver(monkeypatch):
     is_busy, may_go_on, handle = threading.Event(), threading.Event(), Driver.handle
 
     def slow(driver, message, now):
@@ -225,7 +225,7 @@ def test_a_scrape_is_answered_while_the_driver_is_busy_and_sends_it_nothing(monk
     assert pages[0].states("g") == {"running": 2}
 
 
-def test_node_count_metrics_stay_cached_for_a_duration_proportional_to_their_cpu_cost(
+def test_node_count_metrics_are_cached_longer_the_slower_they_are_to_compute(
     monkeypatch,
 ):
     now = [0.0]
@@ -261,7 +261,7 @@ def test_the_metrics_collector_reports_on_sync_and_async_clusters_only_until_the
     assert collected(collector).samples == []
 
 
-def test_a_collector_refuses_duplicate_runs_duplicate_registration_and_non_clusters():
+def test_the_metrics_collector_refuses_duplicates_and_objects_that_are_not_clusters():
     registry = CollectorRegistry()
     with started() as cluster:
         registry.register(collector := MetricsCollector(cluster))

@@ -114,7 +114,7 @@ def test_cluster_status_agrees_with_an_independent_model_after_every_message_of_
     assert stages | {m.NodeStage.HANDED_OFF} == set(m.NodeStage)
 
 
-def test_the_status_checker_detects_each_falsified_field():
+def test_the_test_helper_that_verifies_cluster_status_notices_each_deliberately_wrong_field():
     # given the status of a ready node and of one that fails
     world = World(2)
     world.script.create("g-1").refuse("sold out", times=None)
@@ -144,7 +144,7 @@ def test_the_status_checker_detects_each_falsified_field():
         assert found(replace(honest, **lie)), lie
 
 
-def test_a_provider_that_does_not_answer_delays_no_status():
+def test_an_unresponsive_provider_does_not_block_the_cluster_status():
     # given two providers, of which one never returns details
     never = threading.Event()
 

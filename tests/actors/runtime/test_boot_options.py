@@ -31,12 +31,14 @@ def shape(**more):
 
 
 @pytest.mark.parametrize("name", OPTIONS)
-def test_a_boot_option_that_the_provider_does_not_implement_is_refused(name):
+def test_starting_a_cluster_fails_if_a_group_uses_a_setting_that_its_provider_does_not_support(
+    name,
+):
     with pytest.raises(ShapeError, match=f"'web': provider memory does not implement {name}; rem"):
         Cluster.start(shape(**OPTIONS[name]), providers=[Plain()])
 
 
-def test_a_plug_in_accepts_only_the_boot_options_that_it_declares():
+def test_a_node_setting_is_refused_unless_the_provider_plugin_declares_support_for_it():
     plug_in = Plain()
     plug_in.boot_options = ["stop_signal"]
     providers = [proxy_of(plug_in, "memory", [])]
@@ -48,6 +50,6 @@ def test_a_plug_in_accepts_only_the_boot_options_that_it_declares():
         cluster.update_desired(shape(**OPTIONS["ready.http"]))
 
 
-def test_the_http_readiness_conformance_check_is_skipped_without_provider_support():
+def test_the_provider_test_suite_skips_http_readiness_for_providers_that_lack_it():
     with pytest.raises(SkipTest, match="boot_options"):
         check("a_node_joins_only_when_its_url_answers", Subject(Plain))

@@ -47,7 +47,9 @@ def until(cluster, kind, node=None):
 
 
 @pytest.mark.process
-def test_a_dependent_job_gets_the_outputs_of_a_gang_that_failed_once_and_then_resumed(project):
+def test_a_gang_scheduled_job_resumes_after_a_failure_and_passes_its_outputs_to_the_next_job(
+    project,
+):
     Path("train.sh").write_text(
         "echo try >> checkpoint\n"
         'if [ "$CLUSTER_RECONCILER_TRY" = 1 ]; then\n'
@@ -76,7 +78,7 @@ def test_a_dependent_job_gets_the_outputs_of_a_gang_that_failed_once_and_then_re
 
 
 @pytest.mark.process
-def test_edited_code_runs_only_after_an_update_code_call_and_only_for_tasks_that_have_not_succeeded(
+def test_updating_a_jobs_code_reruns_only_its_failed_task(
     project,
 ):
     Path("task.sh").write_text('[ "$CLUSTER_RECONCILER_INDEX" = 0 ] || { echo bug >&2; exit 3; }')
@@ -191,7 +193,7 @@ def test_async_cluster_waits_for_jobs_and_reruns_failed_jobs(project):
 
 
 @pytest.mark.parametrize("method", ["stop_command", "fetch_outputs"])
-def test_jobs_are_refused_on_a_provider_without_stop_command_or_fetch_outputs(project, method):
+def test_jobs_are_refused_on_a_provider_that_cannot_stop_commands_or_fetch_outputs(project, method):
     provider = type("Old", (MemoryProvider,), {method: None})("process")
     shape = ClusterShape(groups=[Group("task", command="true", restart="never", outputs="a")])
 

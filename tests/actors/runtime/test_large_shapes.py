@@ -106,7 +106,7 @@ def clusters():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [one_node_is_lost, one_node_more])
-def test_the_cost_of_changing_a_single_node_grows_at_most_linearly_with_the_cluster(
+def test_the_work_to_reconcile_one_changed_node_grows_at_most_linearly_with_cluster_size(
     change, clusters
 ):
     costs = {}
@@ -134,7 +134,9 @@ def test_a_reconcile_pass_over_ten_thousand_nodes_takes_far_less_than_a_second(c
 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [DEFAULT_IN_FLIGHT, 200])
-def test_ten_thousand_new_nodes_respect_the_in_flight_limit_and_show_why_they_wait(limit):
+def test_starting_10000_nodes_obeys_the_limit_on_concurrent_provider_calls_and_shows_why_the_rest_wait(
+    limit,
+):
     cluster = large(10_000, limit)
     assert len(cluster.drive()) == limit
     status = cluster.status()
@@ -143,7 +145,7 @@ def test_ten_thousand_new_nodes_respect_the_in_flight_limit_and_show_why_they_wa
     assert status.counts.starting == status.counts.wanted == 10_000
 
 
-def test_a_thousand_nodes_converge_without_exceeding_the_in_flight_limit():
+def test_a_thousand_nodes_converge_within_the_limit_on_concurrent_provider_calls():
     cluster, most = large(1_000, DEFAULT_IN_FLIGHT), 0
     while effects := cluster.drive():
         acquiring = [e for e in effects if isinstance(e.command, CreateLease | StartBootstrap)]

@@ -115,7 +115,7 @@ ELSEWHERE = shape(replace(group(), provider="elsewhere"), generation=4)
         (nodes(2, generation=3), ContentChanged, "count the generation up"),
     ],
 )
-def test_a_refused_shape_changes_nothing(offered, error, says):
+def test_a_rejected_configuration_update_leaves_the_running_cluster_unchanged(offered, error, says):
     with start() as cluster:
         cluster.update_desired(nodes(1, generation=3))
         with pytest.raises(error, match=says):
@@ -143,7 +143,7 @@ def test_drain_reports_a_machine_that_cannot_be_destroyed():
     cluster.close(drain=False)
 
 
-def test_a_hanging_create_does_not_delay_other_nodes():
+def test_a_hanging_call_to_create_a_machine_does_not_delay_other_nodes():
     provider = MemoryProvider()
     hang = provider.script.create("g-0").hang(limit=NEVER)
     with start(provider, count=5) as cluster, releasing(hang):

@@ -27,7 +27,7 @@ def loaded(**keys):
 
 
 @pytest.mark.process
-def test_run_command_lists_well_known_variables_that_nodes_do_not_inherit(user):
+def test_run_command_names_common_environment_variables_that_are_not_passed_to_nodes(user):
     said = user("run -- sh -c 'echo [$HF_HOME]'")
 
     assert "job-0 | []" in said
@@ -62,7 +62,7 @@ def test_inherited_variables_reach_the_node_and_are_never_written_to_disk(user, 
         ({"count": 0}, ""),
     ],
 )
-def test_one_notice_covers_all_groups_that_do_not_inherit_the_same_environment_variables(
+def test_the_warning_about_environment_variables_not_passed_to_nodes_is_given_once_for_several_groups(
     user, keys, names
 ):
     Path(".env").write_text("HF_HOME=/other")

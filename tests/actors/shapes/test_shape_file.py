@@ -90,7 +90,7 @@ def loaded(text, suffix="yaml"):
     return loading.loaded
 
 
-def test_a_shape_means_the_same_in_every_format():
+def test_equivalent_toml_yaml_and_json_cluster_files_load_to_the_same_settings():
     as_json = msgspec.json.encode(msgspec.yaml.decode(YAML)).decode()
     group = RunNodeGroupSpec(
         run_id=7,
@@ -127,7 +127,7 @@ def test_a_shape_means_the_same_in_every_format():
         assert (found.run_id, found.generation, found.run_id_line) == (7, 3, 1)
 
 
-def test_omitted_shape_file_keys_get_their_defaults():
+def test_omitted_cluster_file_settings_get_their_defaults():
     found = loaded("run_id: 1\ngroups: []\n")
     assert found.shape == ClusterShape(1, 1, ())
     assert (found.retry, found.providers) == (RetryPolicy(), {})
@@ -136,7 +136,7 @@ def test_omitted_shape_file_keys_get_their_defaults():
 
 
 @pytest.mark.parametrize("end", ["\r\n", "\r"])
-def test_shape_files_may_use_crlf_or_cr_line_endings(end):
+def test_cluster_files_may_use_crlf_or_cr_line_endings(end):
     text = ONE_NODE.replace("count: 1", "count: x")
     assert [fault.line for fault in read(text.replace("\n", end), "yaml").faults] == [3]
     assert loaded(TOML.replace("\n", end), "toml").shape == loaded(TOML, "toml").shape
@@ -182,7 +182,7 @@ def test_durations_round_trip_through_parse_and_format(written):
     ],
     ids=["same_content", "other_content", "given_by_the_file"],
 )
-def test_a_changed_shape_gets_the_next_generation_number_unless_its_file_gives_the_number(
+def test_editing_a_cluster_file_increments_its_generation_number_unless_the_file_sets_that_number(
     text, generation
 ):
     old = msgspec.structs.replace(loaded(ONE_NODE).shape, generation=5)
@@ -255,13 +255,13 @@ def test_valid_but_suspicious_settings_get_a_warning(monkeypatch, case):
     assert [f"{each.line}: {each.path}: {each.text}" for each in loading.cautions] == cautions
 
 
-def test_an_invalid_value_causes_no_follow_up_warning():
+def test_a_setting_with_an_invalid_value_gets_an_error_but_no_additional_warning():
     loading = read(f'{SOUND}[retry]\ninitial_delay = "1h"\nmax_delay = "2 hours"\n')
     assert [each.path for each in loading.faults] == ["retry.max_delay"]
     assert "retry.max_delay" not in [each.path for each in loading.cautions]
 
 
-def test_cluster_files_in_the_older_verbose_syntax_do_not_get_the_warnings_of_the_short_syntax():
+def test_likely_typos_in_commands_cause_warnings_in_the_short_file_syntax_but_not_in_the_older_syntax():
     released = RELEASED.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     in_short = IN_SHORT.replace("--fast", "$HOME/data").replace("-m worker", "-m\u00a0worker")
     assert [len(read(text).cautions) for text in (released, in_short)] == [0, 2]
@@ -309,7 +309,7 @@ env = { GREETING = "hello" }
 """
 
 
-def test_short_and_long_group_forms_give_the_same_shape():
+def test_the_short_and_the_verbose_syntax_for_groups_load_as_the_same_cluster_definition():
     released, in_short = loaded(RELEASED, "toml"), loaded(IN_SHORT, "toml")
     assert in_short.shape == released.shape
     for suffix, written in (("yaml", msgspec.yaml.encode), ("json", msgspec.json.encode)):
@@ -352,7 +352,7 @@ groups:
     ]
 
 
-def test_paths_are_relative_to_the_shape_file_and_expand_the_home_folder(tmp_path, monkeypatch):
+def test_paths_are_relative_to_the_cluster_file_and_expand_the_home_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "key.txt").write_text("secret")
     (tmp_path / "home").mkdir()

@@ -21,7 +21,7 @@ def run(tmp_path):
     return Recording(tmp_path / "run.jsonl", shape())
 
 
-def test_the_trace_records_a_requests_message_without_the_future_for_its_reply(run):
+def test_requests_that_expect_a_reply_are_written_to_the_trace_as_plain_messages(run):
     replies = {}
 
     def ask(name, message, *, cancelled=False):
@@ -50,7 +50,7 @@ def test_the_trace_records_a_requests_message_without_the_future_for_its_reply(r
     assert proved(path).status.generation == 3
 
 
-def test_replay_reconstructs_effects_and_events_that_the_trace_does_not_store(run):
+def test_replaying_a_trace_reconstructs_the_runs_provider_calls_and_events(run):
     [create] = run.begin()
     run.answer(create)
     _, told = replayed(run.close())

@@ -32,11 +32,11 @@ from tests.kits.decider.invariants_kit import assert_reported
 
 
 @pytest.mark.parametrize(("says", "check"), BROKEN_OTHERS)
-def test_invariant_checks_report_each_violation_in_limits_plans_or_messages(says, check):
+def test_each_invariant_violation_is_reported_with_its_expected_message(says, check):
     assert_reported(says, check)
 
 
-def test_the_invariant_check_for_changes_made_outside_the_driver_accepts_unchanged_nodes():
+def test_unchanged_nodes_pass_the_check_for_unexpected_modifications():
     check_owner(ALIKE, dict(ALIKE.nodes))
 
 
@@ -52,7 +52,7 @@ SOUND = [
 
 @pytest.mark.parametrize("wanted", [ONE, NONE, OTHER], ids=["same", "none", "other"])
 @pytest.mark.parametrize("seconds", [0, 1, 9, 100, 1000])
-def test_invariant_checks_accept_the_deciders_plan_for_any_single_node(wanted, seconds):
+def test_plans_for_a_cluster_of_at_most_one_node_pass_the_invariant_checks(wanted, seconds):
     for nodes in ([], *([make()] for make in SOUND)):
         for state in (state_of(*nodes), exhausted(*nodes)):
             check_plan(state, wanted, at(seconds), reconcile(state, wanted, at(seconds)))
@@ -60,7 +60,7 @@ def test_invariant_checks_accept_the_deciders_plan_for_any_single_node(wanted, s
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3])
-def test_invariant_checks_accept_the_deciders_plans_under_a_provider_limit(limit):
+def test_plans_pass_the_invariant_checks_when_concurrent_provider_calls_are_limited(limit):
     wanted = expand_shape(w.shape(group(count=3), generation=3, limits={"memory": limit}))
     for nodes in (
         failures(0, 0, 1),
@@ -80,7 +80,7 @@ PAIRED = [node() for node in (*HEALTHY[:18], cancel_failed, looking)]
 @pytest.mark.parametrize("limit", [1, 2])
 @pytest.mark.parametrize("next_attempt", [100, ATTEMPT_ID_MAX])
 @pytest.mark.parametrize("seconds", [0, 9, 100])
-def test_invariant_checks_accept_the_deciders_plan_for_any_two_nodes(limit, next_attempt, seconds):
+def test_the_plan_for_any_two_nodes_passes_the_invariant_checks(limit, next_attempt, seconds):
     wanted = expand_shape(w.shape(group(count=2), limits={"memory": limit}))
     for pair in product(PAIRED, repeat=2):
         state = side_by_side(pair, next_attempt=next_attempt)

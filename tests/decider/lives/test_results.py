@@ -63,7 +63,7 @@ def results(spec, lives, wanted=None):
         pytest.param(exited(3, DRAIN + SECOND), None, id="fails in the drain"),
     ],
 )
-def test_a_job_result_follows_from_how_its_command_ended(life, result):
+def test_each_way_that_a_jobs_command_can_end_maps_to_the_expected_job_result(life, result):
     assert results(JOB, [life]) == [result]
 
 
@@ -89,7 +89,9 @@ BLAMED = Result(FAILED, "g-1 failed first: code 4")
         pytest.param([STOPPED, exited(4, DRAIN + SECOND)], [None] * 2, id="one loses its peer"),
     ],
 )
-def test_a_gang_result_follows_from_how_all_its_members_ended(lives, expected):
+def test_each_combination_of_node_outcomes_gives_the_expected_results_for_a_gang_scheduled_job(
+    lives, expected
+):
     assert results(GANG, lives) == expected
 
 
@@ -114,7 +116,7 @@ def test_a_jobs_success_stays_valid_until_a_configuration_change_requires_runnin
 
 
 @pytest.mark.parametrize("failure", [GIVEN_UP, exited(3)], ids=["concluded", "exited"])
-def test_a_failed_result_is_cleared_when_the_jobs_resources_change(failure):
+def test_a_job_no_longer_counts_as_failed_after_its_resources_are_changed(failure):
     assert results(JOB, [failure], shape(replace(JOB, shape=MORE_GPUS))) == [None]
 
 
@@ -136,7 +138,7 @@ def test_a_node_that_is_not_a_job_has_no_success_or_failure_result():
         (exited(3, began_at=DRAIN, is_setup=True), None, 3),
     ],
 )
-def test_the_record_of_a_setup_command_omits_its_duration_and_a_successful_exit_code(
+def test_the_setup_step_reports_no_duration_and_reports_an_exit_code_only_if_it_failed(
     life, duration, exit_code
 ):
     assert (life.duration, life.exit_code) == (duration, exit_code)

@@ -78,7 +78,7 @@ class TestOnce:
         assert error in errors
         assert report.error is not None
 
-    def test_up_command_reports_no_leftover_machines_if_closing_the_cluster_completes_a_failed_drain(
+    def test_up_command_exits_0_if_shutdown_fails_at_first_but_the_final_cleanup_removes_all_machines(
         self, up_here
     ):
         code, out, errors = up_here("--once", "--json", drain="fails", close="ends them")
@@ -134,7 +134,9 @@ class TestSignals:
         assert "drained: nothing is left" in errors
 
     @pytest.mark.process
-    def test_a_first_signal_does_not_interrupt_the_drain_of_up_with_the_once_flag(self, run):
+    def test_a_single_ctrl_c_does_not_abort_a_shutdown_that_the_once_flag_has_already_started(
+        self, run
+    ):
         up = run("--once", drain="hangs")
         up.wait_for("stopping all nodes")
         up.send(signal.SIGINT)
@@ -150,7 +152,7 @@ class TestSignals:
         assert up.send_again(signal.SIGTERM) == 1
         assert LEFT in up.errors.read_text()
 
-    def test_up_command_exits_1_with_an_internal_error_when_the_driver_dies(self, up_here):
+    def test_up_command_exits_1_with_an_internal_error_when_the_reconcile_loop_dies(self, up_here):
         code, _, errors = up_here(dies_later=True)
         assert (code, "internal error" in errors) == (1, True)
 

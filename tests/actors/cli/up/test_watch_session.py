@@ -103,7 +103,9 @@ class TestAnEdit:
         watched.end()
         assert heard.err.count("converged: 2 of 2") == 1
 
-    def test_an_edit_that_the_driver_refuses_is_skipped_with_the_reason(self, converged, heard):
+    def test_watch_mode_skips_a_file_edit_that_the_cluster_rejects_and_prints_the_reason(
+        self, converged, heard
+    ):
         watched, cluster = converged()
         cluster.refusals = [ShapeRefused("not on a Monday\x1b[31m")]
         # when a shape and a policy are edited, and then the shape once more
@@ -115,7 +117,7 @@ class TestAnEdit:
         watched.end()
         assert asked(cluster) == [(2, 3)]
 
-    def test_watch_mode_continues_when_the_driver_does_not_answer_an_edit(self, converged, heard):
+    def test_watch_mode_continues_after_applying_an_edit_times_out(self, converged, heard):
         watched, cluster = converged()
         cluster.refusals = [ClusterError("the driver has not answered")]
         watched.save(with_count(2))
@@ -170,7 +172,7 @@ def test_watch_mode_ignores_the_timeout_flag_once_the_cluster_has_first_converge
     assert watched.end() == 130
 
 
-def test_watch_mode_cancels_the_removal_of_most_nodes_if_the_file_is_edited_again_right_after_the_warning(
+def test_watch_mode_delays_a_large_scale_down_so_that_another_edit_can_cancel_it(
     converged, heard, monkeypatch
 ):
     def edit_at_the_warning(screen, text, warn=UpScreen.warn):
@@ -217,7 +219,7 @@ def test_watch_mode_ignores_an_edit_during_the_drain(converged, monkeypatch):
     assert asked(cluster) == []
 
 
-def test_up_without_watch_ignores_edits(converged):
+def test_up_command_ignores_cluster_file_edits_without_the_watch_flag(converged):
     watched, cluster = converged(watches=False)
     watched.save(with_count(3))
     assert (watched.end(), asked(cluster)) == (130, [])
@@ -262,7 +264,9 @@ def test_watch_mode_with_the_json_flag_prints_one_json_line_for_each_edit(conver
     assert report["counts"]["wanted"] == 2
 
 
-def test_the_watch_report_says_when_the_last_edit_has_not_converged(converged, heard):
+def test_the_final_report_of_watch_mode_shows_that_the_last_edit_has_not_converged(
+    converged, heard
+):
     watched, cluster = converged("--json")
     cluster.may_converge.clear()
     watched.save(with_count(2))

@@ -70,7 +70,9 @@ def test_the_notification_backoff_resets_after_a_quiet_period():
 
 
 @pytest.mark.parametrize("end", ["given up", "stopped"])
-def test_a_failed_or_stopped_node_that_runs_again_triggers_no_new_crash_loop_alert(end):
+def test_a_crash_loop_that_has_ended_causes_no_further_notification(
+    end,
+):
     # given a crash loop that was told of, and has ended
     night = Night()
     for _ in range(3):
@@ -143,7 +145,7 @@ def test_a_problem_that_clears_and_returns_causes_a_second_notification_only_aft
     assert night.told == [(0, "no_machines", 0), (10, "no_machines", 1)]
 
 
-def test_a_host_outage_causes_one_notification_only_if_the_outage_is_long():
+def test_a_long_host_outage_causes_one_notification_and_a_short_outage_causes_none():
     night = Night()
     for minute in range(200):
         is_silent = minute < 8 or minute >= 20
@@ -182,7 +184,7 @@ def test_the_low_budget_notification_is_sent_once_and_again_as_soon_as_the_total
 
 
 @pytest.mark.parametrize("said", ["<@U1> <!here> <#C1> @here <@&1> &lt;", "&" * 3000, "😀" * 1500])
-def test_chat_text_has_mentions_escaped_and_fits_the_length_limit(said):
+def test_chat_notifications_escape_user_mentions_and_fit_the_length_limit(said):
     text = for_chat(said)
     assert not {*"<>"} & {*text}
     assert text.count("@") == text.count("@\u200b")

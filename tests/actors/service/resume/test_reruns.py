@@ -166,7 +166,9 @@ def test_restarting_a_failed_job_after_a_code_edit_also_runs_its_skipped_depende
 
 
 @pytest.mark.process
-def test_restart_with_the_failed_flag_refuses_when_the_group_has_unapplied_edits(user):
+def test_restarting_failed_jobs_is_refused_while_their_settings_have_edits_that_are_not_yet_applied(
+    user,
+):
     script = 'echo start >> o; test "${BATCH:-32}" = 32'
     write_project(script)
     user("up -d --keep")

@@ -18,7 +18,9 @@ from tests.kits.waiting import DEADLINE_S, until
 pytestmark = pytest.mark.server
 
 
-def test_a_cluster_replaces_a_removed_container_and_leaves_nothing(make, engine):
+def test_a_cluster_replaces_a_deleted_container_and_removes_all_containers_on_shutdown(
+    make, engine
+):
     with Cluster.start(shape(count=2), providers=[make()]) as cluster:
         cluster.wait_converged(DEADLINE_S)
         engine.api.remove_container(engine.containers()[0], force=True)
@@ -133,7 +135,9 @@ def test_a_container_that_cannot_start_is_removed_and_the_error_gives_advice(
 
 
 @pytest.mark.parametrize("sign", ["port", "command", "output"])
-def test_a_docker_node_joins_only_after_its_ready_check_passes(make, tmp_path, sign):
+def test_a_docker_node_joins_the_cluster_only_after_its_readiness_check_passes(
+    make, tmp_path, sign
+):
     port = free_port()
     ready = ReadyCheck(**{sign: {"port": port, "command": "test -e $GO", "output": "is up"}[sign]})
     command = (
@@ -148,7 +152,7 @@ def test_a_docker_node_joins_only_after_its_ready_check_passes(make, tmp_path, s
     node.ready()
 
 
-def test_a_docker_node_fails_if_another_program_holds_its_ready_port(make):
+def test_a_docker_node_fails_if_the_port_of_its_readiness_check_is_taken(make):
     with socket.create_server(("127.0.0.1", 0)) as other:
         node = Node(make(), ready=ReadyCheck(port=other.getsockname()[1])).start()
 
@@ -202,7 +206,7 @@ def test_a_container_command_failure_is_reported_before_its_background_processes
     )
 
 
-def test_lines_of_a_stderr_sources_file_appear_in_the_container_nodes_output(make):
+def test_a_log_file_listed_in_the_stderr_sources_setting_appears_in_a_docker_nodes_output(make):
     Node(make(), verify_commands=("echo a >log",), stderr_sources=("log",)).start().prints("a")
 
 

@@ -182,7 +182,7 @@ def test_node_stop_kills_detached_exec_processes_after_their_supervisor_was_kill
         assert not sleepers()
 
 
-def test_an_exec_session_interrupted_by_sigterm_just_after_sending_data_can_still_send_an_error(
+def test_sigterm_during_a_send_does_not_corrupt_the_messages_to_an_exec_client(
     monkeypatch,
 ):
     class Interrupted(socket.socket):

@@ -127,7 +127,9 @@ def test_a_command_that_exits_just_before_a_stop_request_keeps_its_exit_code(new
 
 
 @pytest.mark.process
-def test_a_command_whose_keeper_process_is_killed_is_reported_as_lost_and_can_be_restarted(ground):
+def test_a_command_can_be_restarted_after_its_supervising_process_is_killed(
+    ground,
+):
     node = live(ground, 1, GATED)
     node.wait_said("up")
     node.wait_joined()
@@ -221,7 +223,7 @@ def test_a_job_succeeds_even_if_its_result_file_cannot_be_written(new):
     assert live(ground, 1, command).wait_end().is_success
 
 
-def test_the_result_file_of_a_job_with_many_outputs_fits_its_preallocated_size(tmp_path):
+def test_a_jobs_exit_record_fits_its_preallocated_disk_space_even_with_many_outputs(tmp_path):
     life = {"number": 1, "digest": "d" * 64, "may_end": True, "in_gang": False}
     record.begin(str(tmp_path), {**life, "results": [f"é{n}" for n in range(1000)]})
 
@@ -231,7 +233,7 @@ def test_the_result_file_of_a_job_with_many_outputs_fits_its_preallocated_size(t
     assert record.read_life(str(tmp_path))["results"][0] == "é0"
 
 
-def test_the_node_supervisor_refuses_a_start_request_whose_sequence_number_was_cancelled_or_used(
+def test_a_request_to_start_a_command_is_refused_if_it_was_already_cancelled_or_carried_out(
     tmp_path,
 ):
     life = {"number": 2, "digest": "d", "may_end": True, "results": [], "in_gang": False}
@@ -242,7 +244,7 @@ def test_the_node_supervisor_refuses_a_start_request_whose_sequence_number_was_c
 
 
 @pytest.mark.process
-def test_a_local_command_gets_the_callers_environment_and_the_variables_of_its_gang(
+def test_a_local_command_inherits_the_callers_environment_plus_variables_such_as_world_size(
     new, monkeypatch, tmp_path
 ):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
@@ -291,9 +293,7 @@ def test_a_code_update_on_a_local_node_replaces_the_old_code_and_keeps_files_tha
 
 
 @pytest.mark.process
-def test_local_outputs_are_fetched_by_hard_link_and_undeclared_files_get_a_warning(
-    new, tmp_path, warnings
-):
+def test_a_local_jobs_output_files_are_hard_linked_into_the_output_folder(new, tmp_path, warnings):
     paths, home = ("model.pt", "logs", "absent*"), tmp_path / "outputs" / "n-0"
     job = Lifecycle("never", outputs=paths, outputs_to=str(home.parent))
     command = "head -c 2000000 /dev/zero > model.pt; mkdir logs; echo a > logs/a; echo b > extra"
@@ -364,7 +364,7 @@ def test_a_missing_workdir_is_refused(new, tmp_path):
     ("command", "lifecycle", "needs_stop"),
     [("exit 3", Lifecycle("never"), False), (f"{STRAY} exit 3", Lifecycle("always"), True)],
 )
-def test_an_exited_command_needs_a_stop_call_only_if_child_processes_remain(
+def test_an_exited_command_is_flagged_for_cleanup_only_if_child_processes_remain(
     new, command, lifecycle, needs_stop
 ):
     ground = new()

@@ -29,7 +29,7 @@ def sleepers(slurm):
     return slurm.run("pgrep", "-xf", "(/usr/bin/)?sleep 600", check=False).split()
 
 
-def test_down_command_gives_the_srun_task_on_each_host_of_a_node_time_to_save(
+def test_down_command_lets_the_srun_tasks_on_every_host_exit_gracefully(
     project,
 ):
     facts = (
@@ -85,7 +85,7 @@ def test_a_multi_host_slurm_node_fails_if_state_dir_is_not_shared(project):
 
 
 @proof
-def test_exec_on_a_multi_host_slurm_node_runs_on_the_batch_host_after_a_reconciler_restart(
+def test_exec_runs_on_the_first_host_of_a_multi_host_slurm_job_even_after_a_reconciler_restart(
     project, slurm
 ):
     # Slurm would put a step on the host without one.

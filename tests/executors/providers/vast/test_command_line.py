@@ -80,7 +80,9 @@ def test_a_single_node_vast_gang_uses_loopback_as_its_master_address(project):
     assert "| at 127.0.0.1" in project.said()
 
 
-def test_an_outbid_machine_is_destroyed_and_replaced_on_another_host(project):
+def test_a_vast_spot_machine_lost_to_a_higher_bid_is_destroyed_and_replaced_on_another_host(
+    project,
+):
     project.write(f"{SERVICE}\nspot = true")
     project.up()
     project.until(lambda: "started" in project.said(), "the node runs")
@@ -192,7 +194,7 @@ def test_a_job_continues_from_its_checkpoint_when_its_offline_vast_host_returns(
     assert not fake.existing()
 
 
-def test_shortening_the_fetch_timeout_replaces_an_offline_vast_machine_kept_for_its_outputs(
+def test_lowering_the_output_download_timeout_ends_the_wait_for_an_offline_machine(
     project,
 ):
     rental = kept_offline_rental(project)
@@ -305,7 +307,7 @@ def test_the_vast_account_key_is_masked_in_copied_files(project):
     assert f"| KEY={'*' * len(KEY)}\n" in said
 
 
-def test_up_command_rents_nothing_if_the_time_reserved_for_shutdown_costs_more_than_the_total_budget(
+def test_up_command_rents_nothing_if_the_budgets_safety_margin_exceeds_the_budget(
     project,
 ):
     project.write(SERVICE, "budget = { total = 0.05, margin = '1h' }")

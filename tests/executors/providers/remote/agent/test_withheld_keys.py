@@ -19,9 +19,7 @@ def sent(folder, *keys):
 
 
 @pytest.mark.parametrize("piece", [7, 64, 1024 * 1024])
-def test_upload_masks_the_account_key_in_every_file_and_keeps_other_content(
-    tmp_path, monkeypatch, piece
-):
+def test_the_cloud_accounts_api_key_is_masked_in_every_uploaded_file(tmp_path, monkeypatch, piece):
     monkeypatch.setattr(withheld_keys, "SCAN_BYTES", piece)
     files = {".env": f"A=1\nKEY={KEY}\n", "key": KEY, "train.py": "print('short')\n" * 20}
     for name, text in files.items():
@@ -33,7 +31,7 @@ def test_upload_masks_the_account_key_in_every_file_and_keeps_other_content(
 
 
 @pytest.mark.parametrize("change", [Path.unlink, lambda file: file.write_text("none")])
-def test_an_api_key_is_masked_in_the_next_upload_even_if_its_file_changed_during_the_previous_scan(
+def test_an_api_key_is_redacted_from_a_file_even_if_an_earlier_scan_for_keys_raced_with_an_edit(
     tmp_path, change
 ):
     (file := tmp_path / "key").write_text(KEY)

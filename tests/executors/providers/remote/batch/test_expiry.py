@@ -48,7 +48,7 @@ def test_a_job_is_stopped_early_enough_before_its_wall_time_to_exit_and_have_its
     assert Allocation(0, limit, stop_time).last_stop == limit - early
 
 
-def test_a_keeper_process_resumed_from_suspension_waits_briefly_before_enforcing_the_wall_time(
+def test_a_job_resumed_after_being_suspended_past_its_wall_time_is_stopped_only_after_a_short_delay(
     tmp_path,
 ):
     wall_time, thawed = WallTime(str(tmp_path)), time.monotonic() + HOUR
@@ -121,7 +121,9 @@ def test_a_resumed_job_fails_if_it_reaches_its_wall_time_again_without_writing_n
 
 
 @pytest.mark.process
-def test_at_the_wall_time_a_whole_gang_resumes_if_any_member_saved_outputs(site):
+def test_a_gang_scheduled_job_that_hits_its_wall_time_resumes_even_if_only_one_node_saved_outputs(
+    site,
+):
     command = f"""test -f state && touch "$GO"
         test $CLUSTER_RECONCILER_ATTEMPT -gt 2 && exit 0; test $RANK = 0 && {SAVES}; {WAITS}"""
     site.batch.time_left = HOUR
@@ -191,7 +193,7 @@ def succeed_unwatched(site):
     "is_listed",
     [True, False],
 )
-def test_a_job_that_succeeded_unattended_is_not_rerun_after_its_machine_ends(site, is_listed):
+def test_a_batch_job_that_succeeded_while_the_reconciler_was_down_is_not_rerun(site, is_listed):
     command = succeed_unwatched(site)
     if not is_listed:
         site.batch.machines.clear()
@@ -260,7 +262,9 @@ def test_gc_on_a_shared_disk_removes_a_stale_node_folder_but_keeps_its_outputs(s
 
 
 @pytest.mark.process
-def test_a_failed_fetch_reports_that_state_dir_is_not_shared_with_the_login_host(site, monkeypatch):
+def test_a_failed_output_download_explains_that_the_login_host_cannot_see_the_state_folder(
+    site, monkeypatch
+):
     monkeypatch.setenv("HOME", str(site.folder / "node"))
     site.batch = Batch(CommandAddress(("env", f"HOME={site.folder}/login"), name="login"))
     site.provider = lambda: MachinesProvider(site.batch, state_dir="~/state")

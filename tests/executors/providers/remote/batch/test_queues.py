@@ -218,7 +218,7 @@ def test_cleaning_up_a_leftover_job_asks_the_scheduler_for_its_job_list_only_onc
     assert (scheduler.held(), scheduler.calls["list"]) == ([], 1)
 
 
-def test_whether_a_crashed_job_submission_succeeded_stays_unknown_until_the_scheduler_is_next_polled(
+def test_the_outcome_of_a_crashed_job_submission_is_unknown_until_the_next_scheduler_poll(
     tmp_path,
 ):
     scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
@@ -232,7 +232,9 @@ def test_whether_a_crashed_job_submission_succeeded_stays_unknown_until_the_sche
             provider.find_lease(attempt(0))
 
 
-def test_a_finished_scheduler_job_is_neither_listed_nor_destroyed_as_a_duplicate(tmp_path, hasty):
+def test_a_restarted_provider_ignores_a_nodes_ended_batch_job_and_submits_a_new_job(
+    tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path, is_full=True)
     with providing(scheduler) as earlier:
         earlier.create_lease(attempt(0), spec())
@@ -322,9 +324,7 @@ def test_a_successful_job_returns_its_machine_to_the_batch_scheduler(tmp_path):
 
 
 @pytest.mark.process
-def test_a_node_fails_when_the_scheduler_lists_its_still_reachable_machine_as_evicted(
-    tmp_path, hasty
-):
+def test_a_node_evicted_by_the_scheduler_fails_even_if_it_is_still_reachable(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -335,7 +335,7 @@ def test_a_node_fails_when_the_scheduler_lists_its_still_reachable_machine_as_ev
 
 
 @pytest.mark.process
-def test_a_gang_members_cancelled_machine_is_reported_while_another_member_is_still_queued(
+def test_a_gang_members_cancellation_is_reported_while_another_member_is_still_queued(
     tmp_path, hasty
 ):
     scheduler = Scheduler(tmp_path, is_full=True)
@@ -376,7 +376,9 @@ def test_a_scheduler_outage_gives_a_single_warning_and_replaces_no_machine(tmp_p
 
 
 @pytest.mark.process
-def test_a_suspended_machine_is_kept_beyond_the_lost_after_timeout(clock, tmp_path, hasty):
+def test_a_node_suspended_by_the_scheduler_is_not_declared_lost_however_long_it_is_unreachable(
+    clock, tmp_path, hasty
+):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1)) as cluster:
         cluster.wait_converged(DEADLINE_S)
@@ -393,7 +395,7 @@ def test_a_suspended_machine_is_kept_beyond_the_lost_after_timeout(clock, tmp_pa
 
 
 @pytest.mark.process
-def test_a_fetch_error_indicates_whether_the_scheduler_is_unreachable(tmp_path, hasty):
+def test_an_output_download_error_says_whether_the_scheduler_is_unreachable(tmp_path, hasty):
     scheduler = Scheduler(tmp_path)
     provider = MachinesProvider(scheduler, lost_after=60, unattended=3600)
     with Cluster.start(workers(1), providers=[provider], retry=RETRY) as cluster:
