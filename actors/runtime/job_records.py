@@ -75,7 +75,7 @@ class JobRecords:
             env_file=given.env_file,
             inputs=given.inputs,
             after=self._earlier_steps(node),
-            checkpoint=_continued_from(before, node, life),
+            checkpoint=_continued_from(before, node, life, given),
         )
         job = replace(self._new(node, life, made_from), patch=patch)
         self._update(job, node, None, is_over=False)
@@ -124,6 +124,10 @@ class JobRecords:
             if not is_wanted and (life.result or is_done):  # Removing a row undoes nothing.
                 result = result_of(life)
             if result is None:
+                job = self.record_of(node)
+                if is_done and job and self._is_open(job) and not owes_outputs(node):
+                    # A change came before the success was collected.  It is a result all the same.
+                    self._update(job, node, result_of(life), is_over=True)
                 self._without_result(node, life, is_wanted=is_wanted, is_over=is_over)
             elif not owes_outputs(node) or (is_over and result.outcome is JobResult.FAILED):
                 self._with_result(node, life, result, is_wanted=is_wanted)
@@ -287,17 +291,26 @@ def _secrets_of(node: ManagedNode) -> frozenset[str]:
     return frozenset(literal_secrets(boot))
 
 
-def _continued_from(before: JobRecord | None, node: ManagedNode, life: Life) -> Fingerprints | None:
+def _continued_from(
+    before: JobRecord | None, node: ManagedNode, life: Life, given: Fingerprints
+) -> Fingerprints | None:
     """Return the fingerprints of the code and data that produced the checkpoint from which a job
     resumes, or None if the job starts from scratch.
 
-    `before` is the job's previous record.  After several resumes, the first try counts.
+    `before` is the job's previous record.  After several resumes, the first try counts whose
+    fingerprints differ from those that the job is `given` now.
     """
-    is_on_machine = before and before.attempt == node.attempt and life.saved_to
+    # A machine may hold checkpoints without a copy at home: those of local nodes are never copied.
+    may_have_saved = life.saved_to or (
+        before and before.began_at and lifecycle_of(node).checkpoints
+    )
+    is_on_machine = before and before.attempt == node.attempt and may_have_saved
     if not (life.shared or is_on_machine or (life.resumes and os.path.lexists(life.resumes))):
         return None
     made = before.made_from if before else MadeFrom()
-    return made.checkpoint or Fingerprints(
+    if made.checkpoint and made.checkpoint != given:
+        return made.checkpoint
+    return Fingerprints(
         code=made.code, command=made.command, env_file=made.env_file, inputs=made.inputs
     )
 

@@ -1,6 +1,5 @@
 """Runs that end, or cannot end, while their jobs have no result yet."""
 
-import os
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,7 @@ from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused, RunFailed
-from tests.kits.control.jobs import SERVICE, spawn, starts, write_jobs
+from tests.kits.control.jobs import SERVICE, noted_exits, spawn, starts, write_jobs
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
@@ -27,12 +26,7 @@ def end_unseen(user, command, more, *, count, ends):
     until(lambda: len(starts()) == count)
     user.kill()
     Path("go").touch()
-
-    def recorded():
-        files = Path(os.environ["XDG_STATE_HOME"]).rglob("life.json")
-        return sum('"exited with code' in file.read_text() for file in files)
-
-    until(lambda: recorded() == ends)
+    until(lambda: noted_exits() == ends)
     return user("down")
 
 

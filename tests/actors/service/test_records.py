@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control.run_dir.journal import OutputReader
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.summary import TEXT_MAX
-from tests.kits.control.jobs import spawn, write_jobs
+from tests.kits.control.jobs import noted_exits, spawn, write_jobs
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -105,6 +105,20 @@ def test_after_a_kill_the_next_reconciler_completes_the_same_record(user, verb, 
     assert (job.id, job.made_from) == (started.id, started.made_from)
 
 
+def test_a_success_that_is_collected_only_after_an_edit_of_its_command_keeps_its_record(user):
+    write_jobs(user, "until [ -e {here}/go ]; do sleep 0.05; done; " + SCORES, KEYS)
+    user("up -d")
+    user.kill()
+    Path("go").touch()
+    until(noted_exits)
+
+    write_jobs(user, SCORES.replace("0.5", "0.25"), KEYS)
+    user("up")
+
+    assert [job.numbers for job in jobs_in()] == [{"loss": 0.5}, {"loss": 0.25}]
+    assert outcomes() == ["succeeded"] * 2
+
+
 def test_a_restart_undoes_a_success_and_the_old_record_stays(user):
     write_jobs(user, "echo > out; test ! -e {here}/slow || exec sleep 300", OUT)
     user("up -d --keep")
@@ -184,3 +198,20 @@ def test_a_resumed_run_ends_although_writing_records_hangs_and_loses_no_record(u
     assert take_in() == []
     kept, new = read(["outputs"]).starts[-1].jobs.values()
     assert (kept, new.outcome) == (first, "succeeded")
+
+
+@pytest.mark.parametrize("versions", ["12", "121"])
+def test_a_job_that_restarts_beside_a_checkpoint_of_other_code_is_stale(user, versions):
+    command = "cat version >> saved; echo $(cat saved) > {here}/seen; "
+    command += "until [ -e {here}/go ]; do sleep 0.05; done"
+    write_jobs(user, command, 'restart = "never"\ncopy = "code"\ncheckpoints = ["saved"]')
+    Path("code").mkdir()
+    Path("seen").touch()
+
+    for count, version in enumerate(versions, 1):
+        Path("code/version").write_text(version)
+        user("up -d" if count == 1 else "apply --yes")
+        until(lambda count=count: Path("seen").read_text().strip() == versions[:count])
+    Path("go").touch()
+
+    assert "1 stale (continued from a checkpoint, since which version has" in user("wait")

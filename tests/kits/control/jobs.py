@@ -1,5 +1,6 @@
 """Shape files with jobs, and the starts of their commands."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -20,6 +21,12 @@ def write_jobs(user, command, more="", count=1):
 
 def starts():
     return sorted(Path("witness").read_text().split()) if Path("witness").exists() else []
+
+
+def noted_exits():
+    """Return how many local machines have noted the exit of their command."""
+    files = Path(os.environ["XDG_STATE_HOME"]).rglob("life.json")
+    return sum('"exited with code' in file.read_text() for file in files)
 
 
 def spawn(*words, program=PROGRAM):
