@@ -106,6 +106,10 @@ PROOFS = {
         "the same with a reconciler that is away for hours, stopped machines and checkpoints",
         "tests.proofs.simulation --nights --kills --seeds 10000 --first SEED --workers N",
     ),
+    "days": Proof(
+        "a user's days of edits, starts, kills and moves, with real local jobs",
+        "tests.proofs.days --first SEED",
+    ),
     "long-life": Proof("24 virtual hours with 500 failing nodes", "tests.proofs.long_life"),
     "tick": Proof(
         "the safety tick finds plans that are out of date",

@@ -1,0 +1,147 @@
+"""Judges the three laws by what the jobs have witnessed.  No product code."""
+
+from pathlib import Path
+
+from tests.proofs.days.project import GROUPS, ROWS, group_of
+
+REPEATED = "a success repeats unasked"
+HIDDEN = "a stale result is shown as current"
+LOST = "a result is lost"
+
+
+def mark_in(folder):
+    file = Path(folder, "result")
+    return file.read_text().strip() if file.exists() else None
+
+
+def marks_on_disk():
+    return {mark_in(file.parent) for file in Path("outputs").rglob("result")}
+
+
+class Oracle:
+    """Remembers each success, and which of them the user has asked to repeat."""
+
+    def __init__(self, project):
+        self._project = project
+        self.successes = {}
+        """All successes by their marks."""
+        self.latest = {}
+        """The last success of each task."""
+        self.asked = set()
+        """The tasks that may run again, until their next success."""
+        self.deleted = set()
+        """The marks of the results that the user has deleted."""
+        self.disturbed = set()
+        """The starts whose data was edited under them, so that nobody can tell what they read."""
+        self._left_out = set()
+        """The rows that no run has had since the last plain `up`.  Only a new start finds them."""
+
+    def succeeded(self, start):
+        self._left_out.discard(start.task)
+        self.successes[start.mark] = self.latest[start.task] = start
+        self.asked.discard(start.task)
+        self.deleted.discard(start.mark)
+
+    def is_current(self, task):
+        """Return whether the task's last success is what a run from scratch would give."""
+        start = self.latest.get(task)
+        return (
+            start is not None
+            and start.versions == {self._project.version_of(task)}
+            and self._has_latest_inputs(start)
+            and all(map(self.is_current, self._project.before(task)))
+        )
+
+    def may_run(self, flag):
+        """Return the tasks that `up` with this flag may start, according to the manual."""
+        project, tasks = self._project, set()
+        for task in project.tasks():
+            start = self.latest.get(task)
+            is_due = not flag or start is None or task in self.asked
+            if is_due or tasks.intersection(project.before(task)):
+                tasks.add(task)
+            elif flag == "--stale":
+                if (
+                    start.mark in self.deleted
+                    or start in self.disturbed
+                    or not self.is_current(task)
+                ):
+                    tasks.add(task)
+            elif task == "best" and not self._has_latest_inputs(start):
+                tasks.add(task)
+        for task in reversed(project.tasks()):
+            needed = set(project.before(task)) - tasks if task in tasks else ()
+            tasks.update(step for step in needed if self.latest[step].mark in self.deleted)
+        return tasks
+
+    def applied(self):
+        """Allow what a changed shape asks of a run that has not ended."""
+        self.asked.update(s.task for s in self.latest.values() if self._has_old_command(s))
+        self.asked |= self._left_out & {*self._project.rows}
+        self.asked |= self.may_run("--resume") & {"best"}
+
+    def started(self, flag):
+        """Allow what `up` with this flag asks of a new run."""
+        self.asked |= self.may_run(flag)
+        self._left_out = (self._left_out if flag else {*ROWS}) - {*self._project.rows}
+
+    def taken_over(self, flag, uncollected, *, has_moved):
+        """Allow what `up` asks of a run without a reconciler, given the successes since the kill."""
+        self.asked.update(s.task for s in uncollected if has_moved or self._has_old_command(s))
+        if flag:
+            self.asked |= self._left_out & {*self._project.rows}
+            self.asked |= self.may_run(flag)
+        else:
+            self.applied()
+
+    def check_start(self, start):
+        assert start.task in self.asked or start.task not in self.latest, f"{REPEATED}: {start}"
+        steps = self._project.before(start.task)
+        assert len(start.got) >= len(steps), f"{LOST}: {start} lacks outputs of {steps}"
+        if start.task in ROWS:
+            self.asked.add("best")
+
+    def check_plan(self, jobs):
+        """Check the jobs of `plan --stale --json`."""
+        allowed = self.may_run("--stale")
+        for job in jobs:
+            task = job["values"].get("row", job["group"])
+            assert not job["runs"] or task in allowed, f"{REPEATED}: the plan has {job}"
+            if job["state"] == "done":
+                assert self.is_current(task), f"{HIDDEN}: {job} is {self.latest.get(task)}"
+
+    def check_table(self, rows):
+        """Check the rows of `results --json`, and the folders of those that have no note."""
+        for row in rows:
+            task = row.get("row") or row["node"].partition("-")[0]
+            start = self.latest.get(task)
+            if row["state"] != "succeeded" or task not in self._project.tasks():
+                continue
+            assert start and row.get("mark") == start.mark, f"{LOST}: {row} should be {start}"
+            if not row.get("note"):
+                assert self.is_current(task), f"{HIDDEN}: {row} is {start}"
+
+    def check_history(self, rows):
+        """Check the rows of `results --all --json`."""
+        listed = {row.get("mark") for row in rows if row["state"] in {"succeeded", "superseded"}}
+        missing = self.successes.keys() - listed
+        assert not missing, f"{LOST}: `results --all` lacks {sorted(missing)}"
+
+    def check_disk(self):
+        missing = self.successes.keys() - self.deleted - marks_on_disk()
+        assert not missing, f"{LOST}: no folder has {sorted(missing)}"
+
+    def check_all_current(self, rows):
+        """Check the rows of `results --json` after an undisturbed `up --stale`."""
+        for task in self._project.tasks(GROUPS):
+            assert self.is_current(task), f"{HIDDEN}: --stale has kept {self.latest.get(task)}"
+        for row in rows:
+            found = mark_in(f"outputs/{row['node']}")
+            assert found == row["mark"], f"{HIDDEN}: the folder of {row} has {found}"
+
+    def _has_old_command(self, start):
+        return f"command{self._project.versions['command', group_of(start.task)]}" not in start.mark
+
+    def _has_latest_inputs(self, start):
+        steps = map(self.latest.get, self._project.before(start.task))
+        return start.got == {step and step.mark for step in steps}
