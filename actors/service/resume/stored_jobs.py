@@ -11,6 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import ResumeFlag
+from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
@@ -23,11 +24,17 @@ from cluster_reconciler.actors.service.resume.carry_over import (
 )
 from cluster_reconciler.actors.service.resume.earlier_run import stored_in
 from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
-from cluster_reconciler.actors.service.resume.progress import Inform, history_of, progress_of
+from cluster_reconciler.actors.service.resume.logged_successes import logged_successes
+from cluster_reconciler.actors.service.resume.progress import (
+    History,
+    Inform,
+    history_of,
+    progress_of,
+)
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, warning_of
 from cluster_reconciler.actors.store.moved import moved
-from cluster_reconciler.actors.store.rerun import with_reruns, with_successes
+from cluster_reconciler.actors.store.rerun import EarlierJob, with_reruns, with_successes
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import NodeGroupId
 
@@ -55,7 +62,7 @@ def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, infor
 
 
 def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
-    """Repair a damaged or outdated state file from the job records, so that no success repeats.
+    """Repair a damaged or outdated state file from the records or events, so no success repeats.
 
     `last` is the shape file that the run last used.  It is needed if the whole state is lost.
     """
@@ -68,31 +75,19 @@ def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> Non
     base, start = stored or Stored(last.shape), noted_start(folder.store)
     if base.draining:
         return
-    lost = {}
-    if start is not None:
-        if last.shape.rows and not base.shape.rows:  # Only the store's change log has survived.
-            base = replace(base, shape=last.shape)
-        if loss:
-            rows = {NodeGroupId(group.name): group.rows for group in start.groups}
-            base = replace(base, shape=base.shape.with_rows(rows))
-        known = {str(entry.node): int(entry.attempt) for entry in base.resting}
-        for entry in base.attempts:
-            known[entry.node] = entry.attempt - (not (entry.life and entry.life.result))
-        history, digests = history_of(last, start.id), command_digests(base.shape)
-        nodes = {node for group in base.shape.groups for node in base.shape.tasks_of(group)}
-        lost = {
-            job.node: success_of(job, history.found.home_of(job), digests)
-            for past in history.starts
-            for job in past.latest().values()
-            if job.outcome == "succeeded" and job.node in nodes
-            if job.attempt > known.get(job.node, 0)
-        }
-    # An intact store may lag by a moment, and may have dropped an older success on purpose.
-    newest = max(
-        (entry.attempt for entry in (*base.attempts, *base.resting) if entry.life), default=0
-    )
-    if not loss and any(job.attempt > newest for job in lost.values()):
-        loss = f"{store.path} is older than the run's records"
+    if last.shape.rows and not base.shape.rows:  # Only the store's change log has survived.
+        base = replace(base, shape=last.shape)
+    if loss and start:
+        rows = {NodeGroupId(group.name): group.rows for group in start.groups}
+        base = replace(base, shape=base.shape.with_rows(rows))
+    elif loss and last.shape.rows:
+        base = replace(base, shape=with_rows_of(folder.last_status(), base.shape))
+    if start and (history := history_of(last, start.id)).starts:
+        source, (lost, is_outdated) = "records", _recorded_successes(history, base)
+    else:
+        source, (lost, is_outdated) = "events", logged_successes(folder, base)
+    if not loss and is_outdated:
+        loss = f"{store.path} is older than the run's {source}"
     if loss and lost:
         with suppress(OSError):  # The cluster reports both the loss and the disk error.
             if is_refused:
@@ -100,11 +95,32 @@ def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> Non
                     store.move_to(store.backup_path())
             store.write(with_successes(base, base.shape, lost, datetime.now(UTC)))
             inform(warning_of(loss))
-            inform(f"the records prove the success of {counted(len(lost), 'more job')}")
+            inform(f"the {source} prove the success of {counted(len(lost), 'more job')}")
     elif loss and stored is None and not is_refused:
         events = EventReader(folder.path).read()
         if any(event.attempt for event in events):
             inform(warning_of(loss))  # The cluster cannot tell this from a first start.
+
+
+def _recorded_successes(history: History, stored: Stored) -> tuple[dict[str, EarlierJob], bool]:
+    """Return the recorded successes that `stored` lacks, and whether they prove it outdated."""
+    known = {str(entry.node): int(entry.attempt) for entry in stored.resting}
+    for entry in stored.attempts:
+        known[entry.node] = entry.attempt - (not (entry.life and entry.life.result))
+    digests = command_digests(stored.shape)
+    nodes = {node for group in stored.shape.groups for node in stored.shape.tasks_of(group)}
+    lost = {
+        job.node: success_of(job, history.found.home_of(job), digests)
+        for past in history.starts
+        for job in past.latest().values()
+        if job.outcome == "succeeded" and job.node in nodes
+        if job.attempt > known.get(job.node, 0)
+    }
+    # An intact store may lag by a moment, and may have dropped an older success on purpose.
+    newest = max(
+        (entry.attempt for entry in (*stored.attempts, *stored.resting) if entry.life), default=0
+    )
+    return lost, any(job.attempt > newest for job in lost.values())
 
 
 def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, inform: Inform) -> None:

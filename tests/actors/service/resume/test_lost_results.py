@@ -1,6 +1,7 @@
 """A sweep whose reconciler was killed, and whose files are behind, damaged or missing."""
 
 import json
+import shutil
 
 import pytest
 
@@ -40,9 +41,15 @@ until [ -e {here}/go-$i ]; do sleep 0.02; done'''
     return folder, early
 
 
+@pytest.mark.parametrize("has_records", [True, False])
 @pytest.mark.parametrize("fault", ["is older", "is missing", "is damaged"])
-def test_succeeded_jobs_do_not_rerun_when_the_state_file_is_outdated_or_lost(user, fault):
+def test_succeeded_jobs_do_not_rerun_when_the_state_file_is_outdated_or_lost(
+    user, fault, has_records
+):
     folder, early = killed_sweep(user)
+    if not has_records:  # Version 0.4.0 wrote neither.
+        shutil.rmtree("outputs/.results")
+        (folder.path / "store.json.start").unlink()
     folder.store.write_bytes(early["store.json"] if fault == "is older" else b"torn")
     if fault == "is missing":
         folder.store.unlink()
