@@ -130,7 +130,8 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, info
     file would repeat successful jobs.  Raises RequestRefused.
     """
     stored, start = stored_in(folder), start_id(folder.store)
-    if stored is None or stored.draining:
+    # With `--failed`, a takeover is the same as without a flag.
+    if flag == "--failed" or stored is None or stored.draining:
         return
     history = history_of(loaded, start)
     if not (start and history.starts):
@@ -151,8 +152,7 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, info
         if job.outcome == "succeeded" and task not in running and (job.node, job.attempt) in ended
     }
     stored = with_successes(stored, loaded.shape, kept, datetime.now(UTC))
-    if flag != "--failed":  # That repeats no success of a run that has not ended.
-        stored = with_reruns(stored, set(progress.from_scratch(flag)))
-        for line in summary_lines(progress, flag):
-            inform(line)
+    stored = with_reruns(stored, set(progress.from_scratch(flag)))
+    for line in summary_lines(progress, flag):
+        inform(line)
     write_store(folder, stored)

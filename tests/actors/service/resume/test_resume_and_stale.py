@@ -150,8 +150,11 @@ def test_a_takeover_in_a_renamed_folder_keeps_finished_jobs_and_fetches_to_the_n
     assert not (user.folder / "project").exists()
 
 
-@pytest.mark.parametrize(("flag", "repeated"), [("--resume", []), ("--stale", ["a", "best"])])
-def test_a_takeover_with_an_edited_command_repeats_successes_only_on_request(user, flag, repeated):
+@pytest.mark.parametrize(
+    ("flag", "repeated"),
+    [("--resume", []), ("--stale", ["a", "best"]), ("--failed", ["a", "best"])],
+)
+def test_a_takeover_with_an_edited_command_keeps_successes_only_with_resume(user, flag, repeated):
     write_sweep(user, "a")
     user("up -d --keep")
     user("wait")
