@@ -1,11 +1,12 @@
 """Says where records are kept.  A *home* is a folder with `.results/`, usually an `outputs_to`."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import TYPE_CHECKING
 
 from cluster_reconciler.executors.origins import RESULTS
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 if TYPE_CHECKING:
@@ -18,6 +19,21 @@ def state_home(project: str) -> str:
     """
     key = sha256(os.fsencode(os.path.realpath(project))).hexdigest()[:16]
     return str(default_state_dir() / "results" / key)
+
+
+def interim_home(home: str) -> str:
+    """Return the folder in the state directory where records wait for their run's end, if its jobs
+    would see them appear in `home`.  Without a state directory, return `home`.
+    """
+    try:
+        return f"{state_home(home)}/interim"
+    except ProviderError:
+        return home
+
+
+def results_folders(homes: Iterable[str]) -> list[str]:
+    """Return the `.results/` of each of these homes, each followed by that of its interim home."""
+    return [f"{place}/{RESULTS}" for home in homes for place in (home, interim_home(home))]
 
 
 def homes_of(shape: "ClusterShape", project: str) -> dict[str, str]:

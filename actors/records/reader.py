@@ -24,9 +24,8 @@ from cluster_reconciler.actors.records.format import (
     StartRecord,
     decoded,
 )
-from cluster_reconciler.actors.records.homes import absolute, logs_folder
+from cluster_reconciler.actors.records.homes import absolute, logs_folder, results_folders
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages.records import JobRecord, TaskKey
 
@@ -239,8 +238,15 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     faults: list[str] = []
     job_homes: dict[str, str] = {}
     for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
-        for name in [only + SUFFIX] if only else _files_in(f"{home}/{RESULTS}", faults):
-            content = read_file(f"{home}/{RESULTS}/{name}")
+        # A file in the home itself supersedes its interim version.
+        paths = {
+            name: f"{folder}/{name}"
+            for folder in reversed(results_folders([home]))
+            for name in _files_in(folder, faults)
+            if not only or name == only + SUFFIX
+        }
+        for name, path in paths.items():
+            content = read_file(path)
             faults += content.faults
             if not (content.start or content.jobs):
                 continue

@@ -1,13 +1,17 @@
 """Keeps the files of one start of a run up to date, in all the homes of its groups."""
 
+import os
+import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
-from cluster_reconciler.actors.records.format import StartRecord
-from cluster_reconciler.actors.records.homes import homes_for
+from cluster_reconciler.actors.records.format import SUFFIX, StartRecord
+from cluster_reconciler.actors.records.homes import absolute, homes_for, interim_home
 from cluster_reconciler.actors.records.logs import keep_log
 from cluster_reconciler.actors.records.reader import read, read_file
 from cluster_reconciler.actors.records.writer import KEPT, RecordFile, note_start
+from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages.records import JobRecord
 
 
@@ -47,12 +51,18 @@ class StartFiles:
         """Return the written and the queued job records, each with its `outputs_to`."""
         return [*self._jobs.values()]
 
+    def results_folder(self, home: str) -> str:
+        """Return the folder to which the records for the outputs folder `home` are written now."""
+        return os.path.dirname(self._file(home).path)
+
     def describe(self, start: StartRecord) -> None:
         """Queue a new description of the run, such as its edited groups, for all its files."""
         self.start = start
         self.homes |= homes_for({g.name: g.outputs_to for g in start.groups}, start.project)
         for home in {*self.homes.values(), *self._files}:
             self._file(home).add(start)
+            if start.ended_at and self._is_interim(home):
+                self._files[home].redirect(f"{home}/{RESULTS}")
         for job, home in [*self._jobs.values()]:
             if self.homes.get(job.group, home) != home and not (job.outputs or job.checkpoint):
                 self.add(job)
@@ -83,6 +93,8 @@ class StartFiles:
         if errors:
             raise errors[0]
         if syncs:  # The note says that the start has ended only once the records are complete.
+            for home in self._files if self.start.ended_at else ():
+                _clear_interim(home, self.start.id)
             self._note()
 
     def keep_logs(self, *, of_all: bool = False) -> None:
@@ -92,9 +104,14 @@ class StartFiles:
         """
         ids, self._ended = [*self._jobs] if of_all else [*self._ended], set()
         for job, home in map(self._jobs.__getitem__, ids):
+            if self._is_interim(home):
+                continue
             # In the state directory, logs would pile up unseen.
             if job.start == self.start.id and any(g.outputs_to for g in self.start.groups):
                 keep_log(self._store.parent, home, job)
+
+    def _is_interim(self, home: str) -> bool:
+        return self.results_folder(home) != f"{home}/{RESULTS}"
 
     def _note(self) -> None:
         if self._noted is not self.start and self.homes:
@@ -106,5 +123,37 @@ class StartFiles:
     def _file(self, home: str) -> RecordFile:
         if home not in self._files:
             self._files[home] = RecordFile(home, self.start.id)
+            if _would_disturb_jobs(home, self.start):
+                self._files[home].redirect(f"{interim_home(home)}/{RESULTS}")
             self._files[home].add(self.start)
         return self._files[home]
+
+
+def _would_disturb_jobs(home: str, start: StartRecord) -> bool:
+    """Return whether writing records to `home` now would add a folder to a job's `workdir`.
+
+    Such a job may run `mkdir outputs`, or take each entry of that folder for a result.
+    """
+    if start.ended_at or os.path.lexists(f"{home}/{RESULTS}"):
+        return False
+    workdirs = [absolute(group.workdir, start.project) for group in start.groups if group.workdir]
+    return any(
+        Path(form(home)).is_relative_to(form(workdir))
+        for workdir in workdirs
+        for form in (os.path.abspath, os.path.realpath)
+    )
+
+
+def _clear_interim(home: str, start: str) -> None:
+    """Move the waiting listings and patches to `home`, and delete the start's interim records.
+
+    Raises OSError.
+    """
+    if (interim := interim_home(home)) == home:
+        return
+    for file in Path(interim, RESULTS).glob("*/*"):
+        target = Path(home, file.relative_to(interim))
+        target.parent.mkdir(exist_ok=True)
+        with suppress(FileNotFoundError):  # Another run with this home has just ended too.
+            shutil.move(file, target)
+    Path(interim, RESULTS, start + SUFFIX).unlink(missing_ok=True)

@@ -32,7 +32,6 @@ from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, Manage
 from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
 from cluster_reconciler.executors.made_from import Fingerprinter
-from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.messages import (
     ClusterShape,
     DestroyLease,
@@ -280,7 +279,7 @@ class Recorder:
 
     def _results_of(self, group: str) -> str:
         home = self._files.homes.get(group, "") if self._files else ""
-        return home and f"{home}/{RESULTS}"
+        return self._files.results_folder(home) if self._files and home else ""
 
     def _open(self, shape: ClusterShape) -> None:
         """Load what earlier reconcilers of this start recorded, and what `--resume` keeps."""

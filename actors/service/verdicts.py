@@ -10,6 +10,7 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.groups import portable_digest
+from cluster_reconciler.actors.records.homes import results_folders
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.snapshots import left_out_of
 from cluster_reconciler.decider.freshness import assess, wanted_in
@@ -43,7 +44,7 @@ def judged(status: RunStatus, cluster: Cluster, fingerprinter: Fingerprinter) ->
     pairs = (
         (job.made_from, current[job.group]) for job in records.values() if job.group in current
     )
-    folders = [f"{home}/{origins.RESULTS}" for home in recorder.homes()]
+    folders = results_folders(recorder.homes())
     differences = fingerprinter.differences(folders, pairs)
     verdicts = assess(wanted_in(shape), current, records, gone, differences).verdicts
     nodes = (with_verdict(job, verdicts.get(tasks[job.node])) for job in status.nodes)

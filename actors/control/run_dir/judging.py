@@ -18,6 +18,7 @@ from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.recorded import records_of, start_of
 from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.records.groups import portable_digest, sources_in
+from cluster_reconciler.actors.records.homes import results_folders
 from cluster_reconciler.actors.records.reader import Records, Start
 from cluster_reconciler.actors.records.summary import Summary
 from cluster_reconciler.actors.reports.staleness import GONE
@@ -65,7 +66,7 @@ class Judge:
         gone = {job.id for job in done if job.outputs and records.outputs_of(job) is None}
         alike = groupby((job.made_from, job.group) for job in done if job.group in current)
         differences = self._fingerprinter.differences(
-            [f"{home}/{RESULTS}" for home in homes],
+            results_folders(homes),
             ((made_from, current[group]) for (made_from, group), _ in alike),
         )
         wanted = {

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.run_dir.folder import is_command
 from cluster_reconciler.actors.control.run_dir.intake import add_unrecorded, last_ended, take_in
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.records.groups import portable_digest
-from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
+from cluster_reconciler.actors.records.homes import homes_for, homes_of, results_folders, state_home
 from cluster_reconciler.actors.records.reader import Records, Start, read
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.runtime.snapshots import left_out_of
@@ -20,7 +20,6 @@ from cluster_reconciler.actors.service.resume.history import Standing, numbered,
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider.freshness import Assessment, Mode, assess, to_run, wanted_in
 from cluster_reconciler.executors.made_from import Fingerprinter, sources_of
-from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
@@ -133,7 +132,7 @@ def progress_of(
             for group in shape.groups
             if group.group_id in begun
         }
-        folders = sorted({f"{history.found.home_of(job)}/{RESULTS}" for job in jobs})
+        folders = results_folders(sorted({*map(history.found.home_of, jobs)}))
         pairs = ((job.made_from, current[job.group]) for job in jobs)
         differences = fingerprinter.differences(folders, pairs)
     records = standing.records

@@ -215,3 +215,44 @@ def test_a_job_that_restarts_beside_a_checkpoint_of_other_code_is_stale(user, ve
     Path("go").touch()
 
     assert "1 stale (continued from a checkpoint, since which version has" in user("wait")
+
+
+def write_job_in_project(command, outputs="outputs"):
+    Path("cluster.toml").write_text(
+        "name = 'job'\n[groups.t]\nrestart = 'never'\nworkdir = '.'\n"
+        f"outputs = ['{outputs}']\ncommand = '{command}'\n"
+    )
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_records_stay_out_of_a_workdir_until_the_run_ends(user, is_killed):
+    write_job_in_project("echo hello; mkdir outputs && touch outputs/model")
+    Path("data").write_text("1")
+    with Path("cluster.toml").open("a") as file:
+        file.write("inputs.linked = 'data'")
+
+    user("up -d --keep")
+    user("wait")
+    until(lambda: outcomes() == ["succeeded"])
+    if is_killed:
+        user.kill()
+    assert not Path("outputs/.results").exists()
+    user("down")
+
+    shutil.copytree("outputs", "copy")
+    (job,) = jobs_in("copy")
+    assert job.outcome == "succeeded" and read(["copy"]).logs_of(job)
+    assert any(Path("copy/.results/listings").iterdir())
+    shutil.rmtree("outputs")
+    assert jobs_in() == []
+
+
+@pytest.mark.parametrize("outputs", ["outputs", "."])
+def test_a_fetch_from_a_workdir_leaves_out_the_records_of_earlier_runs(user, monkeypatch, outputs):
+    Path("project/outputs/.results").mkdir(parents=True)
+    monkeypatch.chdir("project")
+    write_job_in_project("touch outputs/model", outputs)
+
+    user("up")
+
+    assert [path.name for path in Path("outputs/t-0/outputs").iterdir()] == ["model"]
