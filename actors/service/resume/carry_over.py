@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
@@ -94,6 +95,8 @@ def carry_over(
             jobs[node] = success_of(kept[task], homes[job.group], digests)
         elif node == job.node and (unfinished := _unfinished(job, found)):
             files.label(job)
+            if homes[job.group] != found.home_of(job):
+                unfinished = _placed_work(files, job, unfinished, homes[job.group])
             kept[task], jobs[job.node] = job, unfinished
     last = history.starts[-1]
     logged = [job for job in (last.latest() | kept).values() if nodes.get(job.task) == job.node]
@@ -200,6 +203,15 @@ def _placed(files: KeptFiles, job: JobRecord, node: str, home: str) -> JobRecord
     except OSError as error:
         cause = f"the kept outputs of {node} cannot be put into {home}: {error.strerror or error}"
         raise RequestRefused(f"{cause}; move its folder there away, or make room") from None
+
+
+def _placed_work(files: KeptFiles, job: JobRecord, work: EarlierJob, home: str) -> EarlierJob:
+    """Bring an unfinished job's files to the edited `outputs_to`, where its record will be."""
+    with suppress(OSError):  # This start can still use the files in their old place.
+        work = replace(work, saved_to=files.place_checkpoint(job, home))
+        if work.outputs:
+            work = replace(work, outputs=f"{home}/{files.placed(job, job.node, home).outputs}")
+    return work
 
 
 def _unfinished(job: JobRecord, found: Records) -> EarlierJob | None:

@@ -41,7 +41,7 @@ class KeptFiles:
                 self._label(checkpoint, job, "")
 
     def placed(self, job: JobRecord, node: str, home: str) -> JobRecord:
-        """Link or copy a successful job's outputs to the folder for `node` in the directory `home`.
+        """Link or copy a job's outputs to the folder for `node` in the directory `home`.
 
         Return the job's record with the new name.  The old folder stays.  Raises OSError.
         """
@@ -49,14 +49,22 @@ class KeptFiles:
         source, target = self._found.outputs_of(job), f"{home}/{new.outputs}"
         origin = origins.read(target)
         if source and not (origin and job.fetch in origin.ids):
-            os.makedirs(home, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=home, prefix=".kept-") as staging:
-                shutil.copytree(source, f"{staging}/files", symlinks=True, copy_function=_link)
-                os.rename(f"{staging}/files", target)
+            _link_tree(source, target)
             self._label(target, new, job.fetch)
         if node != job.node and (logs := self._found.logs_of(job)):
             _copy_log(output_folder(logs, job.node), output_folder(logs, node))
         return new
+
+    def place_checkpoint(self, job: JobRecord, home: str) -> str:
+        """Link or copy the job's checkpoints into the directory `home`.  Raises OSError.
+
+        Return the new folder, or "" if the job has no checkpoints.
+        """
+        if (source := self._found.checkpoint_of(job)) is None:
+            return ""
+        _link_tree(source, target := f"{home}/{job.checkpoint}")
+        self._label(target, job, "")
+        return target
 
     def copy_logs(self, jobs: Iterable[JobRecord], folder: RunFolder) -> None:
         """Copy the logs of these jobs to the new run's folder, as far as they still exist."""
@@ -77,6 +85,14 @@ class KeptFiles:
             new = replace(new, file=loaded.file, run_id=loaded.shape.run_id, node=job.node)
         if new != old:
             origins.write(folder, new)
+
+
+def _link_tree(source: str, target: str) -> None:
+    parent = os.path.dirname(target)
+    os.makedirs(parent, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=parent, prefix=".kept-") as staging:
+        shutil.copytree(source, f"{staging}/files", symlinks=True, copy_function=_link)
+        os.rename(f"{staging}/files", target)
 
 
 def _link(source: str, target: str) -> None:

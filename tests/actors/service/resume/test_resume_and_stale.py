@@ -280,3 +280,31 @@ def test_the_stale_flag_warns_if_it_takes_over_a_run_that_has_no_records(user):
     shutil.rmtree("outputs/.results")
 
     assert "--stale cannot tell which jobs are out of date" in user("up -d --stale")
+
+
+@pytest.mark.parametrize("key", ["outputs", "checkpoints"])
+def test_unfinished_work_survives_an_interrupted_resume_with_an_edited_outputs_folder(user, key):
+    def write(folder, command, more=""):
+        Path("cluster.toml").write_text(
+            f"name = 'job'\n[groups.t]\nrestart = 'never'\n{key} = ['out']\n"
+            f"outputs_to = '{folder}'\ncommand = '{command}'\n{more}"
+        )
+
+    # given a job that has left unfinished work
+    if key == "outputs":
+        write("old", "echo first > out; false")
+        user("up", code=5)
+    else:
+        write("old", "echo first > out; sleep 300", "checkpoint_every = '1s'")
+        user("up -d")
+        until(lambda: user.json("status")["nodes"][0]["checkpoint"])
+        user("down --no-fetch")
+
+    # when a resumed run with another folder ends before that job starts
+    gate = "after = ['gate']\n[groups.gate]\nrestart = 'never'\ncommand = 'false'"
+    write("new", "echo second >> out", gate)
+    user("up --resume", code=5)
+    write("new", "echo second >> out")
+    user("up --resume")
+
+    assert Path("new/t-0/out").read_text().split() == ["first", "second"]
