@@ -27,7 +27,7 @@ class RecordFile:
         self._is_new = self._is_unsynced = False
 
     def redirect(self, folder: str) -> None:
-        """Queue all records for a file of the same name in `folder`, and write there from now on."""
+        """Queue all records for a file of the same name in `folder`, and keep writing there."""
         self.path = f"{folder}/{os.path.basename(self.path)}"
         self._unwritten, self._size = dict(self._lines), -1
 

@@ -298,7 +298,7 @@ def test_unfinished_work_survives_an_interrupted_resume_with_an_edited_outputs_f
         write("old", "echo first > out; sleep 300", "checkpoint_every = '1s'")
         user("up -d")
         until(lambda: user.json("status")["nodes"][0]["checkpoint"])
-        user("down --no-fetch")
+        user("down --abandon-outputs")
 
     # when a resumed run with another folder ends before that job starts
     gate = "after = ['gate']\n[groups.gate]\nrestart = 'never'\ncommand = 'false'"
