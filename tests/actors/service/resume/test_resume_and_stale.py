@@ -7,8 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.client.selection import find_run
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 
@@ -291,14 +294,15 @@ def test_unfinished_work_survives_an_interrupted_resume_with_an_edited_outputs_f
         )
 
     # given a job that has left unfinished work
-    if key == "outputs":
-        write("old", "echo first > out; false")
-        user("up", code=5)
-    else:
-        write("old", "echo first > out; sleep 300", "checkpoint_every = '1s'")
-        user("up -d")
-        until(lambda: user.json("status")["nodes"][0]["checkpoint"])
-        user("down --abandon-outputs")
+    write("old", "echo first > out; false")
+    user("up", code=5)
+    if key == "checkpoints":  # Local nodes make no copies, so the outputs are turned into one.
+        (job,) = read(["old"]).starts[0].jobs.values()
+        copy = "checkpoints/t-0/20260314T091502Z-b4ff17cf"
+        os.renames("old/t-0", f"old/{copy}")
+        file = RecordFile("old", job.start)
+        file.add(replace(job, outputs="", fetch="", checkpoint=copy, checkpoint_at=job.ended_at))
+        file.write()
 
     # when a resumed run with another folder ends before that job starts
     gate = "after = ['gate']\n[groups.gate]\nrestart = 'never'\ncommand = 'false'"
