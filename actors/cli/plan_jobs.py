@@ -26,7 +26,10 @@ _STATES: dict[type, Literal["done", "stale", "not_done"]] = {
 def with_jobs(
     report: PlanReport, loaded: LoadedShape, flag: ResumeFlag, inform: Inform
 ) -> tuple[PlanReport, list[str]]:
-    """Return the report with its `jobs`, and the lines that show them.  Services have no lines."""
+    """Add to the report of `plan` which jobs are done and which would run.
+
+    Return the new report and summary lines to print.  There are no lines if the shape has no jobs.
+    """
     progress = progress_of(loaded, flag, inform)
     groups, verdicts = progress.assessment.groups, progress.assessment.verdicts
     if not groups:
@@ -45,7 +48,7 @@ def with_jobs(
 
 
 def hints_if_begun(loaded: LoadedShape, inform: Inform) -> Iterator[str]:
-    """Mention how many jobs `up --resume` would run, if earlier starts have done some of them."""
+    """Yield a hint on how many jobs `up --resume` would run, if some jobs are already done."""
     progress = progress_of(loaded, inform=inform)
     left, jobs = len(progress.to_run("--resume")), len(progress.assessment.verdicts)
     if left < jobs:

@@ -33,9 +33,10 @@ def with_origin(job: JobRecord, origin: origins.Origin, project: str) -> JobReco
 def with_folder(
     job: JobRecord, folder: str | None, summary: str, *, in_workdir: bool, mask: Mask = str
 ) -> JobRecord:
-    """Add to a job's record the digest of its outputs, and the numbers in its file `summary`.
+    """Return the job's record with a hash of its outputs, and the metrics that the job reported.
 
-    `folder` holds the outputs now, or is None if they are gone.  `mask` hides secrets in a text.
+    `folder` holds the outputs, or is None if they are gone.  `summary` names the metrics file in
+    it.  With `in_workdir`, a file older than the job is rejected.  `mask` redacts secrets.
     """
     if folder is None:
         fault = summary and f"{summary} is missing"

@@ -74,11 +74,11 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class BadLine(Exception):
-    """A line is torn, edited, or has a value that no writer produces."""
+    """A line in a file of job records is incomplete, edited or invalid."""
 
 
 class NewerLine(BadLine):
-    """A line has a format version that this release cannot read."""
+    """A line in a file of job records has a newer format than this release can read."""
 
 
 class _Versioned(Struct, gc=False):

@@ -17,7 +17,10 @@ def portable_digest(spec: RunNodeGroupSpec | LogicalNodeSpec) -> str:
 def group_record(
     group: RunNodeGroupSpec, shape: ClusterShape, left_out: Sequence[str], project: str
 ) -> GroupRecord:
-    """Describe a group of jobs.  `left_out` is what its `copy` leaves out."""
+    """Convert a job group's settings to the form that is saved with its results.
+
+    `left_out` lists the paths that are excluded when the group's code is copied.
+    """
     lifecycle = group.boot.lifecycle or Lifecycle()
     sources = sources_of(group, None, left_out).relative_to(project)
     return GroupRecord(

@@ -58,7 +58,10 @@ def homes_for(outputs_to: Mapping[str, str], project: str) -> dict[str, str]:
 
 
 def logs_folder(home: str, start: str) -> str:
-    """Return where the outputs folder `home` keeps the logs of the `up` with the id `start`."""
+    """Return the path of a run's saved logs inside the outputs folder `home`.
+
+    `start` is the id of the run's `StartRecord`.
+    """
     return f"{home}/{RESULTS}/logs/{start}"
 
 

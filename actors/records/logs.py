@@ -14,7 +14,9 @@ _PLAIN = re.compile(r"\w[\w.-]{0,99}", re.ASCII)
 
 
 def log_name(node: str) -> str:
-    """Return the name of the node's folder of logs: its own if that is safe, or else a hash."""
+    """Return a folder name for a node's logs: the node's name, or its hash if it is unsafe in a
+    path.
+    """
     return node if _PLAIN.fullmatch(node) else sha256(ascii(node).encode()).hexdigest()
 
 

@@ -34,7 +34,7 @@ _NEVER = datetime.fromtimestamp(0, UTC)
 
 
 class Start(Struct):
-    """One start of a run, with the records of its jobs."""
+    """The saved history of a run and its jobs, from one `up` command until the run ends."""
 
     record: StartRecord
     project: str
@@ -44,7 +44,7 @@ class Start(Struct):
 
     @property
     def file(self) -> str:
-        """Return the present path of the shape file, or "" if the run had none."""
+        """Return the absolute path of the run's shape file, or "" if the run had none."""
         return absolute(self.record.file, self.project)
 
     def latest(self) -> dict[TaskKey, JobRecord]:
@@ -53,7 +53,7 @@ class Start(Struct):
 
 
 class Content(Struct):
-    """What one file of records holds."""
+    """A parsed file from `.results/`: a run's description, its job records, and any read errors."""
 
     start: StartRecord | None = None
     jobs: dict[str, JobRecord] = {}
@@ -61,7 +61,10 @@ class Content(Struct):
 
 
 def read_file(path: str) -> Content:
-    """Read the usable lines of a file, and describe the others.  A missing file is empty."""
+    """Parse a file of job records, listing unusable lines in the result's `faults`.
+
+    A missing file counts as empty.
+    """
     content, damaged, newer = Content(), [], []
     try:
         for number, line in enumerate(_lines(path), 1):
@@ -118,15 +121,20 @@ class Records:
     """
 
     def __init__(self, starts: list[Start], faults: list[str], homes: dict[str, str]) -> None:
-        """`starts` is sorted oldest first.  `homes` maps a job record's id to its outputs_to."""
+        """Hold the recorded runs `starts`, oldest first, and the warnings `faults` from reading
+        them.
+
+        `homes` maps each job record's id to its outputs folder.
+        """
         self.starts, self.faults, self._homes = starts, faults, homes
         self._listed, self._real = cache(origins.names_in), cache(os.path.realpath)
         self._digest, self._versions = cache(digest_of), cache(self._read_versions)
 
     def add(self, record: StartRecord, jobs: list[tuple[JobRecord, str]]) -> None:
-        """Add or replace one start of a run.  Each of its `jobs` comes with its `outputs_to`.
+        """Add a run and its `jobs`, replacing any run with the same `record.id`.
 
-        Call this before any lookup, since those are cached.
+        `jobs` has (job record, outputs folder) pairs.  Call this before any lookup, since lookups
+        are cached.
         """
         start = Start(record, record.project, {job.id: job for job, _ in jobs})
         others = (other for other in self.starts if other.record.id != record.id)
@@ -140,8 +148,8 @@ class Records:
     def outputs_of(self, job: JobRecord) -> str | None:
         """Return the folder that holds the job's outputs now, or None if they are gone.
 
-        A later run may have moved them to `earlier/`.  The folder is recognized by the id that its
-        fetch attached to it, or by its content if copying has lost that id.
+        A later run may have moved the folder to `earlier/`, so it is identified by its metadata or,
+        failing that, by its content.
         """
         if not job.outputs:
             return None
@@ -210,11 +218,9 @@ class Records:
         return fetched
 
     def _read_versions(self, home: str, folder: str) -> dict[str, tuple[str, ...] | None]:
-        """Map a job's outputs folder, and its older versions in `earlier/`, to the ids of the
-        fetches that filled each.
+        """Map each version of a job's outputs folder to the download ids stored in its metadata.
 
-        A folder without such metadata gets ().  If it is also a link that leads out of `home`, it
-        gets None, and counts only if its content matches a record.
+        A version without metadata maps to (), or to None if it is a link that leads out of `home`.
         """
         versions: dict[str, tuple[str, ...] | None] = {}
         for candidate in origins.versions_of(folder, self._listed):

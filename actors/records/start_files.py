@@ -16,10 +16,13 @@ from cluster_reconciler.messages.records import JobRecord
 
 
 class StartFiles:
-    """Writes a run's job records, with one file in each `outputs_to`.  It is not thread-safe."""
+    """Writes a run's job records to a file in each of its outputs folders.  Not thread-safe."""
 
     def __init__(self, store: Path, start: StartRecord) -> None:
-        """`store` is the run's state file.  `start.project` must be an absolute path."""
+        """Prepare to write job records for the run that `start` describes.
+
+        `store` is the run's state file.  `start.project` must be an absolute path.
+        """
         self._store, self.start = store, start
         self.homes: dict[str, str] = {}
         """The home of each group that the run has had."""
@@ -31,9 +34,10 @@ class StartFiles:
         self.describe(start)
 
     def load(self) -> tuple[list[JobRecord], list[str]]:
-        """Return the job records that this start already has, and warnings about damaged files.
+        """Read the run's existing job records, and return them with warnings about damaged files.
 
-        They include the records that `--resume` has kept, which are queued if not yet written.
+        Records that `--resume` has carried over from earlier runs are included, and the next
+        `write` saves them.
         """
         records = read(self.homes.values(), self.start.id)
         jobs = [job for start in records.starts for job in start.jobs.values()]
@@ -48,7 +52,9 @@ class StartFiles:
         return jobs, records.faults
 
     def jobs(self) -> list[tuple[JobRecord, str]]:
-        """Return the written and the queued job records, each with its `outputs_to`."""
+        """Return a (job record, outputs folder) pair for each job, including records not yet
+        written.
+        """
         return [*self._jobs.values()]
 
     def results_folder(self, home: str) -> str:
@@ -56,7 +62,11 @@ class StartFiles:
         return os.path.dirname(self._file(home).path)
 
     def describe(self, start: StartRecord) -> None:
-        """Queue a new description of the run, such as its edited groups, for all its files."""
+        """Replace the run's saved settings with `start`, for example after the user has edited a
+        group.
+
+        The change reaches the disk through `write`.
+        """
         self.start = start
         self.homes |= homes_for({g.name: g.outputs_to for g in start.groups}, start.project)
         for home in {*self.homes.values(), *self._files}:
@@ -78,7 +88,10 @@ class StartFiles:
                 self._ended.add(job.id)
 
     def write(self, *, syncs: bool) -> None:
-        """Write the queued records.  If a file fails, write the others and then raise OSError."""
+        """Write the pending run and job records to their files.  With `syncs`, flush them to disk.
+
+        If one file fails, write the others and then raise OSError.
+        """
         steps: list[Callable[[], None]] = []
         if not self.start.ended_at:
             steps.append(self._note)

@@ -26,7 +26,9 @@ CLOCK_ERROR_S = 2.0
 
 
 class Summary(Struct, frozen=True):
-    """The numbers in a summary file, or the reason why the file cannot be used."""
+    """The metrics that a job wrote to its `summary` file, or the reason why that file is
+    unusable.
+    """
 
     numbers: dict[str, _Cell] = {}
     fault: str = ""
@@ -46,7 +48,7 @@ def _version(about: os.stat_result) -> object:
 
 
 def is_current(summary: Summary) -> bool:
-    """Return whether the file is unchanged since this summary was read."""
+    """Return whether the file from which `summary` was read is still unchanged."""
     with suppress(OSError):
         return bool(summary.version) and _version(os.stat(summary.path)) == summary.version
     return False
@@ -55,9 +57,10 @@ def is_current(summary: Summary) -> bool:
 def read_summary(
     folder: str, name: str, not_before: datetime | None = None, mask: Mask = str
 ) -> Summary:
-    """Read the summary file `name` in a folder of outputs, unless it is older than `not_before`.
+    """Read the metrics that a job wrote to the file `name` in its outputs `folder`.
 
-    `mask` hides the secrets in a text.  It gets each key and string before that is shortened.
+    A file older than `not_before` is reported as unusable.  `mask` redacts secrets in keys and
+    strings, before long ones are truncated.
     """
     path, version = f"{folder}/{name}", None
     try:

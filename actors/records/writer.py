@@ -109,7 +109,9 @@ def noted_start(store: Path) -> StartRecord | None:
 
 
 def start_id(store: Path) -> str:
-    """Return the id that names the records of the run with this state file, or "" if none."""
+    """Return the id of the `StartRecord` saved beside the state file `store`, or "" if there is
+    none.
+    """
     start = noted_start(store)
     return start.id if start else ""
 

@@ -57,12 +57,18 @@ def reason_text(reason: Reason) -> str:
 
 
 def reasons_text(reasons: Iterable[Reason]) -> str:
-    """Describe the first few distinct reasons in one line."""
+    """Describe in one line why results are out of date, giving only the first few distinct
+    reasons.
+    """
     return some([*dict.fromkeys(map(reason_text, dict.fromkeys(reasons)))], NAMED_MAX, "; ")
 
 
 def remarks_on(done: Done) -> list[str]:
-    """Describe what could not be compared for a task that is done, and which files are new."""
+    """Return caveats for a result that counts as up to date.
+
+    They say what could not be checked for changes, and which source files were added since the job
+    ran.
+    """
     remarks = []
     if done.unknown:
         parts = ("earlier steps" if part == "after" else part for part in done.unknown)
@@ -73,7 +79,7 @@ def remarks_on(done: Done) -> list[str]:
 
 
 def verdicts_text(verdicts: Iterable[Verdict]) -> str:
-    """Count a group's verdicts, such as `9 done, 3 stale (train.py has changed), 4 not run`."""
+    """Summarize a group's jobs, as in `9 done, 3 stale (train.py has changed), 4 not run`."""
     counts: Counter[type] = Counter()
     remarks: dict[str, None] = {}
     reasons: list[Reason] = []

@@ -88,11 +88,11 @@ def end_of_stop_time(node: ManagedNode, now: datetime, retry: RetryPolicy) -> da
 def _end(
     deadline: datetime, timeout: timedelta, more: timedelta, limit: timedelta, now: datetime
 ) -> datetime | None:
-    """Return when `limit`, the time allowed for a node's command to start or stop, runs out.
+    """Return the time by which a node's command must have started or stopped.
 
-    The time at which the wait began is not stored, so it is computed as `deadline - timeout -
-    more`.  `more` is the node's extra allowance on top of `timeout`.  Return None unless the result
-    lies between `now` and `deadline`.
+    That is `limit` after the wait began.  The beginning is not stored, so it is derived from
+    `deadline`, which lies `timeout + more` after it.  Return None unless the result is between
+    `now` and `deadline`.
     """
     try:
         end = min(deadline - timeout - more, now) + limit

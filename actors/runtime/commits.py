@@ -46,9 +46,9 @@ PATCH_BYTES_MAX, PATCH_FILES_MAX = 2**20, 200
 def note_commit(
     folder: str, snapshot: str, left_out: Sequence[str] = (), boots: Iterable[BootSpec] = ()
 ) -> None:
-    """Record the folder's git commit and patch beside the snapshot, if they can be determined.
+    """Save the folder's git commit and uncommitted diff beside its copy `snapshot`, if possible.
 
-    The patch has neither the paths in `left_out` nor the secrets of `boots`.
+    The diff omits the paths in `left_out`, and any secrets used by the node settings `boots`.
     """
     if commit := commit_in(folder):
         with suppress(OSError, ReferenceUnresolved):  # Unknown secrets could not be left out.
@@ -64,7 +64,10 @@ def _secrets(boots: Iterable[BootSpec]) -> Iterator[str]:
 
 
 def keep_patch(snapshot: str, results: str) -> str:
-    """Copy the snapshot's patch into the folder `results`.  Return its path in there, or ""."""
+    """Copy the git diff that was saved with a code snapshot into the folder `results`.
+
+    Return the copy's path relative to `results`, or "" if there is no diff or copying fails.
+    """
     with suppress(OSError, ValueError):
         patch = _patch_of(snapshot).read_bytes()
         name = f"{PATCHES}/{sha256(patch).hexdigest()[:16]}.patch"

@@ -22,7 +22,10 @@ Inputs = dict[str, str | None]
 
 
 class JobInputs:
-    """Fingerprints what jobs get.  Its methods run in the threads that make provider calls."""
+    """Hashes the code and data that each job receives, so that later changes can be detected.
+
+    Its methods run in the threads that make provider calls.
+    """
 
     def __init__(
         self,
@@ -32,10 +35,10 @@ class JobInputs:
         to_wall_time: Callable[[datetime], datetime],
         correct: Callable[[JobRecord, Inputs], None],
     ) -> None:
-        """Prepare to follow the jobs of `driver`.
+        """Prepare to track which code and data each job of the cluster receives.
 
-        `linking` names the providers that give their nodes links instead of copies.  `correct` is
-        called, from any thread, with a job's record and the fingerprints to replace in it.
+        `linking` names the providers that link to input data instead of copying it.  `correct(job,
+        hashes)` updates the input hashes in a job's record, and may be called from any thread.
         """
         self._fingerprinter, self._linking = fingerprinter, linking
         self._driver = driver
@@ -51,14 +54,18 @@ class JobInputs:
         self._lock = threading.Lock()
 
     def begin(self) -> None:
-        """Note the machines that are taken over.  Call it before the driver's first step."""
+        """Remember which machines an earlier process left running, since their input data is
+        unknown.
+
+        Call this before the cluster handles its first message.
+        """
         for node in self._driver.state.nodes.values():
             # Without a stored start time, the node bears the time of the takeover.
             is_dated = node.started_at != node.retry.ambiguous_since
             self._taken_over[node.attempt] = node.started_at if is_dated else None
 
     def destroyed(self, node: ManagedNode) -> None:
-        """Forget the node's machine."""
+        """Discard the cached input hashes of a node whose machine has been destroyed."""
         self._copies.pop(node.attempt, None)
         self._checked.pop(node.attempt, None)
 
@@ -79,7 +86,10 @@ class JobInputs:
         return given
 
     def at_end(self, node: ManagedNode, life: Life, job: JobRecord) -> None:
-        """Correct the record of an ended command if its inputs changed or were not yet hashed."""
+        """Recheck a job's input data after the job exits, and update the hashes in its record.
+
+        Hashes that are still missing are computed in the background.
+        """
         since = self._got_inputs_at(node, life)
         if since is None or self._checked.get(node.attempt) == life.number:
             return
@@ -110,7 +120,11 @@ class JobInputs:
         return self._taken_over.get(machine.attempt, machine.started_at)
 
     def _fill_in(self, name: str, path: str) -> None:
-        """Wait for an input's hash, and record it for the ended jobs that saw this very data."""
+        """Hash the input data at `path`, and update the records of jobs that ended without that
+        hash.
+
+        A job is skipped if the data has changed since the job received it.
+        """
         while True:
             with self._lock:
                 if not (jobs := self._unhashed.pop((name, path))):

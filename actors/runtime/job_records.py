@@ -65,7 +65,11 @@ class JobRecords:
             self.changed.append((job, home))
 
     def started(self, node: ManagedNode, given: Fingerprints, patch: str = "") -> None:
-        """Record that the node's command is about to start with these fingerprints."""
+        """Record that the node's command is about to start.
+
+        `given` has the hashes of its code and data.  `patch` is the path of the saved diff of
+        uncommitted changes.
+        """
         life, before = node.life or Life(), self.latest.get(_task_of(node))
         if before and before.began_at and self._is_of(before, node):
             return  # The provider's call is being repeated.
@@ -86,7 +90,9 @@ class JobRecords:
         return job if job and self._is_of(job, node) else None
 
     def correct_inputs(self, job: JobRecord, inputs: dict[str, str | None]) -> None:
-        """Replace these fingerprints in a job's record, unless its task has started again."""
+        """Update the hashes of input data in a job's record, unless the job has since been
+        restarted.
+        """
         now = self.latest[job.task]
         if (now.id, now.life) == (job.id, job.life):
             made_from = replace(now.made_from, inputs=(now.made_from.inputs or {}) | inputs)
@@ -262,7 +268,10 @@ class JobRecords:
         return steps
 
     def _known_of(self, node: ManagedNode, life: Life) -> MadeFrom:
-        """Return what is still known about a command whose start was not recorded."""
+        """Reconstruct the code and command hashes of a job for which they were not saved at launch.
+
+        Hashes that cannot be recovered are None.
+        """
         spec, version, steps = node.record.desired, life.version, self._earlier_steps(node)
         fingerprint = version.code if version else code.fingerprint_in(life.code)
         has_code = spec.shape.options.get("workdir") or spec.shape.options.get("copy")

@@ -53,9 +53,9 @@ def _link_to(run: Controlled, output: Output) -> Iterator[Link]:
 
 
 def of_results(words: list[str], runs: list[Controlled], options: Options, output: Output) -> int:
-    """Forward `results` or `logs`, or answer from the records that were fetched.
+    """Carry out `results` or `logs` for a remote run, on its host or from downloaded job records.
 
-    The controller is asked first, because it may have a later run, and the logs of services.
+    The host is asked first, because it may have a later run, and the logs of services.
     """
     from cluster_reconciler.actors.cli.running import command
     from cluster_reconciler.actors.control.client.selection import find_run
@@ -310,10 +310,10 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
 
 
 def _upload_results(link: Link, project: "Project", output: Output) -> None:
-    """Give the project's results to a controller that has none, so that it can resume from them.
+    """Upload local job results to the remote host that manages the run, so that it can resume.
 
-    That is the case if the jobs have run elsewhere so far, or if the project has moved.  A
-    controller that has results keeps them, and the user is warned if the local ones are newer.
+    A host that already has results keeps its own, and the user is warned if the local ones are
+    newer.
     """
     from cluster_reconciler.actors.cli.controller.outputs import look
     from cluster_reconciler.actors.records.reader import read

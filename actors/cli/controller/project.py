@@ -102,12 +102,11 @@ class Project(Struct, frozen=True):
 def _add_what_git_knows(
     lister: Lister, top: str, paths: list[str], no_code: list[str], scratch: str
 ) -> None:
-    """Add metadata files to the upload of the folder `top`: its file list, its Git commit, and the
-    uncommitted changes outside the paths `no_code`.
+    """Add Git metadata for the folder `top` to the upload that `lister` collects.
 
-    One file names the current commit, if there is one.  The other lists the source files, `paths`,
-    so that the controller host keeps tracked files even if they match `.gitignore`.  Both are
-    written in the folder `scratch` and added to `lister`.
+    The metadata is the commit, the uncommitted changes outside `no_code`, and the list of source
+    files `paths`.  That list makes the remote host keep tracked files that match `.gitignore`.
+    Temporary files go in `scratch`.
     """
     name = os.path.basename(top)
     lister.tree.entries.append(Entry(f"{name}/.git", stat.S_IFDIR | 0o700))

@@ -21,7 +21,10 @@ from cluster_reconciler.executors.synced import sync_files
 
 
 def send_records(home: str, known: dict[str, int], stream: Stream) -> None:
-    """Send the files that are longer than the laptop's `known` sizes.  Runs on the controller."""
+    """Send the user's computer the files in `home/.results/` that are new or have grown.
+
+    `known` gives the sizes of the copies that it already has, by file name.
+    """
     folder = f"{home}/{RESULTS}"
     names = [name for name, size in _sizes_in(folder) if size > known.get(name, 0)]
     requests.send(stream, requests.Reply(names))
@@ -31,7 +34,10 @@ def send_records(home: str, known: dict[str, int], stream: Stream) -> None:
 
 
 def download_records(link: Link, home: str) -> str:
-    """Bring the records of one `outputs_to` up to date.  Return an error message, or ""."""
+    """Download new job records from the remote host into the outputs folder `home`.
+
+    Return an error message, or "" on success.
+    """
     folder = f"{home}/{RESULTS}"
     try:
         with requests.begin(link, requests.SendRecords(home, dict(_sizes_in(folder)))) as stream:

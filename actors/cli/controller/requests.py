@@ -127,7 +127,10 @@ class Send(_Request, frozen=True):
 
 
 class SendRecords(_Request, frozen=True):
-    """Asks the controller for the files in `home/.results/` that are longer than in `sizes`."""
+    """Asks the remote host for the files in `home/.results/` that are new or have grown.
+
+    `sizes` gives the size of each local copy, by file name.
+    """
 
     home: str
     sizes: dict[str, int]

@@ -25,7 +25,7 @@ def as_text(table: ResultTable) -> str:
 
 
 def _shown(column: str, cells: list[Cell]) -> list[str]:
-    """Format the cells of one column."""
+    """Convert one column of the `results` table to text, rounding floats for display."""
     rounded = {"duration": duration_text, "cost": dollars}.get(column, "{:.6g}".format)
     empty = "" if column == "note" else "-"
     texts = []

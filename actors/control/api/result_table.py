@@ -127,7 +127,7 @@ class ResultTable(Struct, frozen=True, tag_field="type", tag="results"):
 
 
 def job_name(row: dict[str, Cell]) -> str:
-    """Return the row's node, with its run in front if the table is that of all runs."""
+    """Name the job in a row of the `results` table: NODE, or RUN/NODE for `results --all`."""
     return f"{row['run']}/{row['node']}" if next(iter(row)) == "run" else str(row["node"])
 
 

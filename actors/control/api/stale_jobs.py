@@ -15,9 +15,10 @@ NAMED_MAX = 10
 
 
 def with_verdict(job: NodeView, verdict: Verdict | None) -> NodeView:
-    """Return the job's status with `stale` and `remarks` filled in, if the job has succeeded.
+    """Return a successful job's status, updated to say whether its result is out of date.
 
-    Without a verdict, a job that is not known to be stale gets the remark that it was not checked.
+    `verdict` is the outcome of that check.  If it is None, the job is marked as not checked, unless
+    it is known to be out of date.  Other jobs are returned unchanged.
     """
     if job.result != "succeeded":
         return job

@@ -112,9 +112,10 @@ class Connection:
             return status
 
     def judged(self, status: RunStatus) -> Judged:
-        """Mark the stale jobs of a run that has no reconciler, and add their recorded numbers.
+        """Mark the out-of-date results in an inactive run's `status`, and add the jobs' saved
+        metrics.
 
-        If the run has a reconciler, the status stays as it is; see `with_verdicts`.
+        If the run's reconciler is alive, the status is unchanged; use `with_verdicts` instead.
         """
         if status.run.pid is not None or not status.run.jobs:
             return Judged(status)

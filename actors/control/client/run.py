@@ -142,7 +142,9 @@ class Run:
         return status
 
     def _output(self) -> OutputReader:
-        """Return a reader of the nodes' output, including what only the records have kept."""
+        """Return a reader of the nodes' logs, which also finds logs saved with an ended run's
+        outputs.
+        """
         folder = self._run.readable()
         reader = OutputReader(folder.path, lambda: self._run.readable().path)
         if self.has_ended():

@@ -276,10 +276,10 @@ def find_run(name: str | None, *, ended: bool = False, results: bool = False) ->
 
 
 def _last_ended(name: str | None) -> RunFolder | None:
-    """Return the latest ended run with this name, or of this directory.
+    """Return the latest ended run called `name`, or that of the current directory if `name` is
+    None.
 
-    A run of this project comes before a later namesake of another.  Within the project the latest
-    namesake wins, even if the subcommand `run` has started it.
+    Runs of the current project take priority, including those started with the `run` subcommand.
     """
     ended = past_runs()
     matches = candidates(ended, name)

@@ -40,9 +40,10 @@ def arranged(
     descending: bool,
     is_early: bool = False,
 ) -> ResultTable:
-    """Merge, sort and narrow the table.  Raises RequestRefused for an unknown name.
+    """Average the table's rows over the settings `mean_over`, sort them, and select `columns`.
 
-    With `is_early`, an unknown column is accepted, since it may still appear.
+    Raises RequestRefused for an unknown setting or column.  Pass `is_early` to allow unknown
+    columns while jobs may still report new metrics.
     """
     sort, columns, mean_over = (
         [option] if isinstance(option, str) else list(option or ())

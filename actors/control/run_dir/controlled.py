@@ -177,8 +177,8 @@ def controlled_runs() -> list[Controlled]:
 def is_kept_elsewhere(run_id: int) -> bool:
     """Return whether another machine may be managing an active run with this id.
 
-    This works in both directions between the user's computer and the remote hosts on which it
-    starts runs.
+    On the user's computer, that means a remote host.  On a remote host, it means the user's
+    computer.
     """
     return run_id in LAPTOP_RUN_IDS or any(
         run_id in r.run_ids for r in controlled_runs() if r.is_open

@@ -83,10 +83,10 @@ def _notes_on(outcome: str, verdict: Verdict | None) -> Sequence[str]:
 
 
 def _experiments(records: Records) -> list[_Experiment]:
-    """Return each start with the jobs that get a row: all successes, and each task's last try.
+    """Return each recorded run with the jobs that `results --all` lists for it.
 
-    A job that later starts have kept is listed once, under the last of them, so that a resumed
-    sweep stays together.
+    Those are the successful jobs and each task's last try.  A result that `--resume` reused appears
+    only under the latest run to use it, so that a sweep stays together.
     """
     seen: set[str] = set()
     experiments = []
@@ -107,8 +107,8 @@ def _experiments(records: Records) -> list[_Experiment]:
 def _chosen(experiments: list[_Experiment], names: Sequence[str]) -> list[_Experiment]:
     """Filter the runs and their jobs by `names`, which may name runs, groups or nodes.
 
-    If no group or node is named, jobs with a `matrix` or a `summary` are preferred.  Raises
-    RequestRefused for an unknown name.
+    If no group or node is named, a run keeps only its jobs with a `matrix` or a `summary`, provided
+    it has any.  Raises RequestRefused for an unknown name.
     """
     runs = {name for start, _ in experiments for name in _names_of(start)}.intersection(names)
     parts = set(names) - runs
@@ -133,9 +133,9 @@ def _names_of(start: Start) -> set[str]:
 
 
 def _differing_settings(jobs: Sequence[JobRecord]) -> Callable[[JobRecord], dict[str, str]]:
-    """Return a function that gives those settings of a job in which the jobs differ.
+    """Return a function that maps a job to the settings that distinguish it from the other `jobs`.
 
-    Values of a `matrix` are compared among all jobs.  The rest is compared within a group, since
+    Matrix variables are compared among all jobs.  Other settings are compared within a group, since
     the steps of a pipeline differ in nearly everything.
     """
     varied = _varied([job.values for job in jobs])
@@ -182,7 +182,10 @@ def _varied(rows: Sequence[dict[str, str]]) -> set[str]:
 
 
 def short_commands(commands: Collection[str]) -> dict[str, str]:
-    """Shorten each command to the arguments that not all share, if those tell them apart."""
+    """Map each command to a short form without the arguments that all the commands have in common.
+
+    If two short forms would be equal, no command is shortened.
+    """
     words = {command: _ARGUMENT.findall(command) for command in commands}
     shared = set.intersection(*map(set, words.values())) if words else set()
     short = {

@@ -456,7 +456,9 @@ class RunFolder:
         self._unlink("untold")
 
     def is_continuation(self) -> bool:
-        """Return whether `up --failed` of release 0.4.0 started this run from earlier results."""
+        """Return whether this run was started with `up --failed`.  Only release 0.4.0 recorded
+        that.
+        """
         return os.path.exists(self.path / "continuation")
 
     def info(self) -> RunInfo:

@@ -138,7 +138,7 @@ def _imported(folder: RunFolder, start: StartRecord, status: RunStatus) -> Start
 
 
 def _step_of(group: GroupRecord, latest: dict[TaskKey, JobRecord]) -> tuple[EarlierStep, datetime]:
-    """Return the digests of a group's results, and the time at which its last job began."""
+    """Return hashes that identify what a group's jobs produced, and when its last job began."""
     tasks = [task_key(group.name, *task) for task in group.tasks.items()]
     times = (latest[task].began_at or _NEVER for task in tasks if task in latest)
     return earlier_step(tasks, latest), max(times, default=_NEVER)
@@ -175,7 +175,10 @@ def _start_of(folder: RunFolder, run: RunRecord, status: RunStatus, project: str
 
 
 def _rows_of(jobs: list[NodeView]) -> tuple[Row, ...]:
-    """Return each task's values at the number of its node, and an empty row for a free number."""
+    """Return the jobs' matrix variables in node order, so that index 3 belongs to `train-3`.
+
+    Gaps in the numbering get an empty dictionary.
+    """
     rows = {int(job.node.rpartition("-")[2]): job.values for job in jobs if job.values}
     return tuple(rows.get(number, {}) for number in range(max(rows, default=-1) + 1))
 
@@ -219,10 +222,10 @@ def _job_of(
 
 
 def _made_from(view: NodeView, origin: origins.Origin) -> MadeFrom:
-    """Work out what an imported job was made from, using its status and its outputs' metadata.
+    """Reconstruct the code and command hashes of a job that has no record, as in release 0.4.0.
 
-    The old digest of a command covers the paths of inputs and `.env` files, which records leave
-    out.  So the digest is computed again.  It stays unknown if a secret in the command was masked.
+    The command hash in `view` covers the paths of inputs and `.env` files, so it is recomputed
+    without them.  It becomes None if a masked secret makes that impossible.
     """
 
     def digest(env_file: tuple[str, ...], inputs: dict[str, str]) -> str:

@@ -50,7 +50,7 @@ class Judge:
         self._fingerprints: dict[str, Fingerprints] = {}
 
     def close(self) -> None:
-        """Stop hashing inputs."""
+        """Cancel any hashing of the project's data files that is still in progress."""
         self._fingerprinter.close()
 
     def verdicts(self, start: Start) -> dict[str, Verdict]:
@@ -93,7 +93,10 @@ class Judge:
         return replace(self._fingerprints[files], command=sources.command)
 
     def _shape_of(self, start: Start) -> ClusterShape | None:
-        """Load the start's shape file as it is now, unless it is gone or has faults."""
+        """Load the current version of a recorded run's shape file.
+
+        Return None if the file is missing, invalid or untrusted.
+        """
         if _is_among_outputs(Path(start.project)) or not os.path.isfile(start.file):
             return None
         if start.file not in self._shapes:
@@ -105,7 +108,7 @@ class Judge:
 
 
 def _is_among_outputs(project: Path) -> bool:
-    """Return whether the folder that a record names as its project may have come with the outputs.
+    """Return whether the folder `project` lies within job outputs, and so cannot be trusted.
 
     A shape file there must not be loaded, because loading imports the plug-ins that it names.
     """
@@ -133,9 +136,9 @@ def _sources(start: Start, shape: ClusterShape | None) -> dict[str, Sources]:
 
 
 def judged(folder: RunFolder, status: RunStatus) -> Judged:
-    """Mark the stale jobs in the stored `status` of a run that has no reconciler.
+    """Mark the jobs whose results are out of date, in the saved `status` of an inactive run.
 
-    The result also has the jobs' recorded numbers, and warnings about damaged records.
+    The return value also has the jobs' saved metrics, and warnings about damaged job records.
     """
     warnings = status.warnings
     if is_archived(folder):
@@ -166,7 +169,10 @@ def judged(folder: RunFolder, status: RunStatus) -> Judged:
 
 
 def _recorded_summary(job: JobRecord, records: Records, *, in_workdir: bool) -> Summary | None:
-    """Return the job's recorded numbers, with the reason if its summary file cannot be used."""
+    """Return the metrics saved in a job's record, and any problem with the file they came from.
+
+    Return None if there is nothing to report.
+    """
     if not (job.numbers or job.summary_fault):
         return None
     folder = records.outputs_of(job)

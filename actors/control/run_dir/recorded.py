@@ -40,10 +40,10 @@ _RESULTS = {"succeeded", "failed", "skipped"}
 
 
 class RecordedRun(RunFolder):
-    """An ended run that has no folder in the state directory, and answers from its records.
+    """An ended run that is known only from the job records saved with its outputs.
 
-    Its path has the form of an archived folder's, but can never exist.  So the inherited methods
-    find no events, no reconciler and no machines, and they write nothing.
+    Its `path` is a placeholder that can never exist, so the inherited methods find no events,
+    reconciler or machines, and write nothing.
     """
 
     def __init__(self, records: Records, start: Start) -> None:
@@ -54,7 +54,7 @@ class RecordedRun(RunFolder):
         super().__init__(Path(os.devnull, ENDED_RUNS, f"{stamp}.{key}"))
 
     def origin(self) -> Origin:
-        """Return the project that holds the records."""
+        """Return the run's name, shape file and project folder."""
         run, file = self.start.record, self.start.file
         name = run.run if run.is_named else ""
         # A start whose own lines are damaged has neither a file nor a run id.
@@ -149,7 +149,7 @@ def start_of(folder: RunFolder) -> StartRecord | None:
 
 
 def start_label(start: StartRecord) -> str:
-    """Return the NAME@HASH by which `results --all` shows a start, and `--run` selects it."""
+    """Return a recorded run's NAME@HASH label, which `results --all` shows and `--run` accepts."""
     return f"{start.run}@{crc32(start.id.encode()) % 16**6:06x}"
 
 
@@ -168,7 +168,10 @@ def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
 
 
 def kept_logs(folder: RunFolder) -> dict[str, Path]:
-    """Return the log folders of a `RecordedRun` by node name.  Any other run has its own logs."""
+    """Return the log folders that were saved with the run's outputs, by node name.
+
+    Return {} if the run is still in the state directory, since its logs are read from there.
+    """
     if not isinstance(folder, RecordedRun):
         return {}
     jobs = folder.start.latest().values()
@@ -246,7 +249,9 @@ def _homes_in(start: StartRecord, project: str) -> list[str]:
 
 
 def _homes_near(folder: str) -> Iterator[str]:
-    """Yield the folders that may hold records of the project in `folder`."""
+    """Yield the folders in which to look for a project's job records, given the project's
+    `folder`.
+    """
     yield folder
     yield from map(os.path.dirname, sorted(glob(f"{escape(folder)}/*/{RESULTS}")))
     with suppress(ProviderError):

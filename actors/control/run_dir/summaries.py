@@ -26,7 +26,7 @@ _NONE = Summary()
 
 
 class Judged(Struct, frozen=True):
-    """A run's status with its stale jobs marked, and the recorded numbers of its jobs."""
+    """A run's status with out-of-date results marked, and the metrics that its jobs reported."""
 
     status: RunStatus
     summaries: dict[str, Summary] = {}
@@ -35,7 +35,7 @@ class Judged(Struct, frozen=True):
 
 
 class JobRow(Struct, frozen=True, gc=False):
-    """The content of one row of a table, before the columns are known."""
+    """One job's data for the `results` table, before it is arranged into columns."""
 
     node: str
     values: dict[str, str]
@@ -52,7 +52,10 @@ class JobRow(Struct, frozen=True, gc=False):
 def table_of(
     run: str, jobs: Sequence[JobRow], leading: Sequence[str] = (), warnings: Iterable[str] = ()
 ) -> ResultTable:
-    """Give each setting and number a column.  `leading` names the columns in front of `node`."""
+    """Build the `results` table, with a row per job and a column per setting or metric.
+
+    `leading` names extra columns that come first.
+    """
     fixed = {*_FIXED, *leading}
     settings = _columns((name for job in jobs for name in job.values), "matrix", fixed)
     given = dict.fromkeys(
