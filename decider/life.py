@@ -207,7 +207,7 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def next_code(self) -> str:
-        """Return the code snapshot for the next try, or "" if that is the group's latest."""
+        """Return the code snapshot to use when this job is retried, or "" for the latest code."""
         return "" if self.renews_code else self.code
 
     @property

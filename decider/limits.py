@@ -125,11 +125,7 @@ def turn_at(
 
 
 def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) -> int:
-    """Return how many nodes the concurrency limit `gate` lets through at a time.
-
-    The limit on replacing lost nodes is lifted if the ids for new nodes have run out.  No
-    replacement could finish then, so the waiting nodes would never be cleaned up.
-    """
+    """Return how many nodes the concurrency limit `gate` lets through at a time."""
     if gate[1] is None:
         if next_attempt_id >= ATTEMPT_ID_MAX:
             return NODES_MAX  # No repair can end, so a cleanup that waited for one would never run.

@@ -112,9 +112,9 @@ class ProgressDeadline(Struct, frozen=True, gc=False):
     """The moment by which a starting node must have got an address, or joined the cluster.
 
     Provider calls can wait in a queue, and that alone should not fail a node.  So before the node's
-    command has started, the deadline is checked only when a call returns ‡.
+    command has started, the deadline is checked only when a call returns.
 
-    ‡ This rule was checked against its alternative; see docs/design.md.
+    ‡ A search of the possible states showed that this rule is needed; see docs/design.md.
     """
 
     wait: ProgressWait
@@ -328,9 +328,9 @@ def is_live(node: ManagedNode) -> bool:
 
 
 def lifecycle_of(node: ManagedNode) -> Lifecycle:
-    """Return the node's `Lifecycle` settings, with its matrix values in the paths.
+    """Return the node's `Lifecycle` settings, with the placeholders in their paths filled in.
 
-    If its spec has none, return the defaults, which describe a service that always restarts.
+    A node without such settings gets the defaults, which describe a service that always restarts.
     """
     spec = node.record.desired
     return (spec.boot.lifecycle or _SERVICE).with_values(spec.values)

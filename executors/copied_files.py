@@ -108,16 +108,19 @@ def _is_generated(entry: os.DirEntry[str]) -> bool:
 
 
 def matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
-    """Return a function that says whether `left_out` excludes a relative path in `folder`."""
+    """Return a function that says whether a path, relative to `folder`, is excluded from copying.
+
+    `left_out` lists the globs and absolute paths to exclude.
+    """
     real, is_covered = os.path.realpath(folder), _glob_matcher(left_out)
     exact = {os.path.relpath(os.path.realpath(path), real) for path in left_out if path[:1] == "/"}
     return lambda path: path in exact or is_covered(path)
 
 
 def _glob_matcher(left_out: Sequence[str]) -> Callable[[str], bool]:
-    """Return a function that says whether one of the globs covers a relative path.
+    """Return a function that says whether a glob in `left_out` covers a relative path.
 
-    A sweep may have a glob for each task, so globs are looked up by their text before any wildcard.
+    The globs are indexed by their literal prefix for speed, because each task may add its own.
     """
     by_start: dict[str, list[str]] = {}
     for glob in _globs_in(left_out):

@@ -35,7 +35,7 @@ _Hashes = dict[bytes, tuple[tuple[int, ...], str]]
 
 
 class Scan(msgspec.Struct, frozen=True):
-    """The content of an input at one moment."""
+    """The hashes of a job's input file or folder at one moment."""
 
     fingerprint: str
     listing: Listing
@@ -44,10 +44,16 @@ class Scan(msgspec.Struct, frozen=True):
 
 
 class HashedInput:
-    """Scans one input in a thread of its own, which all callers share.  It is thread-safe."""
+    """Hashes a job's input file or folder in a background thread.
+
+    It is thread-safe, and concurrent callers share that thread.
+    """
 
     def __init__(self, source: str, cache: Path | None, stop: threading.Event) -> None:
-        """Prepare to scan `source`.  Other processes find its hashes in the folder `cache`."""
+        """Prepare to hash the file or folder `source`.
+
+        The hashes are saved in the folder `cache`, for other processes to reuse.
+        """
         self._source, self._stop = source, stop
         self._file = cache and cache / hashlib.sha256(os.fsencode(source)).hexdigest()[:32]
         self._hashes: _Hashes = {}
@@ -59,10 +65,13 @@ class HashedInput:
         self._latest_began = self._reusable_until = float("-inf")
 
     def scan(self, asked_at: float, wait_s: float | None, *, may_reuse: bool) -> Scan | None:
-        """Return the content as of the monotonic time `asked_at`, or None if it cannot be read.
+        """Return the hashes of this input's files, or None if the files cannot be read.
 
-        Raises TimeoutError once a scan has taken `wait_s`, and that scan continues.  So only the
-        first callers wait for huge data.  With `may_reuse`, a recent scan of many files will do.
+        The hashes are no older than the monotonic time `asked_at`.  With `may_reuse`, those of a
+        folder with many files may be somewhat older.
+
+        Raises TimeoutError `wait_s` seconds after the hashing began, even if an earlier call began
+        it.  The hashing continues in the background.
         """
         with self._changed:
             while (self._reusable_until if may_reuse else self._latest_began) < asked_at:
@@ -80,7 +89,7 @@ class HashedInput:
             return self._latest
 
     def join(self, seconds: float) -> None:
-        """Wait until no scan is in progress, but at most `seconds`, since a disk may hang."""
+        """Wait for the background hashing to end, but at most `seconds`, since a disk may hang."""
         with self._changed:
             self._changed.wait_for(lambda: self._began is None, seconds)
 
@@ -122,7 +131,10 @@ class HashedInput:
         return Scan(total.hexdigest()[:16], listing, changed_at)
 
     def _hash(self, key: bytes, path: str, info: os.stat_result) -> tuple[str, os.stat_result]:
-        """Return a file's hash, and its `stat` values after any reading."""
+        """Return the hash and the latest `stat` result of the file at `path`.
+
+        The hash cached under `key` is reused if `info` shows that the file is unchanged.
+        """
         version, digest = self._hashes.get(key, ((), ""))
         if version == version_of(info):
             return digest, info
@@ -145,7 +157,10 @@ class HashedInput:
         return {}
 
     def _save(self) -> None:
-        """Save the hashes if that is worthwhile, and remove those of inputs long unused."""
+        """Write the file hashes to the disk cache, once enough new data has been hashed.
+
+        Also delete the cache files that have long been unused.
+        """
         if self._file is None or self._unsaved_bytes < SAVED_BYTES_MIN:
             return
         self._unsaved_bytes, self._saved_at = 0, time.monotonic()
@@ -159,9 +174,10 @@ class HashedInput:
 
 
 def _walk(source: str) -> Iterator[tuple[str, str]]:
-    """Yield the relative and full path of `source`, which is no link, and of everything in it.
+    """Yield the relative and full path of `source` and of everything in it.
 
-    A link to a folder is followed, unless that folder is already covered or contains `source`.
+    Symlinks to folders are followed, except those that lead back into the walked folders or above
+    `source`.  `source` itself must not be a symlink.
     """
     yield "", source
     waiting = [("", source)] if os.path.isdir(source) else []

@@ -31,12 +31,15 @@ class _Stored(msgspec.Struct):
 
 
 def path_of(results: str, fingerprint: str) -> str:
-    """Return the file in which the folder `results` keeps this listing."""
+    """Return the path in `results` of the file list whose overall hash is `fingerprint`."""
     return f"{results}/{FOLDER}/{fingerprint}.json"
 
 
 def write(results: str, fingerprint: str, listing: Listing) -> int:
-    """Store the listing and return its length, or return 0 if it is too long.  Raises OSError."""
+    """Save a list of files and their hashes in the folder `results`, under the name `fingerprint`.
+
+    Return the number of files listed, or 0 if there are too many to save.  Raises OSError.
+    """
     if len(listing) > FILES_MAX:
         return 0
     text = json.dumps({"version": VERSION, "files": listing}, indent=0)
@@ -45,7 +48,10 @@ def write(results: str, fingerprint: str, listing: Listing) -> int:
 
 
 def read(folders: Iterable[str], fingerprint: str) -> Listing | None:
-    """Return the listing from the first of these folders that has an intact copy, or None."""
+    """Load the list of files and their hashes that was saved under the name `fingerprint`.
+
+    The first intact copy in `folders` is used.  Return None if there is none.
+    """
     if not re.fullmatch("[0-9a-f]{16}", fingerprint):
         return None
     for path in (path_of(results, fingerprint) for results in folders):
@@ -60,7 +66,7 @@ def read(folders: Iterable[str], fingerprint: str) -> Listing | None:
 
 
 def difference(old: Listing, new: Listing) -> Difference:
-    """Compare two listings.  The paths in the result are safe to print."""
+    """Return which files were changed, added or removed.  The returned paths are safe to print."""
     differing = {path for path, _ in old.items() ^ new.items()}
     paths = sorted(path for path in differing if NOT_COUNTED not in {old.get(path), new.get(path)})
     return Difference(

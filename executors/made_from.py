@@ -58,7 +58,10 @@ _HARMLESS_NAME = re.compile(
 
 
 class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Says where a group's code, variables and data are, so that no shape file is needed."""
+    """The locations of a node group's code, `.env` files and input data.
+
+    With these, the files can be checked for changes without the user's configuration file.
+    """
 
     command: str | None = None
     """The digest of the group's command."""
@@ -74,7 +77,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     inputs: dict[str, str] = {}
 
     def relative_to(self, folder: str) -> "Sources":
-        """Return these sources with the paths inside the project `folder` made relative."""
+        """Return a copy in which the paths inside `folder` are relative to that folder."""
 
         def relative(path: str) -> str:
             return os.path.relpath(path, folder) if Path(path).is_relative_to(folder) else path
@@ -86,7 +89,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
         )
 
     def under(self, folder: str) -> "Sources":
-        """Undo `relative_to` for a project that is now in `folder`."""
+        """Return a copy in which relative paths are made absolute, starting from `folder`."""
 
         def absolute(path: str) -> str:
             return os.path.abspath(os.path.join(folder, path))
@@ -106,7 +109,10 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
 def sources_of(
     spec: RunNodeGroupSpec | LogicalNodeSpec, command: str | None, left_out: Sequence[str] = ()
 ) -> Sources:
-    """Return the sources of a group or node whose command has the digest `command`."""
+    """Return the locations of the code, `.env` files and input data that `spec` uses.
+
+    `command` is the hash of its command, and `left_out` lists what is not copied to nodes.
+    """
     boot = spec.boot
     return Sources(
         command=command,
@@ -120,9 +126,9 @@ def sources_of(
 
 
 def without_paths(boot: BootSpec) -> BootSpec:
-    """Return `boot` without the locations of its inputs and `.env` files.
+    """Return the startup settings `boot` without the paths of input data and `.env` files.
 
-    A digest of the result survives a move of the project.  The contents have their own digests.
+    Moving the project then leaves the settings' hash unchanged.  The files are hashed separately.
     """
     lifecycle = boot.lifecycle
     lifecycle = lifecycle and replace(lifecycle, inputs=dict.fromkeys(lifecycle.inputs, ""))
@@ -137,7 +143,12 @@ class Fingerprinter:
         report: Callable[[str], object] = lambda _line: None,
         warn: Callable[[str], object] | None = None,
     ) -> None:
-        """Tell `report` about slow inputs, and `warn` (or else `report`) about rewritten inputs."""
+        """Set the callbacks that show messages to the user.
+
+        Args:
+            report: called when a job's input data takes long to hash.
+            warn: called when that data changed while the job ran.  The default is `report`.
+        """
         self._report, self._warn = report, warn or report
         self._stop, self._lock = threading.Event(), threading.Lock()
         self._inputs: dict[str, HashedInput] = {}
@@ -157,10 +168,14 @@ class Fingerprinter:
         *,
         may_reuse: bool = False,
     ) -> Fingerprints:
-        """Return the current fingerprints.  The code is that of `snapshot`, if one is given.
+        """Return the current hashes of a job's code, command, variables and input data.
 
-        An input slower than `wait_s` is unknown, and hashing continues in the background.
-        `may_reuse` accepts a recent scan of many files.  Never judge a result with it.
+        Args:
+            snapshot: a saved copy of the code, to use in place of the current files.
+            wait_s: how long to wait for each input.  After that, its hash is given as None, and
+                hashing continues in the background.
+            may_reuse: accept recent hashes of a folder with many files.  They may miss a change,
+                so never use this to decide whether a job's result is stale.
         """
         scans = {
             name: self.scan(path, wait_s, may_reuse=may_reuse)
@@ -174,9 +189,10 @@ class Fingerprinter:
         )
 
     def scan(self, source: str, wait_s: float | None, *, may_reuse: bool = False) -> Scan | None:
-        """Return the content of the input at `source`, or None if it is unreadable or too slow.
+        """Hash the file or folder `source`.  Return None if that fails or exceeds `wait_s` seconds.
 
-        Only a background thread touches the disk, so `wait_s` holds even if the disk hangs.
+        The timeout works even if the disk hangs.  With `may_reuse`, a folder with many files is not
+        hashed again if that was done recently.
         """
         hashed = self._inputs.setdefault(source, HashedInput(source, self._cache, self._stop))
         wait = partial(hashed.scan, time.monotonic(), may_reuse=may_reuse)
@@ -198,10 +214,12 @@ class Fingerprinter:
     def after_job(
         self, node: str, sources: Sources, given: MadeFrom, began_at: datetime, *, is_linked: bool
     ) -> MadeFrom:
-        """Return `given`, the fingerprints from a job's start, corrected now that it has ended.
+        """Recheck a finished job's input data, and return an updated copy of its hashes, `given`.
 
-        An input that was not hashed in time is filled in if it has not changed since `began_at`.
-        With `is_linked` the job has used the originals, so a change is reported and recorded.
+        A missing hash is added if the data is unchanged since the job started at `began_at`.
+
+        `is_linked` means that the job read the user's own files, not copies.  If they changed while
+        it ran, warn the user and mark the result as stale.
         """
         if not given.inputs:
             return given
@@ -223,7 +241,10 @@ class Fingerprinter:
         return replace(given, inputs=inputs)
 
     def keep(self, results: str, given: Fingerprints) -> None:
-        """Try to save each fingerprint's list of files and hashes in the folder `results`."""
+        """Try to save the per-file hashes of a job's code and input data in the folder `results`.
+
+        They are used later to tell the user which files have changed.
+        """
         inputs = given.inputs if self._stored_files < STORED_FILES_MAX else None
         for joined in filter(None, (given.code, *(inputs or {}).values())):
             for name in joined.split(MIXED):
@@ -235,9 +256,10 @@ class Fingerprinter:
     def differences(
         self, results: Sequence[str], pairs: Iterable[tuple[Fingerprints, Fingerprints]]
     ) -> dict[tuple[str, str], Difference]:
-        """Name the files that differ in these pairs of recorded and current fingerprints.
+        """Return which code and input files have changed, keyed by (old hash, new hash).
 
-        A pair is left out if a listing is neither remembered nor in the folders `results`.
+        Each of `pairs` has a job's recorded and current hashes.  A change is omitted if its file
+        lists are neither in memory nor saved in the folders `results`.
         """
         compared: set[tuple[str | None, str | None]] = set()
         for recorded, current in pairs:
@@ -256,13 +278,16 @@ class Fingerprinter:
         return found
 
     def close(self) -> None:
-        """Stop all hashing.  The next process continues with the files that are left."""
+        """Stop hashing input files.  A later process can resume from the hashes cached on disk."""
         self._stop.set()
         for hashed in [*self._inputs.values()]:
             hashed.join(WAIT_S)
 
     def _rewritten(self, source: str, before: str | None, scan: Scan) -> str:
-        """Name the files of an input that were changed or removed, or return "" if none were."""
+        """Describe which files in `source` were changed or removed since its hash was `before`.
+
+        Return "" if none were, or just `source` if its earlier file list is unknown.
+        """
         listing = self._listings.get(before or "")
         if listing is None:
             return source
@@ -301,7 +326,7 @@ class Fingerprinter:
 
 
 def _listing_of(tree: Tree, folder: str) -> Listing:
-    """Return the listing of a tree of code that was read from `folder`."""
+    """Map each file in `tree` to its hash, and each symlink to its target."""
     real, listing = os.path.realpath(folder), {}
     keys = {entry.path: entry.key for entry in tree.entries}
     for entry in tree.entries:

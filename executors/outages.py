@@ -124,9 +124,9 @@ class HasOutages(Protocol):
         """
 
     def owns(self, directory: GivenUp) -> bool:
-        """Return whether this abandoned node directory belongs to the provider's user.
+        """Return whether this abandoned node directory has the same owner as this provider's nodes.
 
-        Returning True is a promise to warn about the leftover node in `HasOutages.unchecked`.
+        If so, the provider must warn about the leftover node in `HasOutages.unchecked`.
         """
 
     def tries(self, login: Login) -> bool:

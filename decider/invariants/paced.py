@@ -56,9 +56,9 @@ class Paced:
             self._down.remove(node_id)
 
     def exempt_from_addresses(self) -> set[LogicalNodeId]:
-        """Return the outdated nodes that `check_addresses` must skip during a rolling update.
+        """Return the outdated nodes whose peer addresses go unchecked during a rolling update.
 
-        A node is not skipped if it may keep running and has not received its peers' addresses yet.
+        A node that may keep running is still checked until it receives those addresses.
         """
         nodes = self._observed.nodes
         return self.outdated - {n for n in self._spared - self._queued if not nodes[n].addresses}
@@ -87,10 +87,11 @@ class Paced:
     def for_the_table(
         self, plan: ReconcilePlan
     ) -> tuple[ClusterState, ExpandedShape, ReconcilePlan]:
-        """Return copies of `(observed, desired, plan)` in which no rolling update is visible.
+        """Return copies of `(observed, desired, plan)` that hide rolling updates from
+        `check_actions`.
 
-        The checks in `check_actions` need these copies, because they expect every outdated node to
-        be replaced at once.
+        That check expects outdated nodes to be replaced all at once.  So in the copies, a node that
+        may keep running looks up to date.
         """
         nodes, specs = dict(self._observed.nodes), dict(self._desired.nodes)
         staying = self._spared - self._queued.difference(plan.held_back)

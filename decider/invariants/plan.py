@@ -113,9 +113,9 @@ def check_actions(
 
 
 def _asks_provider(node_id: LogicalNodeId, observed: ClusterState) -> bool:
-    """Return whether this delayed node is waiting for its turn to call a provider or be repaired.
+    """Return whether a limit on concurrent provider calls or repairs is what delays this node.
 
-    Otherwise it is delayed by its group's `parallel` setting or by a rolling update.
+    The other possible causes are its group's `parallel` setting and a rolling update.
     """
     node = observed.nodes.get(node_id)
     if node is None or _is_destroyed(node):

@@ -41,7 +41,10 @@ def check_state(state: ClusterState) -> None:
 
 
 def check_step(before: ClusterState, after: ClusterState) -> None:
-    """Assert that no counter has decreased and that each changed node made one legal transition."""
+    """Assert that each changed node made one legal transition.
+
+    Also assert that `next_attempt_id` and `observed_generation` have not decreased.
+    """
     went = (before.next_attempt_id, after.next_attempt_id)
     assert went[0] <= went[1], f"the attempt allocator went back from {went[0]} to {went[1]}"
     seen = (before.observed_generation, after.observed_generation)

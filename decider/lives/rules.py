@@ -324,13 +324,12 @@ class LifeRules:
         return reconcile_node(node, node.record.desired, self._now)
 
     def _was_to_stay(self, node: ManagedNode, life: Life) -> bool:
-        """Return whether the node must give up a healthy machine despite `restart_on =
-        "same-machine"`.
+        """Return whether the node was meant to restart on its current machine, but has to move.
 
-        This happens only with `together = true`.  The node's command expects to find its files
-        after a restart, so they must all be copied to the next machine.
+        Its command expects to find its files again, so they must all be copied to the next machine.
+        This happens only with `restart_on = "same-machine"` and `together = true`.
 
-        The similar function `is_released` is no substitute: its answer may change before the copy.
+        Do not use `is_released` for this: it may turn False before the files are copied.
         """
         spec, lifecycle = self._desired.nodes.get(node.record.logical_node_id), lifecycle_of(node)
         if spec is None or self._observed.gatherings is None or not is_borrowed(node):

@@ -110,7 +110,7 @@ class Meter:
         return 0.0
 
     def corrects(self, identity: AttemptIdentity, observed: object) -> None:
-        """Do nothing.  Conformance checks keep their worst-case cost estimate, to be safe."""
+        """Ignore a correction of a machine's cost, because the worst-case estimate is safer."""
 
     def doubts(self, identity: AttemptIdentity) -> bool:  # noqa: ARG002
         """Return whether a machine's estimated cost still needs confirming.  This is always False
@@ -134,10 +134,11 @@ class Meter:
             self._timers_end_at = math.inf
 
     def seconds_paid(self) -> float:
-        """Return how many seconds the remaining budget would pay for in the worst case.
+        """Return how many seconds the remaining budget lasts with `AT_ONCE` machines at the highest
+        price.
 
-        The worst case is `AT_ONCE` machines at the highest price.  The result sets each machine's
-        shutdown timer.  Correcting a timer needs a login, which many conformance checks never make.
+        Shutdown timers are set from this worst case, because many conformance checks never log in
+        to a machine to adjust its timer.
         """
         highest = max([self.ceiling, *(bill.price for bill in self._bills.copy().values())])
         return max(0.0, self.amount - self.spent()) / (AT_ONCE * highest) * 3600

@@ -45,7 +45,7 @@ def law_the_latest_session_is_found(trial: Trial) -> None:
 
 
 def law_a_node_joins(trial: Trial) -> None:
-    """A started node must join the cluster, and send context.session_id, to become ready."""
+    """A started node must announce itself to the reconciler, quoting context.session_id."""
     node = trial.node()
     trial.joined(node)
     _require_valid(node, node.joins()[0])

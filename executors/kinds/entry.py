@@ -151,7 +151,7 @@ def _stored_kind(table: Values) -> str:
     An old run may use a plug-in whose name now belongs to a built-in kind.  That name gets the
     prefix `PLUG_IN`, so that the plug-in is still loaded.
 
-    Such a run is recognised by its keys: a built-in kind stores even its unset settings.
+    A built-in kind stores all its settings, even unset ones, so their absence reveals a plug-in.
     """
     kind = msgspec.convert(table.get("kind"), str)
     if kind not in ONCE_FREE:

@@ -98,8 +98,9 @@ class NodeDirectories:
         return os.path.join(self.root, name, "work")
 
     def user_of(self, name: str) -> str:
-        """Return "NAME/TASK", the directory of the task that is now borrowing the machine `name`.
-        Return just `name` if no task is.
+        """Return "NAME/TASK", the directory of the current task on the reusable machine `name`.
+
+        Return just `name` if the machine has no task.
         """
         task_directory = current_task_in(self.folder(name))
         return name if task_directory is None else f"{name}/{task_directory}"

@@ -617,7 +617,10 @@ def _has_succeeded(folder: str) -> bool:
 
 
 def _has_missed_results(folder: str, paths: Sequence[str], missing: Sequence[str]) -> bool:
-    """Return whether the command has succeeded, but its outputs may name the wrong files."""
+    """Return whether the job in `folder` succeeded, but its output patterns seem to have a typo.
+
+    `paths` lists all the patterns, and `missing` those that matched no file.
+    """
     life = read_life(folder) if missing else None
     results = life.get("results", paths) if life else paths
     return may_be_mistyped(paths, missing, results) and _has_succeeded(folder)

@@ -156,11 +156,12 @@ def _left_by_setup(machine: str) -> dict[str, object]:
 def _walk(
     work: str, code: dict[str, Entry], enters: Callable[[str], bool], above: str = ""
 ) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the relative path and `lstat` result of each item under the folder `work`.  A subfolder
-    is entered only if `enters(path)` is true.
+    """Yield the relative path and `lstat` result of each item under the folder `work`.
 
-    `__pycache__` is skipped in subfolders that are not part of the uploaded `code`.  That way, the
-    bytecode of installed libraries survives the cleanup between tasks.
+    A subfolder is entered only if `enters(path)` is true.
+
+    `__pycache__` is skipped in subfolders outside the uploaded `code`.  Otherwise the cleanup
+    between tasks, which uses this walk, would delete the bytecode of installed libraries.
     """
     for name in os.listdir(f"{work}/{above}"):
         if name == _BYTECODE and above and above[:-1] not in code:

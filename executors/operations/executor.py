@@ -358,11 +358,10 @@ class Executors:
     # -- under the lock ---------------------------------------------------------------------------
 
     def _admit(self, effect: PlannedEffect) -> Attempt:
-        """Return the call history of the machine that the provider call `effect` concerns, creating
-        it if necessary.
+        """Get or create the object that tracks provider calls for the machine of `effect`.
 
-        Raises SubmissionRefused if this object is closed, or if the machine was destroyed or
-        belongs to another node.
+        Raises SubmissionRefused after `close`, or if the machine was destroyed or belongs to
+        another node.
         """
         identity = identity_in(self._run_id, effect.node, effect.operation.attempt)
         if self._closed:

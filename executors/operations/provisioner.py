@@ -468,14 +468,13 @@ def _after_failure(holding: Holding[T], failed: CallFailed, now: datetime) -> Ho
 
 
 def _failed_look(failed: CallFailed, *, adopt_only: bool) -> CallFailed:
-    """Return the error to report when a lookup for an existing resource, such as a machine, has
-    failed.
+    """Return the error to report for a failed lookup of a resource, such as a machine.
 
     The error normally says that the resource may exist (AMBIGUOUS), so that the reconciler does not
     abandon a healthy node.
 
-    It says that nothing was created (DEFINITE) if the request was only to look (`adopt_only`), or
-    if the provider's refusal is permanent.
+    It is a plain failure (DEFINITE) if the request could not create anything (`adopt_only`), or if
+    the provider's refusal is permanent.
     """
     definite = adopt_only or failed.error.disposition is Disposition.ATTEMPT_ENDING
     return failed.meaning(Disposition.DEFINITE if definite else Disposition.AMBIGUOUS)

@@ -52,10 +52,10 @@ _SESSION_ID_END = 1 << 53
 class SessionIds:
     """Generates a unique id for each start of a node's command.  It is thread-safe.
 
-    A later start on the same machine gets a higher id (a ‡ rule; see docs/design.md).
-
     The ids stay unique across restarts of the reconciler, because they derive from the
-    `NodeAttemptId`, which a run never reuses.
+    `NodeAttemptId`, which a run never reuses.  A later start on the same machine gets a higher id.
+
+    ‡ A search of the possible states showed that this order is needed; see docs/design.md.
     """
 
     def __init__(self) -> None:

@@ -555,8 +555,9 @@ class Agent:
         self._in_worker(self._begin_stop(request))
 
     def do_stop(self, request: Message) -> Message:
-        """Wait until the node has stopped.  If the request has a "fence" (which blocks delayed
-        starts), reply with how the command ended.
+        """Finish stopping the node, and wait until its processes have exited.
+
+        The reply says how the node's command ended only if `request` has the key "fence".
         """
         self._finish_stop(request)
         folder = self._directories.folder(request["name"])

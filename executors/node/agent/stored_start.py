@@ -146,8 +146,9 @@ def withdraw(folder: str, life: int) -> dict[str, Any]:
 
 
 def bypass(folder: str) -> bool:
-    """Delete the start request saved in a queued node's `folder`, and leave a marker file.  Call
-    this on the login host once the reconciler can reach the node's machine directly.
+    """Withdraw the start request saved in a node's `folder`, and mark the node as no longer queued.
+
+    Call this on the login host once the reconciler can reach the node's machine directly.
 
     Return whether the request was still there.  If so, the machine has no access to `folder`, or it
     would have taken the request when it started.

@@ -107,9 +107,8 @@ class Presence:
 
         Args:
             was_asked: the stop was requested, so another command may follow.
-            hold: `FOREVER` makes a job with no shared disk wait indefinitely for a reconciler
-                (`unattended = "finish"`).  Exiting would lose its last log lines, and stop the
-                nodes that must run together with it.
+            hold: ignored unless it is `FOREVER`.  A job with no shared disk then waits for a
+                reconciler, since exiting would lose its last log lines and stop its peer nodes.
         """
         if not self.address:
             return

@@ -27,9 +27,7 @@ class EmptyListingGuard:
 
     @property
     def is_on(self) -> bool:
-        """Return whether a machine is being treated as lost because the provider lists no machines
-        at all.
-        """
+        """Return whether a machine counts as lost because of a suspiciously empty machine list."""
         return bool(self.tried)
 
     def gives_up(self, identity: AttemptIdentity, now: float) -> bool:

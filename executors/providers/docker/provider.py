@@ -388,10 +388,9 @@ class DockerProvider:
     def _for_life(
         self, identity: AttemptIdentity, container: Json, new: BootstrapSessionSpec
     ) -> Json:
-        """Prepare an existing container for the start request `new`, and return the container's
-        current details.
+        """Detach from the container's previous command, and return the container's current details.
 
-        A stopped container is restarted only if it has not handled this request before.
+        A stopped container is restarted, unless it has already handled the start request `new`.
         """
         assert new.life is not None
         if earlier := self._watches.life(identity):

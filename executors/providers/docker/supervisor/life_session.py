@@ -111,7 +111,7 @@ class LifeSession:
         `container` is Docker's description of the container, or None if it was removed.  Pass
         `is_idle` if the container was seen running without a command.
 
-        The command's result is read after those observations, so an exit in between is not missed.
+        The saved result is read last, so that a command that has just exited does not look lost.
         """
         if container is None or container["State"]["Status"] == "removing":
             self.session.fail("its container was removed")

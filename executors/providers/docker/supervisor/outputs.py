@@ -103,7 +103,10 @@ class Outputs:
         return note is not None and note.data.startswith((b"yes", b"sum"))
 
     def may_be_mistyped(self, identity: AttemptIdentity, disk: Disk) -> bool:
-        """Return whether the latest fetch suggests a typo in `outputs`.  Raises ProviderError."""
+        """Return whether the last download suggests a typo in the job's output patterns.
+
+        Raises ProviderError.
+        """
         missing = self.missing.get(identity)
         if not missing:
             return False
@@ -287,7 +290,7 @@ def _is_summary(disk: Disk, path: str) -> bool:
 
 
 def _entries(disk: Disk, name: str) -> list[str]:
-    """Return the NUL-separated entries of one of the container's notes."""
+    """Return the NUL-separated entries of the container's state file `name`, if it exists."""
     note = disk.note(name)
     return fsdecode(note.data).split("\0") if note else []
 
