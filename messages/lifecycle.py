@@ -113,8 +113,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return how long to wait for a powered-off machine to boot, in order to read its job's
         result.
 
-        A job without outputs waits at most 5 minutes, because the user has no way to cancel its
-        wait.
+        For a job without outputs, this is at most 5 minutes, because `down --abandon-outputs`
+        cannot cut that wait short.
         """
         return self.fetch_timeout if self.outputs else min(self.fetch_timeout, timedelta(minutes=5))
 
@@ -141,8 +141,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def main_outputs(self) -> tuple[str, ...]:
-        """Return the entries of `outputs` other than the summary and the checkpoints.  If there are
-        no such entries, return the checkpoints.
+        """Return the paths in `outputs` that hold the job's main results.
+
+        The file named by the `summary` setting never counts.  Checkpoint files count only if
+        nothing else is left.
         """
         paths = self.without_summary(self.outputs)
         return tuple(path for path in paths if path not in self.checkpoints) or paths
@@ -168,7 +170,9 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         )
 
     def outputs_of_all(self, rows: Rows) -> tuple[str, ...]:
-        """Return the output patterns of all tasks of a group with this matrix, without repeats."""
+        """Return the `outputs` patterns expanded for each parameter combination in `rows`, without
+        repeats.
+        """
         tasks = map(self.with_values, rows or ({},))
         return tuple(dict.fromkeys(path for task in tasks for path in task.outputs))
 
@@ -206,9 +210,9 @@ def why_no_output(path: str) -> str | None:
 
 
 def filled_path(path: str, row: Row) -> str:
-    """Fill a task's matrix values into a path in its working folder.
+    """Replace each `$name` in `path` with the task's parameter `row[name]`.
 
-    If the values would lead out of that folder, the path stays as written, and so matches nothing.
+    Return `path` unchanged if the result would point outside the task's working folder.
     """
     result = filled(path, row)
     return path if why_no_output(result) else result

@@ -41,7 +41,9 @@ def variables_in(text: str) -> list[str]:
 
 
 def filled(text: str, row: Mapping[str, str]) -> str:
-    """Replace each `$name` and `${name}` with the row's value.  Other names stay as written."""
+    """Replace each `$name` and `${name}` in `text` with `row[name]`.  Unknown names stay as
+    written.
+    """
     return _VARIABLE.sub(lambda match: row.get(match[1] or match[2], match[0]), text)
 
 

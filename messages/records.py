@@ -19,14 +19,16 @@ Outcome = Literal["started", "succeeded", "failed", "stopped", "skipped"]
 
 
 def task_key(group: str, node: str, values: Mapping[str, str]) -> TaskKey:
-    """Return the key that identifies this task, whichever number its node has."""
+    """Return a task's id: its group and its parameter `values`, or its group and `node` if it has
+    no parameters.
+    """
     return group, tuple(sorted(values.items())) if values else node
 
 
 class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Digests of what a group gives each of its jobs.
+    """Hashes of a job's code, command, variables and input files, used to detect changes.
 
-    An empty value means that the group has no such thing.  None means unknown, which never counts
+    A field is empty if the job does not use that setting.  None means unknown, which never counts
     as unchanged.
     """
 
@@ -41,7 +43,10 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
 
 
 class EarlierStep(Struct, frozen=True, gc=False):
-    """What a job got from one group in its `after`.  The size does not grow with that group."""
+    """Hashes of the tasks and results of a group that a job depends on.
+
+    Using hashes keeps this object small, even for a large group.
+    """
 
     tasks: str
     """A digest of which tasks the group had."""
@@ -50,7 +55,9 @@ class EarlierStep(Struct, frozen=True, gc=False):
 
 
 class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Everything that a job was given when its command started."""
+    """Hashes of everything that a job started with, including earlier jobs' results and any
+    checkpoint.
+    """
 
     after: dict[str, EarlierStep] | None = None
     """What the job got from each group of jobs in its `after`, or None if that is unknown."""
@@ -133,14 +140,14 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     @property
     def task(self) -> TaskKey:
-        """Return the key of the task that this job executed."""
+        """Return the task's id, which is the same for every execution of that task."""
         return task_key(self.group, self.node, self.values)
 
 
 def earlier_step(tasks: Iterable[TaskKey], records: Mapping[TaskKey, JobRecord]) -> EarlierStep:
-    """Summarize the results of all tasks of a group, for a job that comes after that group.
+    """Hash a group's tasks and their results, so that a dependent job can detect changes.
 
-    The order of the tasks does not matter, and neither do the numbers of a matrix's nodes.
+    Reordering the tasks does not change the hashes.
     """
     results = {ascii(task): _result_of(records.get(task)) for task in tasks}
     is_known = all(results.values())

@@ -255,8 +255,10 @@ class LogicalNodeSpec(Struct, frozen=True, gc=False):
 
     @property
     def boot_with_values(self) -> BootSpec:
-        """Return `boot` with the node's matrix values in its paths, and in `env`, where they
-        override `env_file`.
+        """Return the node's startup settings with its sweep parameters filled in.
+
+        The parameters replace `$name` in file paths.  They also become environment variables, which
+        override those in `env_file`.
         """
         if not self.values:
             return self.boot

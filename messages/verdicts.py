@@ -14,7 +14,9 @@ class Difference(Struct, frozen=True):
 
 
 class CodeChanged(Struct, frozen=True):
-    """The files in `copy` have changed.  `files` is empty if their names are unknown."""
+    """A job's source code (the `copy` setting) has changed.  `files` lists the changed files, if
+    known.
+    """
 
     files: Difference = Difference()
 
@@ -24,11 +26,11 @@ class CommandChanged(Struct, frozen=True):
 
 
 class EnvFileChanged(Struct, frozen=True):
-    """A variable in `env_file` has changed that is not secret."""
+    """A non-secret variable in a job's `env_file` has changed."""
 
 
 class InputChanged(Struct, frozen=True):
-    """The content of an input has changed.  `files` is empty if their names are unknown."""
+    """A job's input file or folder has changed.  `files` lists the changed files, if known."""
 
     name: str
     files: Difference = Difference()
@@ -38,13 +40,15 @@ Change = CodeChanged | CommandChanged | EnvFileChanged | InputChanged
 
 
 class OldCheckpoint(Struct, frozen=True):
-    """The job continued from a checkpoint that was saved before these changes."""
+    """A job resumed from an outdated checkpoint.  `changes` lists what has changed since the
+    checkpoint was saved.
+    """
 
     changes: tuple[Change, ...]
 
 
 class AfterStep(Struct, frozen=True):
-    """What the job got from a group in its `after` no longer holds."""
+    """A job's result is out of date because of `group`, a group of jobs that it depends on."""
 
     group: str
     why: Literal["not_done", "other_tasks", "other_results", "stale"]
@@ -61,7 +65,7 @@ Part = Literal["code", "command", "env_file", "inputs", "after", "checkpoint"]
 
 
 class Done(Struct, frozen=True):
-    """The task has succeeded, and nothing that it was made from is known to have changed."""
+    """The task has succeeded, and its result is up to date as far as we know."""
 
     unknown: tuple[Part, ...] = ()
     """The parts that could not be compared."""

@@ -258,7 +258,9 @@ class ListScript(CallScript):
     """Injects faults into calls of `list_leases`."""
 
     def empty(self, *, times: int | None = 1) -> None:
-        """Make the selected calls of `list_leases` report that there are no machines."""
+        """Make the simulated provider's `list_leases` return no machines, `times` times (None means
+        always).
+        """
         self.answer((), times=times)
 
 

@@ -309,10 +309,10 @@ class MemoryWorld:
             return True
 
     def _forget_old(self, identity: AttemptIdentity) -> None:
-        """Discard statistics about destroyed machines, to limit memory use in long tests.
+        """Discard the counts of provider calls for a destroyed machine, to save memory in long
+        tests.
 
-        The counts of provider calls for `identity` go at once.  Counts of created machines go only
-        when there are more than `history_max`.
+        Also trim the history of machine creations if it has more than `history_max` entries.
         """
         for kind in CallKind:
             self._numbers.pop((kind, identity), None)
@@ -365,7 +365,8 @@ class MemoryLives:
         """Start a node's simulated command unless it has started before, and return whether it is
         running now.
 
-        If the command has ended or been superseded, also report that through `context`.
+        If the command has ended, or the node has moved on to another command, report that through
+        `context`.
         """
         assert session.life is not None, f"{context.identity}: the session has no life"
         identity, number = context.identity, session.life.number

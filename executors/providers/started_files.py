@@ -40,10 +40,10 @@ def note(file: str) -> None:
 
 
 def note_own_log() -> None:
-    """Remember the files that stdout and stderr go to, as in `up > log.txt`.
+    """Exclude the files that stdout and stderr are redirected to from checks for source code
+    changes.
 
-    Such a file grows during the run, so as code it would make every result stale.  Only Linux
-    reveals its path.
+    Otherwise a growing log would make every result look out of date.  This works only on Linux.
     """
     for path in {os.path.realpath(f"/proc/self/fd/{stream}") for stream in (1, 2)}:
         if os.path.isfile(path):

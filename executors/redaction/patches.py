@@ -38,12 +38,15 @@ _CLASS_NAME = re.compile(r"[A-Z][A-Za-z0-9]{0,9}(?:[A-Z][a-z]{2,}+){2,}")
 
 
 def note(what: str, why: str) -> bytes:
-    """Return the line for the top of a patch that says what the patch lacks."""
+    """Return a comment line for a Git patch, saying that `what` was left out and why."""
     return f"# Left out ({why}): {ascii(what)[1:-1]}\n".encode()
 
 
 def shareable(patch: bytes, secrets: Iterable[str], bytes_max: int) -> bytes:
-    """Return the patch without the files that may show a secret, or do not fit in `bytes_max`."""
+    """Make a Git patch safe to share by dropping each file's diff that may contain a secret.
+
+    Diffs that do not fit in `bytes_max` are dropped too.
+    """
     known = parts_to_hide(secrets)
     notes, *files = _FILE_START.split(patch)
     kept = b""

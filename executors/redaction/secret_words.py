@@ -106,9 +106,10 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
 def secrets_among(
     variables: Mapping[str, str], harmless: re.Pattern[str] | None = None
 ) -> set[str]:
-    """Return what looks like a secret in the variables of `.env` files.
+    """Return the values from `.env` files that look like secrets.
 
-    The part of a variable's name that matches `harmless` is no sign of a secret.
+    A variable's name also counts as evidence, after any text that matches `harmless` is removed
+    from it.
     """
     text = "\0".join(variables.values())
     pulled_in = [item for item in environment().items() if item[1] in text]  # By `${NAME}`.

@@ -353,11 +353,11 @@ class Ec2Machines:
         )
 
     def _prices(self, instance: Json) -> tuple[float | None, float | None]:
-        """Return the instance's hourly prices as `(full_price, reduced_price)`.
+        """Return the EC2 instance's hourly prices as `(full_price, reduced_price)`.
 
-        The full price applies while the instance runs, and follows the market for a spot instance.
-        The reduced price is what a non-running instance costs now, and is None for a running one.
-        Both are None if unknown.
+        The full price applies while the instance runs.  Otherwise the reduced price applies, for
+        extras such as disks.  The reduced price is None for a running instance, and both are None
+        if unknown.
         """
         try:
             price, extras = (float(_tags(instance)[key]) for key in (launch.PRICE, launch.EXTRAS))

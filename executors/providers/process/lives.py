@@ -121,10 +121,10 @@ class Lives:
         return identity in self._stopped
 
     def answered(self, identity: AttemptIdentity) -> Reporter | None:
-        """Return an object that can tell the reconciler again why the node's latest start request
-        launched nothing.
+        """Return the saved reply to a request to start this node, so that it can be sent again.
 
-        For example, the command may have ended already.  Return None if there is no such report.
+        A reply is saved only if nothing was launched, for example because the command had already
+        ended.  Otherwise return None.
         """
         return self._answered.get(identity)
 

@@ -63,8 +63,8 @@ class Session(KeeperReports):
         """Prepare to read messages from `keeper`, the process that supervises a local node.
         `order` has the node's settings.
 
-        Pass `is_kept` if the node keeps its directory between restarts or can outlive the
-        reconciler.  Its heartbeats then arrive among these messages, instead of over the network.
+        With `is_kept`, heartbeats come from `keeper` instead of over the network.  Use it for nodes
+        that can outlive the reconciler, or that keep their directory between restarts.
         """
         super().__init__(context, life=order.life)
         self.is_kept = self.joins_when_ready = is_kept
@@ -267,8 +267,8 @@ def terms(unattended: float, *, finishes: bool) -> bytes:
     """Encode the messages that tell a node's supervisor process how long the node may run without a
     reconciler.
 
-    The limit is `unattended` seconds, or none with `finishes`.  Lifting it takes two messages,
-    because older supervisors ignore the "hold" message for jobs without a time limit.
+    The limit is `unattended` seconds.  If `finishes` is true, there is no limit.  Both messages
+    then say so, because older supervisors may ignore the second.
     """
     hold = FOREVER if finishes else 0
     limit = {"t": "orphan_after", "seconds": hold or unattended}

@@ -315,11 +315,11 @@ class Allocations:
 def _tags_of(tags: Mapping[str, str], index: int, offset: int) -> Mapping[str, str]:
     """Return the tags of node number `index` in a Slurm job that several nodes share.
 
-    The job's own `tags` describe the node that submitted it.  `offset` is the difference between
-    the two nodes' `ATTEMPT` tags.
+    `tags` belong to the node that submitted the job.  Adding `offset` to that node's attempt number
+    gives this node's.
 
-    Only the submitting node keeps `DIGEST`, the hash that reveals configuration changes.  That is
-    enough, because replacing that node ends the job for all.
+    Only the submitter keeps the configuration hash, `DIGEST`.  That is enough, because replacing
+    the submitter ends the job for all.
     """
     member_tags = {
         NODE: node_name(group_of(tags[NODE]), index),

@@ -320,8 +320,8 @@ class Gangs:
         """Return whether a shared Slurm job must be cancelled, because it is unused but will not
         end by itself.
 
-        `left` describes the node that has just left the job.  Call this right after the first try
-        to destroy that node's machine, without counting on a retry.
+        `left` describes the node that has just left the job.  Call this after the first try to
+        destroy that node's machine, even if the try failed.
         """
         is_alive = left.listed is None or left.listed.alive
         with self._lock:

@@ -387,7 +387,10 @@ class Hosts:
         return True
 
     def take_back(self, identity: AttemptIdentity, machine: str) -> bool:
-        """Remove a finished task's directory from its host, to make way for the next task."""
+        """Remove a finished task's directory from its host, to make way for the next task.
+
+        Always return True, which means that the cleanup is complete.
+        """
         self._runner.take_back(identity, self._node(identity, machine))
         return True
 

@@ -46,7 +46,9 @@ _WAITS = {
 
 
 class _Load(Struct):
-    """Tracks an instance's download of its container image.  Timestamps are monotonic."""
+    """Tracks a rented machine's progress in downloading its container image.  Timestamps are
+    monotonic.
+    """
 
     began: float
     progressed: float

@@ -59,10 +59,8 @@ class ContainerLife(Struct, frozen=True):
 
     @property
     def is_exit(self) -> bool:
-        """Return whether the container's command exited by itself, as opposed to being stopped.
-
-        This is also True if a startup check, such as a `verify` command, kept the command from
-        running.
+        """Return whether the container's command exited or failed to start, as opposed to being
+        stopped.
         """
         return self.end not in _ENDS
 

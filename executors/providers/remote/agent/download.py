@@ -274,10 +274,11 @@ class Rescue(Struct):
     saved: Sequence[str] = ()
 
     def poll(self, fetches: Fetches, node: Node) -> Fetched | Fetching:
-        """Continue downloading the files that a job wrote but did not list in `outputs`.
+        """Continue downloading a job's undeclared output files, which would be lost with its
+        machine.
 
-        Return the progress until that is done.  Then return the result of the regular fetch, which
-        does not count these extra files.
+        Return the progress until that is done.  Then return `self.fetched`, the earlier result of
+        downloading the declared `outputs`.
         """
         identity, size = node.identity, self.fetched.size
         if monotonic() > self.until:
@@ -312,8 +313,11 @@ class Rescue(Struct):
 
 
 def rescue_after(fetched: Fetched, folder: str, links: Links, node: Node) -> Rescue | None:
-    """Prepare to download a job's remaining files if one of its `outputs` patterns matched nothing
-    and the agent suspects a typo.  Return None if there is nothing to download.
+    """Prepare to download a job's undeclared output files if one of its `outputs` patterns matched
+    nothing.
+
+    The pattern may have a typo, which would lose the job's results.  Return None if the machine
+    suggests nothing to download.
     """
     above, name = os.path.split(os.path.abspath(folder))
     target = os.path.join(above, RESCUED, name)

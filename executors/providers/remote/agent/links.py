@@ -132,7 +132,7 @@ class Links:
             link.settings = settings
 
     def connected(self) -> list[Link]:
-        """Return the connections to machines that are working right now."""
+        """Return the machine connections that are currently up."""
         return [link for link in self._links.values() if link.up.is_set()]
 
     async def try_now(self, link: Link | None = None) -> None:

@@ -629,8 +629,8 @@ class Node:
                 self.session.fail(reason)
 
     async def host_is_gone(self) -> None:
-        """Stop waiting for the machine to become reachable again, although the node may still be
-        running there.
+        """Treat the unreachable host as gone for good, and stop waiting to reconnect.  The node may
+        still be running there.
         """
         self.timeout.give_up()
 

@@ -126,9 +126,10 @@ class OutageTimeout:
             self._job_time = max(self._job_time, time_to_finish(asked.boot))
 
     def keeper_has_answered(self) -> None:
-        """Record that the node now follows our limit on how long it may run while disconnected.
+        """Record that the node's supervisor process has answered, and so has our current timeout
+        settings.
 
-        Until now, the node may have followed a limit from an earlier reconciler.
+        Until it answers, it may be using the settings of an earlier reconciler.
         """
         self._orphan_after = self._link.settings.orphan_after
         if not self._link.settings.finishes_jobs:

@@ -298,9 +298,7 @@ class Runner:
             self.links.notices.waits(identity, None)
 
     def forget(self, identity: AttemptIdentity) -> None:
-        """Forget a node's updated settings, rescued files and assigned task, once its machine is
-        gone.
-        """
+        """Discard the remaining bookkeeping for a node whose machine is gone."""
         self.amended.pop(identity, None)
         self._rescued.pop(identity, None)
         self.task_machines.drop_note(identity)

@@ -114,17 +114,16 @@ class TaskMachines:
         return assignment is not None and assignment.is_later
 
     def lease_of(self, task: AttemptIdentity) -> LeaseFacts:
-        """Describe the task's reusable machine as if it belonged to this task alone.  Raises
-        KeyError if the task has no machine.
+        """Return the details of the task's machine, with the task's attempt number appended to the
+        machine id.  Raises KeyError if the task has no machine.
         """
         return self._assignments[task].lease_of(self._kind, task.attempt)
 
     def with_tasks(self, machines: Iterable[ListedLease]) -> Iterator[ListedLease]:
-        """Yield each entry of `machines`, followed by an entry for the task on that machine, if
-        any.
+        """Yield each entry of `machines`, followed by an entry for that machine's task, if any.
 
-        Each machine's entry also gets the task assignment saved on disk, so that a restarted
-        reconciler can find the task.
+        Task assignments are read from disk and added to the machines' entries, so that a restarted
+        reconciler can find the tasks.
         """
         assignments = self._assignments.copy()
         tasks = self.tasks.copy()

@@ -12,10 +12,10 @@ from cluster_reconciler.messages import AttemptIdentity, BootstrapSessionSpec, L
 
 
 def workdir_spec(workdir: str, session: BootstrapSessionSpec, identity: AttemptIdentity) -> InPlace:
-    """Collect what a remote machine needs to run a job directly in the user's folder `workdir`.
+    """Describe the user's folder `workdir` for a remote machine that will run a job in it.
 
-    With the result, the machine can check that it sees the same folder as we do, and can tell the
-    job's files from the user's.
+    Inode numbers let the machine check that it sees the same folder as we do.  The other fields
+    identify the job's output files.
     """
     life = session.life or LifeSpec(0)
     lifecycle = session.boot.lifecycle or Lifecycle()

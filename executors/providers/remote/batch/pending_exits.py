@@ -123,12 +123,11 @@ class PendingExit:
         answers: bool,
         report_end: Callable[[BootstrapContext, str], None] | None,
     ) -> bool:
-        """Report the machine as lost, in place of any delayed report of its command's exit.  Return
+        """Report the machine as lost, and discard any unsent report of its command's exit.  Return
         False, reporting nothing, if no command was ever started there.
 
-        Pass `answers` if the machine is still reachable, which means that it is being shut down.  A
-        caller that can look up a running command's result may pass `report_end` to make the report
-        itself.
+        Pass `answers` if the machine is shutting down but still reachable.  For a running command,
+        the optional callback `report_end` makes the report instead.
         """
         with self._lock:
             held, self.held, self._is_lost = self.held, None, True

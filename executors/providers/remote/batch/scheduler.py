@@ -172,8 +172,8 @@ class Scheduler:
     def lookup_endpoint(self, identity: AttemptIdentity, machine: str) -> Lookup:
         """Look up the network address of a batch machine.  If it has none yet, the answer says why.
 
-        A machine that has ended has no address, so this raises ProviderError even if its job
-        succeeded.  In that case the message is `ENDED_AFTER_SUCCESS`, and the user sees no failure.
+        Raises ProviderError if the machine has ended.  If its job succeeded, the error has the
+        message `ENDED_AFTER_SUCCESS`, so that it is not shown as a failure.
         """
         if (record := self.records.get(identity)) is None:
             record = self.records.new(identity, machine=machine)

@@ -315,10 +315,10 @@ class StoredStarts:
                 del self._awaiting[record.identity]
 
     def configure(self, record: QueueRecord, machine: str, node: Node) -> None:
-        """Prepare `node` to take over a batch job whose command was left for it on the shared disk.
+        """Register a callback for when `node` connects to a batch job that can start without us.
 
-        Once connected, `node` reports the machine's address and discards that stored command.  Call
-        this on the event loop thread.
+        Such a job reads its command from the shared disk.  The callback discards that stored
+        command and reports the machine's address.  Call this on the event loop thread.
         """
 
         def has_attached() -> None:

@@ -535,8 +535,8 @@ class Leases(Generic[R]):
         """Clean up a machine after one task, so that the next task can use it.  Return True when
         that is done, or False if the call must be repeated.
 
-        Raises MachineSpoiled if the machine cannot be reused.  A machine that was powered on just
-        to read a result is never reused, because its shutdown timer ignores the budget.
+        Raises MachineSpoiled if the machine cannot be reused.  That includes a machine powered on
+        just to read a result, because it would not shut itself down at the spending limit.
         """
         record = self.records.of(identity)
         if self.rescues(record, machine):

@@ -299,8 +299,8 @@ class Timers:
     async def _renew_when_up(self, node: Node, timer: _Timer) -> None:
         """Renew the machine's self-destruct timer as soon as we are connected to the machine.
 
-        A renewal also lets a running job delay the timer until the job ends.  If we left that to
-        the periodic renewal and crashed first, the machine could destroy itself in mid-job.
+        Only a renewed timer waits for a running job to finish.  Renewing early protects the job in
+        case this process crashes.
         """
         await self._renew(node, timer)
         while not (node.link.up.is_set() or node.is_forgotten):

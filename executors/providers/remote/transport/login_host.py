@@ -359,8 +359,8 @@ class LoginHost:
             return _HOSTS[login]
 
     def give_back(self) -> None:
-        """Release this shared object, which `take` returned.  The last release closes its
-        connections.
+        """Release the connections to the login host that `take` acquired.  They close when their
+        last user releases them.
         """
         with _LOCK:
             _USERS[self._login] -= 1
