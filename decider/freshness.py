@@ -54,7 +54,7 @@ class Wanted(Struct, frozen=True):
 
 
 class Assessment(Struct, frozen=True):
-    """The verdict on every wanted task."""
+    """Says for each task of a run whether it is done, out of date, or not done yet."""
 
     groups: dict[str, Wanted]
     """The groups in the order of their dependencies, the earliest steps first."""
@@ -62,24 +62,27 @@ class Assessment(Struct, frozen=True):
 
 
 class Mode(Enum):
-    """Which tasks a start runs: those that are not done, or the stale ones too."""
+    """Selects whether resuming a run also repeats the tasks whose results are out of date."""
 
     RESUME = "resume"
     STALE = "stale"
 
 
 class Differences(Protocol):
-    """Names the files behind two fingerprints.  A dictionary will do."""
+    """Looks up which files changed between two versions of a job's code or data.
+
+    A dict keyed by `(old hash, new hash)` satisfies this protocol.
+    """
 
     def get(self, old_and_new: tuple[str, str], /) -> Difference | None:
-        """Return the files that differ between these fingerprints, or None if they are unknown.
+        """Return the files that changed between two hashed versions of code or data.
 
-        An empty difference means that the two versions count as the same.
+        Return None if that is unknown.  An empty result means that the versions count as the same.
         """
 
 
 class _Step(Struct, frozen=True):
-    """The present results of a group that other groups come after."""
+    """The current results of a group of jobs that other groups depend on."""
 
     gives: EarlierStep
     is_stale: bool
@@ -109,11 +112,12 @@ def assess(
     gone: Container[str] = (),
     differences: Differences | None = None,
 ) -> Assessment:
-    """Judge each wanted task by its record.
+    """Decide whether each task in `wanted` is done, out of date, or not done yet.
 
-    `current` has the present fingerprints of each group; those of a missing group are unknown.
-    `gone` has the ids of the records whose outputs have been removed.  Raises ValueError if `after`
-    forms a cycle, which no valid shape does.
+    `records` describes each task's last job.  `current` has the hashes of each group's present code
+    and data, where known.  `gone` has the ids of the records whose outputs were deleted.
+
+    Raises ValueError if the groups depend on each other in a cycle.
     """
     groups = _in_order(wanted)
     followed = {name for group in groups.values() for name in group.after}
@@ -133,11 +137,11 @@ def assess(
 
 
 def to_run(assessment: Assessment, mode: Mode) -> set[TaskKey]:
-    """Return the tasks that a start in this mode must run.
+    """Return the tasks to run when the user resumes a run.
 
-    Even without `Mode.STALE`, a successful task runs again if a member of its gang runs, if a step
-    before it runs, or if a `matrix` before it has other rows or results.  A task whose outputs are
-    gone runs again for a step that needs them.
+    In either mode, a successful task is repeated along with any task that it depends on or must
+    start together with.  It is also repeated if it depends on a `matrix` whose tasks or results
+    have changed, or if another task needs its deleted outputs.
     """
     groups, verdicts = assessment.groups, assessment.verdicts
     running: dict[str, set[TaskKey]] = {}
@@ -157,7 +161,7 @@ def to_run(assessment: Assessment, mode: Mode) -> set[TaskKey]:
 
 
 def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
-    """Sort the groups by `after`, and drop the names in `after` that are not among them."""
+    """Sort the groups so that dependencies come first, dropping dependencies outside `wanted`."""
     after = {
         name: tuple(step for step in group.after if step in wanted)
         for name, group in wanted.items()
@@ -184,7 +188,7 @@ def _lacks_outputs(verdict: Verdict) -> bool:
 
 
 class _Present(Struct, frozen=True):
-    """What the jobs of one group would be made from if they started now."""
+    """The code, data and upstream results that a group's jobs would use if they started now."""
 
     now: Fingerprints
     steps: dict[str, _Step]
@@ -223,9 +227,10 @@ class _Present(Struct, frozen=True):
                 yield InputChanged(name, files)
 
     def _difference(self, old: str | None, new: str | None) -> Difference | None:
-        """Return the files that differ, as far as they can be named.
+        """Return the files that changed between the hashes `old` and `new` of a job's code or data.
 
-        Return None if the two versions are the same, or cannot be compared.
+        The result is empty if the changed files are unknown.  It is None if nothing changed or a
+        hash is missing.
         """
         if old is None or new is None or old == new:
             return None
@@ -286,8 +291,8 @@ def _differs(old: str | None, new: str | None) -> bool:
 
 
 def _is_unknown(old: str | None, new: str | None) -> bool:
-    """Return whether two fingerprints cannot be compared, because at least one is None.
+    """Return whether a missing hash (None) makes it impossible to tell if a job's input changed.
 
-    An empty fingerprint means that there is nothing to compare, so the result is then False.
+    The result is False if either hash is "", which means that the job has no such input.
     """
     return None in (old, new) and "" not in (old, new)

@@ -348,7 +348,10 @@ class Provenance:
     # -- what a fetch leaves ----------------------------------------------------------------------
 
     def origin_of(self, node: ManagedNode, life: Life, secrets: frozenset[str], id_: str) -> Origin:
-        """Describe the node's command for the fetch with this id, with `secrets` masked."""
+        """Build the metadata that says which run, command and code produced a node's outputs.
+
+        `id_` identifies the download of those outputs.  The strings in `secrets` are masked.
+        """
         record, spec = node.record, node.record.desired
         workdir = spec.shape.options.get("workdir", "").removesuffix(SAME_FOLDER)
 

@@ -50,7 +50,7 @@ SYNC_S = 1.0
 
 
 class _Waiter(Struct, frozen=True):
-    """A request to be told when all earlier work is written."""
+    """A request for the writer thread to set `done` after writing the queued job records."""
 
     done: threading.Event
     syncs: bool
@@ -94,7 +94,7 @@ class Recorder:
         """When this reconciler began, if its only task is to take the run down."""
 
     def begin(self) -> None:
-        """Record the jobs that the run starts with.  Call it before the store is first written."""
+        """Record the run's initial jobs.  Call this before the state file is first written."""
         stored = None
         if self._store and not self._desired.shape.groups:
             with suppress(StoreRefused):
@@ -113,15 +113,18 @@ class Recorder:
             self.flush(syncs=stored is not None)
 
     def latest(self) -> dict[TaskKey, JobRecord]:
-        """Return each task's latest record.  It lags behind the driver unless `flush` is called."""
+        """Return each task's latest job record.  Call `flush` first to include recent changes."""
         return self._jobs.latest.copy()
 
     def homes(self) -> set[str]:
-        """Return the folders in whose `.results/` the records are written."""
+        """Return the folders that hold this run's job records, each in a `.results/` subfolder."""
         return {*self._files.homes.values()} if self._files else set()
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
-        """Note the changes of these nodes and of the shape.  Call it in the driver's thread."""
+        """Queue updates to the job records for any changes in the `touched` nodes or the shape.
+
+        Call this only on the reconciler's thread.
+        """
         driver, changed = self._driver, []
         for name in touched:
             node = driver.state.nodes.get(name)
@@ -145,9 +148,9 @@ class Recorder:
             self._observe(changed)
 
     def before_call(self, name: LogicalNodeId, command: NodeManagerCommand) -> None:
-        """Record a job's code and data before the provider call `command` starts the job.
+        """Record which code and data a job uses, before the provider call `command` starts it.
 
-        Before a call on a job that has ended, check whether its inputs changed while it ran.
+        If the job has already ended, check instead whether its inputs changed while it ran.
         """
         node = self._driver.state.nodes.get(name)
         if node is None or not (_is_job(node) or is_pool(node.record.desired)):
@@ -167,20 +170,28 @@ class Recorder:
             self._inputs.destroyed(node)
 
     def before_store(self, stored: Stored) -> None:
-        """Flush the records to disk before `stored` is written to the state file, if the run was
-        edited or is shutting down.  The state file may then drop finished jobs.
+        """Flush the job records to disk if the run was edited or is shutting down.
+
+        Call this before writing `stored` to the state file.  In those two cases `stored` may omit
+        finished jobs, whose results a crash would otherwise lose.
         """
         if stored.draining or stored.shape is not self._stored_shape or not stored.shape.groups:
             self._stored_shape = stored.shape
             self.flush(syncs=True)
 
     def flush(self, *, syncs: bool = False) -> None:
-        """Wait briefly until all changes so far are recorded.  Not for the driver's thread."""
+        """Wait briefly for the queued job records to be written.
+
+        This blocks, so do not call it on the reconciler's thread.
+        """
         if not (self._is_stuck or self._is_closed):
             self._wait(_Waiter(threading.Event(), syncs, is_last=False), WAIT_S)
 
     def close(self, state: ClusterState) -> None:
-        """Write the last records, including the run's end if it was drained, and stop."""
+        """Write the remaining job records, and stop the writer thread.
+
+        If the cluster was shut down, also record that the run has ended.
+        """
         if self._is_closed:
             return
         self._is_closed, is_over = True, self._driver.draining
@@ -204,7 +215,7 @@ class Recorder:
                 self._thread.start()
 
     def _mention(self, text: str) -> None:
-        """Report a passing condition as an event, which does not stay in the status."""
+        """Show the user a warning once, without keeping it in the run's status."""
         self._warn(text, text)
         self._warn(text, None)
 
@@ -282,7 +293,7 @@ class Recorder:
         return self._files.results_folder(home) if self._files and home else ""
 
     def _open(self, shape: ClusterShape) -> None:
-        """Load what earlier reconcilers of this start recorded, and what `--resume` keeps."""
+        """Load the job records that this run inherits after a reconciler restart or `--resume`."""
         if self._store is None:
             return
         self._describe(shape)
@@ -334,7 +345,10 @@ def _job_groups(shape: ClusterShape) -> list[RunNodeGroupSpec]:
 
 
 def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:
-    """Return the run's description for its records.  It keeps its id after a crash."""
+    """Return a record of the run's name, project and start time.
+
+    A run that continues after a crash gets the same record id as before.
+    """
     now = datetime.now(UTC)
     run = (store and store.run) or str(shape.run_id)
     start = StartRecord(id=start_name(now, os.urandom(4).hex()), run=run, began_at=now)

@@ -52,15 +52,13 @@ class SameCode:
                 self._record = msgspec.json.decode(file.read_bytes(), type=_FingerprintHistory)
 
     def look(self, copies: Sequence[Copy], narrowed: Sequence[Narrowed] = ()) -> None:
-        """Make sure that adding a shape file to one of these code folders does not count as a code
-        edit.
+        """Keep a new shape file in one of these code folders from counting as a code edit.
 
-        Known shape files are left out of a folder's hash, so the hash can change when another file
-        becomes known as a shape file.  This method records that the old and new hash mean the same
-        code.  Call it at startup, and before hashing the folders.
+        A folder's hash skips known shape files, so recognizing another one changes the hash.  This
+        method records the old and new hashes as equivalent.  Call it at startup, and before
+        hashing.
 
-        `narrowed` lists the folders from which this release excludes more files than earlier ones
-        did.  Their old and new hash are paired in the same way, once after the upgrade.
+        The same is done once for the `narrowed` folders, where an older release hashed more files.
         """
         if not copies:
             return

@@ -100,7 +100,10 @@ class Snapshots:
         return kept
 
     def take(self, shape: ClusterShape, names: Collection[str]) -> dict[NodeGroupId, str]:
-        """Take new snapshots for the named groups, and return their paths.  Raises ShapeError."""
+        """Snapshot the source folder of each named group, and return the snapshots' paths.
+
+        Raises ShapeError.
+        """
         self.same_code.look(_copies(shape), _copies_with_outputs(shape))
         taken = {}
         for group in shape.groups:
@@ -183,10 +186,9 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
 
 
 def with_left_out(command: NodeManagerCommand, shape: ClusterShape) -> NodeManagerCommand:
-    """Return a command for a provider, amended so that fetched outputs are not copied as code.
+    """Return `command`, amended to skip downloaded outputs when it copies source code to a node.
 
-    Only the start of a node without `boot.lifecycle` is changed.  Other nodes get their code from a
-    snapshot, which already excludes the outputs.
+    Nodes that get their code from a snapshot need no change, because snapshots omit outputs.
     """
     if type(command) is not StartBootstrap or command.session.life is not None:
         return command
@@ -214,9 +216,9 @@ def _copies(shape: ClusterShape) -> list[tuple[str, list[str]]]:
 
 
 def _copies_with_outputs(shape: ClusterShape) -> list[Narrowed]:
-    """Return the code folders that release 0.4.0 copied together with fetched outputs.
+    """Return the source folders in which release 0.4.0 treated downloaded outputs as code.
 
-    These belong to groups without `boot.lifecycle`.  Each comes with its old and new exclusions.
+    Each comes with the paths that were excluded then, and the paths that are excluded now.
     """
     records = [path for path in _fetched_to(shape) if os.path.basename(path) == RESULTS]
     return [

@@ -460,9 +460,10 @@ class ControlHandler:
 
 
 def _restart_plain_services(desired: DesiredShape, edited: Sequence[str]) -> None:
-    """Restart the nodes that still run old code in the groups named by `edited`.
+    """Restart the services that still run old code in the groups named by `edited`.
 
-    Groups with `boot.lifecycle` are skipped, because `update_with_code` has restarted their nodes.
+    Groups with `boot.lifecycle` settings, such as `setup`, are skipped because applying the edit
+    has already restarted them.
     """
     groups = (group for group in desired.file.shape.groups if group.boot.lifecycle is None)
     names = [group.group_id for group in groups if group.group_id in edited]

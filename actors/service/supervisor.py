@@ -454,10 +454,9 @@ class Supervisor:
             self._converging = self._submit(self._converged, self._cluster.wait_converged)
 
     def _jobs_may_be_gone(self) -> None:
-        """Start waiting for all nodes to be ready, unless such a wait is in progress.
+        """Watch for all nodes to become ready, in case a shape change has removed the last job.
 
-        A shape change may have removed the last job, and a run without jobs must tell the user when
-        it is ready.
+        A run without jobs must tell the user when it is ready.
         """
         if self._converging is None:
             self._await_convergence()

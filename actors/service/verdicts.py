@@ -22,7 +22,7 @@ from cluster_reconciler.messages.verdicts import Stale
 
 
 def judged(status: RunStatus, cluster: Cluster, fingerprinter: Fingerprinter) -> RunStatus:
-    """Return the status with a verdict on each successful job.
+    """Return the status with each successful job marked as up to date or out of date.
 
     This scans the project's code and data, so it is too slow for a status that is polled.
     """
@@ -52,7 +52,7 @@ def judged(status: RunStatus, cluster: Cluster, fingerprinter: Fingerprinter) ->
 
 
 def stale_steps(cluster: Cluster, shape: ClusterShape, repeated: Collection[str]) -> list[str]:
-    """Return the later jobs that become stale if the jobs in `repeated` run again under `shape`."""
+    """Return the jobs whose results would be outdated by rerunning the jobs in `repeated`."""
     wanted, records = wanted_in(shape), cluster.internals.recorder.latest()
     kept = {task: job for task, job in records.items() if job.node not in repeated}
     verdicts = assess(wanted, {}, kept).verdicts
@@ -62,7 +62,7 @@ def stale_steps(cluster: Cluster, shape: ClusterShape, repeated: Collection[str]
 def _fingerprints(
     shape: ClusterShape, names: Collection[str], fingerprinter: Fingerprinter
 ) -> dict[str, Fingerprints]:
-    """Fingerprint the named groups as they are on disk now."""
+    """Hash the current code, command and input files of each named group."""
     current: dict[str, Fingerprints] = {}
     deadline = monotonic() + WAIT_S
     for group in (group for group in shape.groups if group.group_id in names):

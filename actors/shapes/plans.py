@@ -103,7 +103,7 @@ class WaitingNode(Struct, frozen=True, gc=False):
 
 
 class JobPlan(Struct, frozen=True):
-    """How far a job has come, and whether `up --resume` or `up --stale` would run it."""
+    """Says whether a job is done, and whether `up --resume` or `up --stale` would run it."""
 
     node: str
     group: str

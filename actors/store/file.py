@@ -390,8 +390,8 @@ class RunStore:
     ) -> None:
         """Use the state file at `path`.
 
-        `run` and `file` are the run's name and shape file, which are recorded on fetched folders.
-        With the folder of a `project`, the run's jobs get lasting records.
+        `run` and `file` are the run's name and shape file, used to label downloaded outputs.  If
+        the `project` folder is given, each job also gets a record on disk that outlives the run.
         """
         self.project = project
         self.path, self.run, self.file = Path(path).absolute(), run, file

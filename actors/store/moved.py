@@ -13,10 +13,10 @@ _Spec = TypeVar("_Spec", LogicalNodeSpec, RunNodeGroupSpec)
 
 
 def moved(stored: Stored, old: str, new: str) -> Stored:
-    """Return the state with the jobs' paths below the folder `old` changed to `new`.
+    """Return the run's saved state with its paths updated for a folder moved from `old` to `new`.
 
-    A job that has no result yet keeps the paths that its machine was given, such as those of its
-    inputs.  If it has any, it differs from the shape file and starts again.
+    Paths already given to an unfinished job's machine, such as its inputs, are not updated.  Such a
+    job then no longer matches the shape file, so it restarts.
     """
     move, shift = _Move(old, new), max(stored.specs, default=0) + 1
     specs = {key: move.local_paths(spec) for key, spec in stored.specs.items()}
@@ -52,7 +52,10 @@ class _Move(Struct, frozen=True):
         return self.new + path.removeprefix(self.old) if is_inside else path
 
     def local_paths(self, spec: _Spec) -> _Spec:
-        """Rewrite the paths that only the reconciler uses: `outputs_to` and a job's `copy`."""
+        """Point `outputs_to` and a job's `copy` at the moved folder's new location.
+
+        Only the reconciler uses these two paths.
+        """
         if (lifecycle := spec.boot.lifecycle) is None:
             return spec
         lifecycle = replace(lifecycle, outputs_to=self.path(lifecycle.outputs_to))
@@ -60,7 +63,7 @@ class _Move(Struct, frozen=True):
         return self._option(spec, COPY) if lifecycle.is_job else spec
 
     def all_paths(self, spec: _Spec) -> _Spec:
-        """Rewrite all paths of a job, including those of its inputs, mounts and `workdir`."""
+        """Point all of a job's paths, such as its inputs, at the moved folder's new location."""
         spec = self.local_paths(spec)
         boot, lifecycle = spec.boot, spec.boot.lifecycle
         if lifecycle is None or not lifecycle.is_job:

@@ -116,8 +116,9 @@ def with_successes(
 
 
 def with_reruns(stored: Stored, nodes: Container[str]) -> Stored:
-    """Return the state changed so that these jobs run again from scratch, and so that every job
-    that starts gets the latest code.
+    """Return the run's saved state with the jobs in `nodes` marked to run again from scratch.
+
+    Every job that starts afterwards gets the latest code, even if it is not in `nodes`.
     """
     lifecycles = {group.group_id: group.boot.lifecycle for group in stored.shape.groups}
     jobs = {name for name, lifecycle in lifecycles.items() if lifecycle and lifecycle.is_job}

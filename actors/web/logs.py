@@ -113,7 +113,7 @@ class Logs:
     """Reads one run's logs for the dashboard.  Only one thread may use it at a time."""
 
     def __init__(self, kept: Callable[[], dict[str, Path]] = dict) -> None:
-        """`kept` returns the log folders of the jobs whose output is with the records."""
+        """Start with no logs open.  `kept()` returns the folders of the jobs' archived logs."""
         self._kept = kept
         self._readers: dict[str, _Reader] = {}
         """The log readers in use, keyed by the cursor that each last gave to a browser, least

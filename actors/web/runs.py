@@ -208,7 +208,10 @@ class Watched:
         return status, min(max(DETAILS_S, DETAILS_FACTOR * (monotonic() - began)), DETAILS_MAX_S)
 
     def _judge(self) -> tuple[Seen, float]:
-        """Compare an ended run's results with the project.  The list of runs does not need that."""
+        """Check whether an ended run's results still match the project's code and data.
+
+        Return the run's status with the findings, and how many seconds to cache it.
+        """
         began = monotonic()
         return Seen.of(self._connection().judged(self._known()).status), _pause_since(began)
 
@@ -303,7 +306,7 @@ class Watched:
 
 
 def _pause_since(began: float) -> float:
-    """Return for how many seconds to keep an answer whose computation began at this time."""
+    """Return how many seconds to cache a value, based on how long it took to compute."""
     return min(PAUSE_FACTOR * (monotonic() - began), INTERVAL_MAX_S)
 
 
@@ -393,10 +396,10 @@ class Runs:
 
 
 def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
-    """Find the current project's runs that are recorded, but no longer in the state directory.
+    """Find this project's past runs that have job records but no state folder any more.
 
-    Return them like `_folders`.  Of the runs with one name and shape file, only the latest is
-    returned, unless `name` is the id of another.
+    Return `({run id: (0, folder)}, seconds to cache the result)`.  If runs share a name and shape
+    file, the latest wins, unless `name` is the id of an older one.
     """
     began, past = monotonic(), past_runs()
     latest: dict[tuple[str, str], RunFolder] = {}

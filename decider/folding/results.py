@@ -375,9 +375,10 @@ def _failure(
 def _failure_of_life(
     node: ManagedNode, kind: OperationKind, error: EffectError, now: datetime, retry: RetryPolicy
 ) -> ManagedNode | None:
-    """Handle a failed provider call that needs special treatment, such as a download of outputs.
+    """Handle a provider's failure to start or stop a command, download its outputs, or clean up.
 
-    Return the updated node, or None to let the caller handle the failure.  `node.life` must be set.
+    Return the updated node, or None to let the caller handle the failure.  `node.life`, the state
+    of the node's command, must be set.
     """
     life = node.life
     assert life is not None, f"{node.record.logical_node_id} has no lives"

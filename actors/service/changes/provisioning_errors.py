@@ -123,7 +123,8 @@ def _why(blocked: dict[str, _ProvisioningError]) -> str:
 def _is_over(error: _ProvisioningError, node: NodeStatus) -> bool:
     """Return whether a "machine will never start" error is out of date.
 
-    It is once that machine is being removed or has been replaced.  Other errors give False.
+    The error expires when that machine is being removed or has been replaced.  Other kinds of error
+    give False.
     """
     is_kept = node.attempt == error.attempt and node.intent is NodeIntent.ACTIVE
     return error.step is Step.NEVER_STARTS and not is_kept

@@ -46,7 +46,7 @@ def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
     """Read the records of the shape file's earlier runs, and check that they can be resumed.
 
     Raises BudgetUsedUp if the budget is spent.  For `--failed`, raises RequestRefused if there is
-    no earlier run, or if `run` was given another `-n`.
+    no earlier run, or if the user has changed the number of jobs (`run -n`).
     """
     history = history_of(loaded, restores_deleted=flag == "--failed")
     if not history.starts:
@@ -125,10 +125,9 @@ def write_store(folder: RunFolder, stored: Stored, kept: Iterable[JobRecord] | N
 
 
 def command_digests(shape: ClusterShape) -> dict[tuple[str, str], str]:
-    """Return a table that converts the hash of each group's command from its form in job records to
-    its form in the state file.
+    """Map `(group name, command hash in job records)` to the command's hash in the state file.
 
-    Only the second form covers local paths.  A key is the group's name and the first form.
+    The two hashes differ because only the state file's includes local paths.
     """
     return {
         (group.group_id, portable_digest(group)): command_digest(group.boot, group.shape.image)
@@ -139,7 +138,8 @@ def command_digests(shape: ClusterShape) -> dict[tuple[str, str], str]:
 def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -> EarlierJob:
     """Convert the record of a successful job to an entry for the run's state file.
 
-    `home` is the job's `outputs_to`, and `digests` comes from `command_digests`.
+    `home` is the directory that contains the job's output folder.  `digests` translates the
+    record's command hash to the hash that the state file uses.
     """
     command = job.made_from.command or ""
     return EarlierJob(
@@ -155,7 +155,7 @@ def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -
 
 
 def summary_lines(progress: Progress, flag: ResumeFlag) -> Iterator[str]:
-    """Yield messages that say how many jobs will run, and which stale jobs are among them."""
+    """Yield messages that say how many jobs will run, and which results are out of date."""
     running, verdicts = progress.to_run(flag), progress.assessment.verdicts
     yield f"{flag} runs {len(running)} of {counted(len(verdicts), 'job')}"
     stale = {task: v.reasons for task, v in verdicts.items() if isinstance(v, Stale)}
@@ -187,7 +187,7 @@ def plain_start_warnings(loaded: LoadedShape) -> Iterator[str]:
 
 
 def _nodes_in(shape: ClusterShape) -> dict[TaskKey, str]:
-    """Return the node of each task, including the rows that were taken out of a matrix."""
+    """Return each task's node name, even for tasks that the user has removed from a `matrix`."""
     nodes = {}
     for group in shape.groups:
         if group.boot.lifecycle and group.boot.lifecycle.is_job:
@@ -215,7 +215,10 @@ def _placed_work(files: KeptFiles, job: JobRecord, work: EarlierJob, home: str) 
 
 
 def _unfinished(job: JobRecord, found: Records) -> EarlierJob | None:
-    """Return the files that an unfinished job continues from, or None if it has left none."""
+    """Describe the checkpoint and partial outputs from which an unfinished job can resume.
+
+    Return None if the job has left neither.
+    """
     # The job's start finds out whether the folder was moved, removed or restored, and says so.
     outputs = f"{found.home_of(job)}/{job.outputs}" if job.outputs and not job.is_torn else ""
     if outputs and found.outputs_of(job) != outputs:

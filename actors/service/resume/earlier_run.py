@@ -58,12 +58,11 @@ def complete_ending(
     resumes: ResumeFlag | None,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
-    """Deal with the previous run of a shape file before a new run starts.
+    """Finish cleaning up the shape file's previous run, if its reconciler died before doing so.
 
-    If that run was over but its reconciler died before cleaning up, finish the cleanup now.
-
-    Return the run's results if the user has not seen them and `resumes` is None.  The caller must
-    then show them and call `mark_reported`.  Otherwise return None.
+    Return that run's results if the user has not seen them, or else None.  The caller must show
+    them and call `mark_reported`.  If the user gave a flag such as `--resume` (`resumes`), always
+    return None.
 
     `named` is the run that the user has asked to take over.  Raises ControlError.
     """

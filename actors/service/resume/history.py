@@ -13,7 +13,7 @@ NUMBER_DIGITS_MAX = 6
 
 
 class Standing(Struct, frozen=True):
-    """The latest record of each task that has left a result or files."""
+    """The records of the earlier jobs whose results or files a resumed run can build on."""
 
     records: dict[TaskKey, JobRecord]
     """The records, beginning with those of the latest start."""
@@ -24,9 +24,10 @@ class Standing(Struct, frozen=True):
 
 
 def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Standing:
-    """Choose the record that counts for each task.  `starts` has each `up` so far, oldest first.
+    """Choose, for each task, the earlier job whose result or files a resumed run can build on.
 
-    The tasks in `asked` are treated as if the last `up` had been meant to run them too.
+    `starts` has the records of each `up` command so far, oldest first.  The tasks in `asked` count
+    as requested by the last `up`, which puts their older results in doubt.
     """
     standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
     anew: set[TaskKey] = set()
@@ -56,15 +57,16 @@ def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Stand
 
 
 def tasks_of(start: Start) -> set[TaskKey]:
-    """Return all tasks that this start of a run was given, including those that never began."""
+    """Return all tasks that one `up` command was asked to run, even those that never began."""
     groups = start.record.groups
     return {task_key(group.name, *task) for group in groups for task in group.tasks.items()}
 
 
 def spent_in(starts: Sequence[Start]) -> float:
-    """Return the US dollars that a run had spent by the last of these starts, given oldest first.
+    """Return the US dollars that a run has spent so far.
 
-    A start that was killed has no total, so the recorded costs of its jobs are counted instead.
+    `starts` has the records of each `up` command, oldest first.  An `up` that was killed saved no
+    total, so the costs of its jobs are added up instead.
     """
     total = 0.0
     for start in reversed(starts):
@@ -82,10 +84,10 @@ def numbered(
     records: Mapping[TaskKey, JobRecord],
     wanted: Container[TaskKey],
 ) -> ClusterShape:
-    """Return the shape with its `matrix` rows numbered so that tasks keep their node names.
+    """Return the shape with its `matrix` rows numbered as in earlier runs.
 
-    A row's number comes from its entry in `records`, or else from the last of the `starts`.  If two
-    results have the same number, the older gets an unused number.  `wanted` has the shape's tasks.
+    A node's name includes its row number, so this keeps the names stable.  If two successful tasks
+    had the same number, the older task gets an unused one.  `wanted` has the shape's tasks.
     """
     known = {}
     for name in shape.rows:
@@ -118,6 +120,6 @@ def _number_of(node: str) -> int | None:
 
 
 def _has_left_something(job: JobRecord) -> bool:
-    """Return whether the record has a result or files, or withdraws an earlier success."""
+    """Return whether the job succeeded, failed, saved files, or superseded an earlier success."""
     is_final = job.outcome in {"succeeded", "failed"}
     return is_final or bool(job.outputs or job.checkpoint or job.replaces)

@@ -22,7 +22,7 @@ from cluster_reconciler.messages.records import JobRecord
 
 
 class KeptFiles:
-    """Makes the files of recorded jobs usable for a run of this shape file."""
+    """Prepares the outputs, checkpoints and logs of earlier jobs for reuse by a new run."""
 
     def __init__(self, loaded: LoadedShape, found: Records) -> None:
         self._loaded, self._found = loaded, found
@@ -41,9 +41,9 @@ class KeptFiles:
                 self._label(checkpoint, job, "")
 
     def placed(self, job: JobRecord, node: str, home: str) -> JobRecord:
-        """Link or copy a job's outputs to the folder for `node` in the directory `home`.
+        """Link or copy a job's outputs into `home`, to a folder named after `node`.
 
-        Return the job's record with the new name.  The old folder stays.  Raises OSError.
+        Return the job's record with that node name and folder.  Raises OSError.
         """
         new = replace(job, node=node, outputs=job.outputs and folder_name(node))
         source, target = self._found.outputs_of(job), f"{home}/{new.outputs}"

@@ -29,7 +29,7 @@ Inform = Callable[[str], None]
 
 
 class History(Struct, frozen=True):
-    """The recorded starts of a shape file's run."""
+    """The records of the earlier `up` commands for one shape file, and of their jobs."""
 
     starts: list[Start]
     """The starts, oldest first."""
@@ -38,7 +38,7 @@ class History(Struct, frozen=True):
 
 
 class Progress(Struct, frozen=True):
-    """How far the jobs of a shape have come."""
+    """Says which of a shape file's jobs are done, out of date, or not done yet."""
 
     shape: ClusterShape
     """The shape, with its rows numbered so that tasks keep the names of their nodes."""
@@ -47,11 +47,14 @@ class Progress(Struct, frozen=True):
     assessment: Assessment
 
     def to_run(self, flag: ResumeFlag) -> set[TaskKey]:
-        """Return the tasks that a start with this flag runs."""
+        """Return the tasks that the `up` command would run with `flag`, such as `--resume`."""
         return to_run(self.assessment, Mode.STALE if flag == "--stale" else Mode.RESUME)
 
     def from_scratch(self, flag: ResumeFlag) -> list[str]:
-        """Return the jobs that must drop their earlier result or checkpoint under this flag."""
+        """Return the jobs that must discard their earlier result or checkpoint and start over.
+
+        `flag` is the option given to the `up` command, such as `--stale`.
+        """
 
         def is_dropped(task: TaskKey) -> bool:
             verdict = self.assessment.verdicts[task]
@@ -71,7 +74,10 @@ class Progress(Struct, frozen=True):
 
 
 def project_folder(loaded: LoadedShape) -> str:
-    """Return the folder of the shape file, or the folder in which `run` was called."""
+    """Return the project's folder, which is normally the one that contains the shape file.
+
+    The `run` subcommand generates its shape file elsewhere, so it uses the current directory.
+    """
     with suppress(ProviderError):
         if is_command(loaded.file):
             return str(current_directory() or "")
@@ -79,7 +85,9 @@ def project_folder(loaded: LoadedShape) -> str:
 
 
 def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = False) -> History:
-    """Read the job records of the shape file's run.  `only` limits them to the start with that id.
+    """Read the job records that earlier `up` commands wrote for this shape file.
+
+    Pass the id of one `up` as `only` to read just its records.
 
     If the last run could not write its records, its results are taken from the state directory.
     With `restores_deleted`, that also happens if the user has deleted the records.
@@ -113,7 +121,10 @@ def progress_of(
     inform: Inform = lambda _: None,
     history: History | None = None,
 ) -> Progress:
-    """Judge each job of the shape file by its records.  This may read all of the jobs' inputs."""
+    """Work out which of the shape file's jobs are done, out of date, or not done yet.
+
+    This can be slow, because it may read all of the jobs' input files.
+    """
     shape, history = loaded.shape, history or history_of(loaded)
     for fault in history.found.faults:
         inform(f"warning: {fault}")
@@ -144,10 +155,10 @@ def progress_of(
 
 
 def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, JobRecord]:
-    """Return each task's record, except for doubtful successes.
+    """Return the job records in `standing`, without the successes that cannot be trusted.
 
-    A success is doubtful if a later `up` was meant to repeat it, and `assessment` does not prove
-    that it is up to date.
+    Once the user has asked to repeat a job, its old success is trusted only if `assessment` proves
+    it up to date.
     """
 
     def counts(task: TaskKey) -> bool:
@@ -159,7 +170,10 @@ def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, 
 
 
 def _is_of(start: Start, loaded: LoadedShape, project: str) -> bool:
-    """Return whether a start with the run's name belongs to this shape file."""
+    """Return whether the recorded `up` command, `start`, was for this shape file.
+
+    The caller must already have checked that the run names match.
+    """
     if not (start.record.run_id or start.record.file):  # Only its name has survived some damage.
         return True
     if not loaded.name and start.record.file != os.path.basename(full_name(loaded.file)):

@@ -62,9 +62,10 @@ def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, infor
 
 
 def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
-    """Repair a damaged or outdated state file from the records or events, so no success repeats.
+    """Repair a damaged or outdated state file, so that successful jobs do not run again.
 
-    `last` is the shape file that the run last used.  It is needed if the whole state is lost.
+    The results come from the job records or the event log.  `last` is the shape file that the run
+    last used, which is needed if the whole state is lost.
     """
     store, stored, is_refused = RunStore(folder.store), None, False
     try:
