@@ -107,7 +107,9 @@ class Pipeline:
         (made(BARE), Fingerprints(), Done(("command",))),
     ],
 )
-def test_a_success_is_judged_by_what_it_was_made_from(made_from, now, verdict):
+def test_a_succeeded_job_is_stale_when_its_code_command_or_inputs_have_changed(
+    made_from, now, verdict
+):
     records = {PREP: success(PREP, made_from)}
 
     assessment = assess({"prep": Wanted((PREP,))}, {"prep": now}, records, (), FILES)
@@ -117,7 +119,7 @@ def test_a_success_is_judged_by_what_it_was_made_from(made_from, now, verdict):
     assert bool(to_run(assessment, Mode.STALE)) == isinstance(verdict, Stale)
 
 
-def test_reordered_rows_change_nothing():
+def test_reordering_a_job_matrix_reruns_no_task():
     run = Pipeline()
     run.set_rows(TWO, ONE)
     assert not run.runs(Mode.STALE)
@@ -125,7 +127,7 @@ def test_reordered_rows_change_nothing():
 
 @pytest.mark.parametrize("outcome", ["started", "failed", "stopped", "skipped"])
 @pytest.mark.parametrize(("is_gang", "due"), [(False, {ONE, BEST}), (True, {ONE, TWO, BEST})])
-def test_an_unfinished_task_runs_with_its_gang_and_the_steps_after_it(outcome, is_gang, due):
+def test_resuming_reruns_an_unfinished_task_with_its_gang_and_its_dependents(outcome, is_gang, due):
     run = Pipeline(is_gang=is_gang)
     run.amend(ONE, outcome=outcome)
     assert run.verdict(ONE) == NotDone()
@@ -133,7 +135,7 @@ def test_an_unfinished_task_runs_with_its_gang_and_the_steps_after_it(outcome, i
     assert run.runs() == due
 
 
-def test_an_unfinished_task_names_what_has_changed_since_its_last_try():
+def test_the_staleness_check_reports_what_changed_since_an_unfinished_tasks_last_try():
     run = Pipeline()
     run.amend(PREP, outcome="stopped", made_from=made(command="old"))
     assert run.verdict(PREP) == NotDone((CommandChanged(),))
@@ -146,14 +148,14 @@ def test_staleness_reaches_all_later_steps_but_repeats_them_only_on_request():
     assert (run.runs(), run.runs(Mode.STALE)) == (set(), {PREP, ONE, TWO, BEST})
 
 
-def test_a_new_result_of_a_plain_step_repeats_later_steps_only_on_request():
+def test_a_new_result_of_a_job_without_a_matrix_reruns_dependents_only_on_request():
     run = Pipeline()
     run.amend(PREP, id="again")
     assert run.verdict(ONE) == stale(AfterStep("prep", "other_results"))
     assert (run.runs(), run.runs(Mode.STALE)) == (set(), {ONE, TWO, BEST})
 
 
-def test_a_new_result_in_a_matrix_repeats_the_step_after_it():
+def test_resuming_reruns_a_job_if_an_upstream_matrix_task_has_a_new_result():
     run = Pipeline()
     run.amend(ONE, id="again")
     assert run.runs() == {BEST}
@@ -166,20 +168,20 @@ def test_a_rerun_with_identical_files_makes_nothing_stale():
 
 
 @pytest.mark.parametrize(("rows", "due"), [((ONE,), {BEST}), ((ONE, TWO, NEW), {NEW, BEST})])
-def test_an_edited_matrix_repeats_the_step_after_it(rows, due):
+def test_resuming_reruns_a_job_if_the_matrix_of_its_upstream_job_was_edited(rows, due):
     run = Pipeline()
     run.set_rows(*rows)
     assert run.runs() == due
 
 
-def test_a_step_that_is_new_in_after_makes_the_result_stale():
+def test_adding_a_dependency_to_a_job_makes_its_result_stale():
     run = Pipeline()
     run.wanted["best"] = Wanted((BEST,), ("trial", "prep"))
     assert run.verdict(BEST) == stale(AfterStep("prep", "other_tasks"))
 
 
 @pytest.mark.parametrize("got", [None, {"prep": EarlierStep(earlier_step([PREP], {}).tasks)}])
-def test_a_result_that_does_not_know_its_earlier_steps_says_so(got):
+def test_dependencies_are_reported_as_unchecked_if_a_job_did_not_record_their_results(got):
     run = Pipeline()
     run.amend(ONE, made_from=made(after=got))
     assert (run.verdict(ONE), run.verdict(TWO)) == (Done(("after",)), Done())
@@ -200,7 +202,7 @@ def test_removed_outputs_are_made_again_for_the_steps_that_need_them(is_gang, tr
     assert run.runs() == {PREP, *trials, BEST}
 
 
-def test_a_shape_wants_its_jobs_by_values_or_name_and_no_services():
+def test_the_staleness_check_covers_the_tasks_of_every_job_but_no_services():
     groups = service("web"), grid("1e-3", name="trial"), gang("best", 2, after=("trial",))
     assert wanted_in(shape(*groups)) == {
         "trial": Wanted((("trial", (("x", "1e-3"),)),)),

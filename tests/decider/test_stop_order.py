@@ -112,7 +112,7 @@ def test_a_node_stops_last_in_its_group_if_the_other_members_use_its_address():
     assert stops(world) == {"head-1": 0, "head-0": 3}
 
 
-def test_a_whole_gang_stops_after_a_worker_that_depends_on_one_of_its_members():
+def test_shutdown_stops_a_worker_before_any_member_of_the_gang_it_depends_on():
     world = World(service("head", 2, together=True), plain("w", env=HEAD))
     takes(world, 3, "w-0", "head-1")
 

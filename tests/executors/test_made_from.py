@@ -67,7 +67,9 @@ def test_a_copy_of_the_project_has_the_same_fingerprints(project, tmp_path):
     assert SOURCES.under(str(copy)).relative_to(str(copy)) == SOURCES
 
 
-def test_stored_listings_name_the_files_that_differ(project, fingerprinter, tmp_path):
+def test_stored_file_hashes_reveal_which_files_were_added_changed_or_removed(
+    project, fingerprinter, tmp_path
+):
     left_out = SOURCES.under(str(project)).left_out
     old = recorded(project, code.snapshot(project, tmp_path / "snapshots", left_out))
 
@@ -84,7 +86,7 @@ def test_stored_listings_name_the_files_that_differ(project, fingerprinter, tmp_
     }
 
 
-def test_a_file_marked_as_a_shape_file_in_either_listing_is_not_compared():
+def test_cluster_files_are_ignored_when_comparing_two_versions_of_the_code():
     assert listings.difference({"a.toml": listings.NOT_COUNTED}, {"a.toml": "1"}) == Difference()
 
 
@@ -92,7 +94,7 @@ def test_a_file_marked_as_a_shape_file_in_either_listing_is_not_compared():
     "text",
     ["", "[]", '{"version":2,"files":{}}', '{"version":1,"files":{"a":[]}}', '{"\\udcff":1}'],
 )
-def test_a_damaged_or_newer_listing_is_unknown(project, text):
+def test_a_stored_list_of_file_hashes_is_ignored_if_damaged_or_in_a_newer_format(project, text):
     name = recorded(project).code
 
     Path(listings.path_of(f"{project}/outputs", name)).write_text(text)
@@ -125,7 +127,7 @@ def test_secret_and_overridden_variables_do_not_change_the_env_file_digest(
         ("TOKENIZER=https://me:hunter@host/", False),
     ],
 )
-def test_a_setting_whose_name_only_looks_secret_is_part_of_the_fingerprint(project, line, counts):
+def test_an_env_files_hash_includes_variables_whose_names_only_look_secret(project, line, counts):
     (project / ".env").write_text(f"{line}2")
     before = recorded(project)
 
@@ -135,7 +137,7 @@ def test_a_setting_whose_name_only_looks_secret_is_part_of_the_fingerprint(proje
 
 
 @pytest.mark.parametrize("target", ["../store/c.csv", "../store"])
-def test_an_edit_behind_a_symbolic_link_changes_the_input(project, target):
+def test_editing_a_symlinks_target_changes_the_hash_of_the_input_folder(project, target):
     (project / "store").mkdir()
     (project / "store/c.csv").touch()
     (project / "store/loop").symlink_to(".")
@@ -150,7 +152,9 @@ def test_an_edit_behind_a_symbolic_link_changes_the_input(project, target):
     assert recorded(project).inputs != before.inputs
 
 
-def test_a_scan_of_many_files_is_reused_only_on_request(project, fingerprinter, monkeypatch):
+def test_the_cached_hash_of_a_large_input_folder_is_used_only_on_request(
+    project, fingerprinter, monkeypatch
+):
     monkeypatch.setattr(input_hashes, "MANY_FILES", 1)
     monkeypatch.setattr(input_hashes, "REUSE_FACTOR", 1e12)
     sources = SOURCES.under(str(project))
@@ -162,7 +166,9 @@ def test_a_scan_of_many_files_is_reused_only_on_request(project, fingerprinter, 
     assert fingerprinter.now(sources, wait_s=None) != before
 
 
-def test_the_calling_thread_never_touches_the_disk_of_an_input(project, fingerprinter, monkeypatch):
+def test_input_files_are_scanned_for_changes_in_a_background_thread(
+    project, fingerprinter, monkeypatch
+):
     threads, lstat = set(), os.lstat
 
     with monkeypatch.context() as patch:
@@ -173,7 +179,9 @@ def test_the_calling_thread_never_touches_the_disk_of_an_input(project, fingerpr
     assert threading.get_ident() not in threads
 
 
-def test_listings_of_ever_changing_data_stop_being_stored(project, fingerprinter, monkeypatch):
+def test_storage_for_file_hashes_is_bounded_when_input_data_keeps_changing(
+    project, fingerprinter, monkeypatch
+):
     monkeypatch.setattr(made_from, "STORED_FILES_MAX", 4)
 
     for version in range(5):
@@ -184,14 +192,14 @@ def test_listings_of_ever_changing_data_stop_being_stored(project, fingerprinter
     assert len(os.listdir(project / "outputs/listings")) == 2
 
 
-def test_missing_files_and_a_workdir_have_unknown_fingerprints(project, fingerprinter):
+def test_no_content_hash_is_computed_for_missing_files_or_a_jobs_workdir(project, fingerprinter):
     missing = SOURCES.under(f"{project}/missing")
 
     assert fingerprinter.now(missing) == Fingerprints(inputs={"data": None})
     assert fingerprinter.now(Sources(has_workdir=True)) == Fingerprints(env_file="", inputs={})
 
 
-def test_the_next_process_reads_only_the_data_that_has_changed(project, monkeypatch):
+def test_a_new_process_rehashes_only_the_input_files_that_have_changed(project, monkeypatch):
     monkeypatch.setattr(fingerprints, "SETTLED_NS", -1)
     (project / "data/large").write_bytes(bytes(input_hashes.SAVED_BYTES_MIN))
     recorded(project)
@@ -204,7 +212,7 @@ def test_the_next_process_reads_only_the_data_that_has_changed(project, monkeypa
     assert read == [f"{project}/data/a.csv"]
 
 
-def test_slow_hashing_gives_no_fingerprint_is_reported_once_and_stops_on_close(
+def test_slow_hashing_of_an_input_blocks_neither_the_caller_nor_shutdown(
     project, fingerprinter, lines, monkeypatch
 ):
     is_reading, has_stopped = threading.Event(), threading.Event()
@@ -228,7 +236,7 @@ def test_slow_hashing_gives_no_fingerprint_is_reported_once_and_stops_on_close(
 
 
 @pytest.mark.parametrize(("hours", "is_known"), [(1, True), (-1, False)])
-def test_a_late_hash_counts_if_the_data_is_older_than_the_job(
+def test_an_input_hashed_after_a_job_ended_is_trusted_if_the_files_predate_the_job(
     project, fingerprinter, hours, is_known
 ):
     began_at = datetime.now(UTC) + timedelta(hours=hours)
@@ -243,7 +251,7 @@ def test_a_late_hash_counts_if_the_data_is_older_than_the_job(
     ("file", "is_linked", "is_stale"),
     [("a.csv", True, True), ("a.csv", False, False), ("cache", True, False)],
 )
-def test_a_job_stays_stale_if_a_linked_file_was_rewritten_while_it_ran(
+def test_a_job_stays_stale_if_an_input_shared_by_link_was_modified_while_it_ran(
     project, fingerprinter, lines, file, is_linked, is_stale
 ):
     sources = SOURCES.under(str(project))

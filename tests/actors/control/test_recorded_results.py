@@ -45,7 +45,7 @@ def column(table, name):
 
 @pytest.mark.process
 @pytest.mark.usefixtures("_sweep")
-def test_a_copy_of_the_project_has_the_same_table_logs_and_origins(user, tmp_path_factory):
+def test_a_copied_project_shows_the_same_results_and_logs_as_the_original(user, tmp_path_factory):
     table, logs = user("results --csv"), user("logs t-1")
     origin = user.json("origin results/of/t/t-1")
     copy = tmp_path_factory.mktemp("copy")
@@ -130,7 +130,7 @@ def test_the_table_of_all_runs_shows_each_result_once_with_the_settings_that_dif
 
 @pytest.mark.process
 @pytest.mark.usefixtures("_sweep")
-def test_a_damaged_file_of_records_is_named_and_its_other_lines_are_used(user):
+def test_results_are_shown_with_a_warning_when_a_file_of_result_records_are_damaged(user):
     forget_ended_runs()
     [file] = Path("results/of/t/.results").glob("*.jsonl")
     file.write_text(file.read_text().replace('"groups"', '"edited"'))
@@ -143,7 +143,7 @@ def test_a_damaged_file_of_records_is_named_and_its_other_lines_are_used(user):
 
 
 @pytest.mark.process
-def test_the_results_of_a_run_whose_reconciler_was_killed_are_compared_with_the_project(user):
+def test_stale_results_are_detected_even_after_the_reconciler_was_killed(user):
     Path("code").mkdir()
     Path("code/train").write_text(TRAIN)
     Path("cluster.toml").write_text(SHAPE)
@@ -158,7 +158,7 @@ def test_the_results_of_a_run_whose_reconciler_was_killed_are_compared_with_the_
 
 @pytest.mark.process
 @pytest.mark.usefixtures("_sweep")
-def test_a_name_selects_the_latest_run_even_if_an_older_namesake_had_a_shape_file(user):
+def test_a_reused_run_name_selects_the_latest_run_even_without_a_cluster_file(user):
     os.remove("cluster.toml")
     user("run --name sweep -- false", 5)
 
@@ -175,12 +175,14 @@ def test_a_name_selects_the_latest_run_even_if_an_older_namesake_had_a_shape_fil
         {"go a b": "go a b", "go b a": "go b a"},
     ],
 )
-def test_commands_are_shortened_to_the_arguments_that_tell_them_apart(short):
+def test_results_table_shortens_job_commands_to_the_arguments_that_differ(short):
     assert short_commands(short) == short
 
 
 @pytest.mark.parametrize("project", [".", "t-0"])
-def test_a_shape_file_that_came_with_the_outputs_is_not_loaded(user, monkeypatch, project):
+def test_reading_results_never_loads_a_cluster_file_from_the_outputs_folder(
+    user, monkeypatch, project
+):
     # given records without any job, which name a shape file among the outputs
     Path("outputs/.results").mkdir(parents=True)
     user.write(f"outputs/{project}/other.toml")
@@ -202,7 +204,7 @@ def test_a_shape_file_that_came_with_the_outputs_is_not_loaded(user, monkeypatch
 
 @pytest.mark.process
 @pytest.mark.usefixtures("_sweep")
-def test_a_resumed_run_that_is_still_up_shows_the_logs_of_the_jobs_that_it_kept(user):
+def test_a_resumed_run_shows_the_logs_of_jobs_that_succeeded_before_the_resume(user):
     Path("cluster.toml").write_text(SHAPE.replace("[1, 2]", "[1, 2, 3]"))
 
     user("up -d --keep --resume")
@@ -213,7 +215,7 @@ def test_a_resumed_run_that_is_still_up_shows_the_logs_of_the_jobs_that_it_kept(
 
 
 @pytest.mark.process
-def test_a_result_that_its_run_has_repeated_is_listed_as_superseded_and_counts_in_no_mean(user):
+def test_a_result_superseded_by_a_rerun_is_listed_but_excluded_from_averages(user):
     Path("code").mkdir()
     Path("code/train").write_text(TRAIN)
     Path("cluster.toml").write_text(SHAPE)
@@ -247,7 +249,7 @@ def test_a_result_of_uncommitted_code_shows_its_commit_with_a_plus_and_its_patch
 
 
 @pytest.mark.process
-def test_a_summary_that_an_earlier_job_left_in_a_workdir_is_ignored_in_a_copy_too(user):
+def test_an_earlier_jobs_summary_file_stays_ignored_after_the_outputs_are_copied(user):
     Path("work").mkdir()
     Path("work/m.json").write_text('{"loss": 1}')
     os.utime("work/m.json", (1e9, 1e9))

@@ -52,7 +52,7 @@ def append(file, *records):
     file.sync()
 
 
-def test_a_later_line_supersedes_an_earlier_one(home):
+def test_the_last_version_of_a_record_in_a_file_of_result_records_wins(home):
     ended = replace(START, ended_at=NOW)
 
     records = stored(home, START, job(0, outcome="started"), job(1), job(0), ended)
@@ -61,7 +61,7 @@ def test_a_later_line_supersedes_an_earlier_one(home):
     assert (records.starts[0].record, records.starts[0].project) == (ended, str(home.parent))
 
 
-def test_numbers_and_paths_that_json_cannot_express_are_written(home):
+def test_a_job_record_can_be_saved_with_nan_infinity_and_non_utf8_paths(home):
     numbers = {"a": float("nan"), "b": float("-inf"), "c": None, "d": "nan", "e": 10**20 - 1}
 
     [found] = jobs_in(stored(home, job(0, numbers=numbers, source="\udcff")))
@@ -81,7 +81,7 @@ BAD_LINES = {
 
 
 @pytest.mark.parametrize(("line", "cause"), BAD_LINES.values(), ids=BAD_LINES)
-def test_a_bad_line_is_reported_and_the_other_records_are_used(home, line, cause):
+def test_a_bad_line_in_a_file_of_result_records_are_reported_and_skipped(home, line, cause):
     records = stored(home, START, job(0), line, job(1))
 
     [fault] = records.faults
@@ -98,7 +98,7 @@ def test_a_pipe_or_folder_among_the_record_files_is_reported_and_skipped(home, m
     assert "a.jsonl cannot be read" in records.faults[0] and jobs_in(records) == [job(0)]
 
 
-def test_random_damage_costs_only_the_lines_that_it_hits_and_invents_nothing(home):
+def test_corruption_in_a_file_of_result_records_loses_only_the_damaged_lines(home):
     chance, jobs = random.Random(SEED), [job(n, numbers={"loss": n / 7}) for n in range(6)]
     for _ in range(500):
         lines = [*map(encoded, (START, *jobs))]
@@ -116,7 +116,7 @@ def test_random_damage_costs_only_the_lines_that_it_hits_and_invents_nothing(hom
         assert found == jobs or records.faults, lines
 
 
-def test_random_values_with_a_right_checksum_raise_nothing_and_name_no_path_outside(home):
+def test_fuzzed_job_records_never_crash_the_reader_or_escape_the_outputs_folder(home):
     chance = random.Random(SEED)
     (home / "t-0").mkdir()
     (home / "link").symlink_to(home.parent)
@@ -160,7 +160,7 @@ def test_copied_output_folders_are_told_apart_by_their_content(home, monkeypatch
     assert [records.job_in(f"{home}/{name}") for name in folders[1:]] == jobs[1:]
 
 
-def test_an_older_result_that_was_moved_back_is_not_taken_for_the_latest(home):
+def test_old_outputs_moved_into_a_newer_jobs_folder_still_belong_to_the_old_job(home):
     old, new = fetched(home, "t-0", "old", 0), fetched(home, "gone", "new", 1)
 
     records = stored(home, START, old, new)
@@ -168,7 +168,7 @@ def test_an_older_result_that_was_moved_back_is_not_taken_for_the_latest(home):
     assert [records.outputs_of(old), records.outputs_of(new)] == [f"{home}/t-0", None]
 
 
-def test_a_link_out_of_the_outputs_counts_only_if_it_leads_to_the_recorded_files(home):
+def test_a_symlink_leaving_the_outputs_folder_is_trusted_only_if_the_contents_match(home):
     moved = fetched(home.parent, "scratch", "model", 0)
     (home / "t-0").symlink_to("../scratch")
     other = replace(moved, files="other")
@@ -177,7 +177,7 @@ def test_a_link_out_of_the_outputs_counts_only_if_it_leads_to_the_recorded_files
     assert stored(home, other).outputs_of(other) is None
 
 
-def test_records_that_were_removed_during_the_run_are_written_again(home):
+def test_a_file_of_result_records_deleted_during_the_run_are_rewritten_in_full(home):
     file = RecordFile(str(home), "s")
     append(file, job(0))
     shutil.rmtree(home)
@@ -187,7 +187,7 @@ def test_records_that_were_removed_during_the_run_are_written_again(home):
     assert jobs_in(read([str(home)])) == [job(0), job(1)]
 
 
-def test_a_full_disk_leaves_no_torn_line_and_the_record_is_written_later(home, monkeypatch):
+def test_a_job_record_is_saved_intact_once_a_full_disk_has_space_again(home, monkeypatch):
     file, write = RecordFile(str(home), "s"), os.write
     append(file, job(0))
 
@@ -205,7 +205,7 @@ def test_a_full_disk_leaves_no_torn_line_and_the_record_is_written_later(home, m
     assert (jobs_in(records), records.faults) == ([job(0), job(1)], [])
 
 
-def test_large_results_with_the_same_sampled_digest_are_not_confused(home, monkeypatch):
+def test_large_outputs_are_not_mixed_up_when_their_partial_hashes_collide(home, monkeypatch):
     monkeypatch.setattr(contents, "BYTES_MAX", 0)
     monkeypatch.setattr(contents, "SAMPLE_BYTES", 1)
     old = replace(fetched(home, "earlier/t-0-1", "a1bcd", 0), result_id="old")
@@ -219,7 +219,9 @@ def test_large_results_with_the_same_sampled_digest_are_not_confused(home, monke
     assert stored(home, START, old, new).outputs_of(new) is None
 
 
-def test_a_corrected_record_stays_beside_its_outputs_after_outputs_to_has_changed(home, tmp_path):
+def test_an_updated_job_record_stays_in_place_after_the_outputs_folder_setting_changes(
+    home, tmp_path
+):
     def start(outputs_to):
         groups = (GroupRecord(name="t", outputs_to=outputs_to),)
         return replace(START, project=str(tmp_path), groups=groups)

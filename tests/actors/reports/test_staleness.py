@@ -33,17 +33,17 @@ JOB = NodeView("t-0", "t", "local", "succeeded", is_job=True, result="succeeded"
         ),
     ],
 )
-def test_a_reason_names_what_has_changed(reason, text):
+def test_the_explanation_of_a_stale_result_says_what_has_changed(reason, text):
     assert reason_text(reason) == text
 
 
-def test_a_groups_line_counts_its_verdicts_and_gives_each_reason_once():
+def test_a_groups_summary_counts_its_jobs_by_state_without_repeating_why_they_are_stale():
     stale = Stale((InputChanged("data", Difference(("train.csv",))),))
     text = verdicts_text([Done()] * 9 + [stale] * 3 + [NotDone()] * 4)
     assert text == "9 done, 3 stale (data/train.csv has changed), 4 not run"
 
 
-def test_status_names_unchecked_parts_and_added_files():
+def test_status_mentions_skipped_staleness_checks_and_files_added_since_a_job_ran():
     job = with_verdict(JOB, Done(("inputs",), ("table.csv",)))
     assert [*stale_lines([job], with_remarks=True)] == [
         "1 done (not checked for changes: inputs): t-0",
@@ -51,18 +51,18 @@ def test_status_names_unchecked_parts_and_added_files():
     ]
 
 
-def test_the_mark_of_older_code_is_shown_unless_the_job_is_judged_to_be_done():
+def test_the_older_code_warning_is_hidden_for_a_job_verified_as_up_to_date():
     unjudged = replace(JOB, has_old_code=True)
     done = with_verdict(unjudged, Done())
     assert [*stale_lines([unjudged, done])] == ["1 succeeded with older code: t-0"]
     assert (notes_of(unjudged), notes_of(done)) == (["ran with older code"], [])
 
 
-def test_a_job_stays_marked_as_older_code_if_its_code_cannot_be_compared():
+def test_the_older_code_warning_stays_if_a_jobs_code_cannot_be_checked_for_changes():
     job = with_verdict(replace(JOB, has_old_code=True), Done(("code",)))
     assert notes_of(job) == ["ran with older code"]
 
 
-def test_a_success_without_a_verdict_is_reported_as_not_checked():
+def test_status_says_when_a_succeeded_job_was_not_checked_for_staleness():
     lines = stale_lines([with_verdict(JOB, None)], with_remarks=True)
     assert [*lines] == ["1 done (not checked for changes): t-0"]

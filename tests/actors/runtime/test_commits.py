@@ -77,7 +77,9 @@ def kept_patch(tmp_path, folder, *left_out_and_boots):
     return tmp_path / "results" / name if name else None
 
 
-def test_the_patch_restores_the_edits_and_names_what_it_lacks(tmp_path, monkeypatch):
+def test_the_saved_git_patch_restores_uncommitted_edits_and_lists_omitted_files(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("WORD", "swordfish")
     repository(top := tmp_path / "code")
     (folder := top / "src").mkdir()
@@ -100,7 +102,7 @@ def test_the_patch_restores_the_edits_and_names_what_it_lacks(tmp_path, monkeypa
     ]
 
 
-def test_code_that_was_committed_meanwhile_has_no_patch(tmp_path):
+def test_no_git_patch_is_saved_once_all_edits_are_committed(tmp_path):
     repository(folder := tmp_path / "code")
     (folder / "train").write_text("edited")
     assert kept_patch(tmp_path, folder)
@@ -110,7 +112,7 @@ def test_code_that_was_committed_meanwhile_has_no_patch(tmp_path):
     assert kept_patch(tmp_path, folder) is None
 
 
-def test_making_the_patch_runs_no_program_named_in_the_git_config(tmp_path):
+def test_saving_uncommitted_edits_runs_no_program_named_in_the_git_config(tmp_path):
     repository(folder := tmp_path / "code")
     (folder / ".gitattributes").write_text("* filter=own diff=own\n")
     for key in ("filter.own.clean", "diff.own.textconv", "diff.own.command", "diff.external"):
@@ -120,7 +122,7 @@ def test_making_the_patch_runs_no_program_named_in_the_git_config(tmp_path):
     assert not (tmp_path / "ran").exists()
 
 
-def test_the_mirror_on_a_controller_gives_the_same_patch(tmp_path):
+def test_a_project_uploaded_to_a_controller_gives_the_same_patch_of_uncommitted_edits(tmp_path):
     repository(folder := tmp_path / "code")
     (folder / "train").write_text("edited")
     project = Project(Controlled("lab"), frozenset([str(folder)]), frozenset(), frozenset())

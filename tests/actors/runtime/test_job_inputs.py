@@ -28,7 +28,7 @@ def recorded(cluster):
     return [job.made_from.inputs["data"] for job in jobs if job.outcome == "succeeded"]
 
 
-def test_tasks_do_not_wait_for_slow_data_and_get_its_fingerprint_later(tmp_path, monkeypatch):
+def test_tasks_run_without_waiting_for_their_input_files_to_be_hashed(tmp_path, monkeypatch):
     # given data that is still being read when both tasks have ended
     is_read = threading.Event()
     monkeypatch.setattr(fingerprints, "digest_of", lambda *_: is_read.wait(DEADLINE_S) and b"1")

@@ -93,7 +93,7 @@ def test_a_code_fingerprint_saved_by_an_older_release_still_matches_until_a_file
     assert not is_same_after_takeover()
 
 
-def test_a_plain_service_does_not_copy_the_outputs_of_the_jobs_beside_it(user, project):
+def test_job_outputs_are_excluded_from_the_code_copied_to_a_service(user, project):
     write(project, {"outputs/old-0/model": ""})
     write_shape("cluster")
     with open("cluster.toml", "a") as file:
@@ -106,7 +106,9 @@ def test_a_plain_service_does_not_copy_the_outputs_of_the_jobs_beside_it(user, p
     user("down")
 
 
-def test_excluding_outputs_from_a_services_code_after_an_upgrade_is_not_a_code_edit(user, project):
+def test_a_service_whose_code_copy_included_job_outputs_is_not_seen_as_edited_on_resume(
+    user, project
+):
     # given a service that has the outputs in its copy
     write(project, {"outputs/t-0/m": ""})
     old = code.fingerprint(project)
@@ -155,7 +157,9 @@ def test_apply_starts_a_new_task_once_and_with_the_edited_code(user, project, va
     user("down")
 
 
-def test_a_row_added_under_watch_gets_the_edited_code_and_running_tasks_go_on(user, project):
+def test_a_task_added_in_watch_mode_gets_the_edited_code_without_restarting_other_tasks(
+    user, project
+):
     write_sweep(user, "b", "old")
     user("up -d --watch --keep")
     until(lambda: ran(user), "b runs")
@@ -172,7 +176,7 @@ def test_a_row_added_under_watch_gets_the_edited_code_and_running_tasks_go_on(us
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["b goes on", "b starts again"])
-def test_after_a_takeover_with_an_edited_file_tasks_start_with_the_edited_code(
+def test_resuming_a_killed_run_with_an_edited_cluster_file_starts_tasks_with_the_latest_code(
     user, project, is_lost
 ):
     # given a killed reconciler with a running task
@@ -196,7 +200,7 @@ def test_after_a_takeover_with_an_edited_file_tasks_start_with_the_edited_code(
     user("down")
 
 
-def test_a_takeover_with_the_same_file_says_that_it_keeps_the_old_code(user, project):
+def test_resuming_a_killed_run_warns_that_a_running_task_still_has_the_old_code(user, project):
     write_sweep(user, "b", "old")
     user("up -d")
     until(lambda: ran(user), "b runs")
@@ -209,7 +213,7 @@ def test_a_takeover_with_the_same_file_says_that_it_keeps_the_old_code(user, pro
     user("down")
 
 
-def test_records_are_not_copied_when_outputs_are_fetched_into_the_code_folder(project):
+def test_result_records_are_excluded_from_the_code_copied_to_nodes(project):
     write(project, {".results/start.jsonl": ""})
     lifecycle = Lifecycle(outputs=("m",), outputs_to=str(project))
     group = RunNodeGroupSpec(count=1, boot=BootSpec(lifecycle=lifecycle))

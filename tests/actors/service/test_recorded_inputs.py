@@ -40,7 +40,7 @@ def git(*words):
     subprocess.run(["git", "-C", "app", *who, *words], check=True)
 
 
-def test_a_task_that_rewrites_an_input_is_named_and_stays_stale(user):
+def test_a_task_that_modifies_its_own_input_gets_a_warning_and_a_stale_result(user):
     write(user.folder, {"app/train": "echo more >> data/a.csv; touch out", "data/a.csv": "first"})
     Path("cluster.toml").write_text(f"{SHAPE}command = 'sh train'")
 
@@ -51,7 +51,7 @@ def test_a_task_that_rewrites_an_input_is_named_and_stays_stale(user):
     assert "data/a.csv has changed" in user("results")
 
 
-def test_a_result_keeps_its_patch_and_names_the_files_that_were_edited_since(user):
+def test_the_git_patch_saved_with_a_result_restores_the_code_that_produced_the_result(user):
     # given a result of uncommitted code
     write(user.folder, {"app/train": "false\n", "data/a.csv": "first"})
     for words in (["init", "-q"], ["add", "."], ["commit", "-qm", "first"]):
@@ -71,7 +71,9 @@ def test_a_result_keeps_its_patch_and_names_the_files_that_were_edited_since(use
 
 
 @pytest.mark.parametrize(("reuse", "versions"), [("true", 1), ("false", 2)])
-def test_an_edit_of_the_data_counts_only_for_tasks_on_new_machines(user, shop, reuse, versions):
+def test_each_task_records_the_version_of_the_input_data_that_its_machine_received(
+    user, shop, reuse, versions
+):
     Path("data").write_text("first")
     shop.write(
         f"reuse = {reuse}\nparallel = 1\nrestart = 'never'\ninputs.data = 'data'\noutputs = ['out']\n"
@@ -89,7 +91,9 @@ def test_an_edit_of_the_data_counts_only_for_tasks_on_new_machines(user, shop, r
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
-def test_after_a_takeover_a_reused_machine_is_not_credited_with_newer_data(user, shop, is_edited):
+def test_an_input_edited_during_a_reconciler_outage_is_recorded_as_unknown_on_a_reused_machine(
+    user, shop, is_edited
+):
     # given a killed run, whose machine has its copy of the data
     Path("data").write_text("first")
     shop.write(

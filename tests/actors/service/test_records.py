@@ -45,7 +45,9 @@ def outcomes():
     return [job.outcome for job in jobs_in()]
 
 
-def test_a_copy_of_the_outputs_has_numbers_and_logs_but_no_secret(user, monkeypatch):
+def test_result_records_copied_with_the_outputs_have_metrics_and_logs_but_no_secrets(
+    user, monkeypatch
+):
     monkeypatch.setenv("KEY", "s3cret-" + "x" * TEXT_MAX)
     command = """echo $KEY; printf '{{"loss": 0.5, "key": "%s"}}' $KEY > s.json"""
     write_jobs(user, command, KEYS + 'env.KEY = "env:KEY"')
@@ -61,7 +63,7 @@ def test_a_copy_of_the_outputs_has_numbers_and_logs_but_no_secret(user, monkeypa
     assert not any(b"s3cret" in path.read_bytes() for path in files)
 
 
-def test_a_rerun_with_identical_files_has_a_new_record_and_the_same_result(user):
+def test_a_rerun_with_identical_outputs_is_recorded_separately_with_the_same_result_id(user):
     write_jobs(user, SCORES, KEYS)
 
     user("up")
@@ -80,7 +82,7 @@ def test_a_retried_job_without_outputs_has_one_record_in_the_state_directory(use
     assert (job.outcome, job.exit_code) == ("failed", 3) and not Path("outputs").exists()
 
 
-def test_all_members_of_a_gang_are_recorded(user):
+def test_every_node_of_a_gang_scheduled_job_appears_in_the_result_records(user):
     write_jobs(user, SCORES, KEYS + "together = true", count=2)
 
     user("up")
@@ -89,7 +91,7 @@ def test_all_members_of_a_gang_are_recorded(user):
 
 
 @pytest.mark.parametrize(("verb", "outcome"), [("up", "succeeded"), ("down", "stopped")])
-def test_after_a_kill_the_next_reconciler_completes_the_same_record(user, verb, outcome):
+def test_a_job_keeps_a_single_history_record_across_a_reconciler_crash(user, verb, outcome):
     write_jobs(user, "echo > out; until [ -e {here}/go ]; do sleep 0.05; done", OUT)
     user("up -d")
     user.kill()
@@ -119,7 +121,7 @@ def test_a_success_that_is_collected_only_after_an_edit_of_its_command_keeps_its
     assert outcomes() == ["succeeded"] * 2
 
 
-def test_a_restart_undoes_a_success_and_the_old_record_stays(user):
+def test_restarting_a_succeeded_job_adds_a_history_record_that_supersedes_the_old_one(user):
     write_jobs(user, "echo > out; test ! -e {here}/slow || exec sleep 300", OUT)
     user("up -d --keep")
     user("wait")
@@ -133,7 +135,7 @@ def test_a_restart_undoes_a_success_and_the_old_record_stays(user):
     assert (old.outcome, new.outcome, new.replaces) == ("succeeded", "stopped", old.id)
 
 
-def test_a_run_ends_although_its_records_cannot_be_written_and_is_imported_later(user):
+def test_result_records_that_cannot_be_written_during_a_run_are_recovered_afterwards(user):
     write_jobs(user, SCORES, KEYS)
     Path("outputs").mkdir()
     Path("outputs/.results").write_text("in the way")
@@ -145,7 +147,7 @@ def test_a_run_ends_although_its_records_cannot_be_written_and_is_imported_later
     assert take_in() == [] and outcomes() == ["succeeded"]
 
 
-def test_an_ended_run_without_records_is_imported_only_once(user):
+def test_the_missing_result_records_of_an_ended_run_are_rebuilt_without_duplicates(user):
     Path("data").write_text("1")
     write_jobs(user, SCORES, KEYS + 'inputs.data = "data"')
     user("up")
@@ -161,7 +163,7 @@ def test_an_ended_run_without_records_is_imported_only_once(user):
     assert OutputReader(read(["outputs"]).logs_of(job)).read("task-0")
 
 
-def test_an_imported_job_is_not_said_to_have_used_results_that_were_made_after_it(user):
+def test_rebuilt_result_records_never_claim_that_a_job_used_results_created_later(user):
     # given a job after two steps, of which one has run again since
     steps = f"""
         [groups.once]\ncommand = "echo > out"\n{OUT}
@@ -182,7 +184,7 @@ def test_an_imported_job_is_not_said_to_have_used_results_that_were_made_after_i
     assert after["task"].results is None and after["once"].results
 
 
-def test_a_resumed_run_ends_although_writing_records_hangs_and_loses_no_record(user):
+def test_a_hanging_write_of_result_records_neither_blocks_exit_nor_loses_any(user):
     write_jobs(user, SCORES, KEYS + "matrix.n = [1]")
     Path("cluster.toml").write_text(
         text := Path("cluster.toml").read_text().replace("count = 1", "")

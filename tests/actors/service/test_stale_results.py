@@ -49,7 +49,7 @@ def stale(user):
     return {node["node"]: node["stale"] for node in json.loads(user("status --json"))["nodes"]}
 
 
-def test_a_step_is_stale_while_the_step_before_it_has_other_results(user):
+def test_a_job_is_stale_while_its_upstream_outputs_differ_from_those_it_used(user):
     # given two finished steps
     write("cluster.toml", STEPS.format(prep="echo 1 > data"))
     user("up -d --keep")
@@ -71,7 +71,7 @@ def test_a_step_is_stale_while_the_step_before_it_has_other_results(user):
     assert stale(user) == {"prep-0": ["its outputs are gone"], "train-0": []}
 
 
-def test_a_table_of_two_data_sets_marks_the_old_row_and_the_mixed_mean(user):
+def test_results_table_flags_rows_and_averages_that_are_based_on_outdated_input_data(user):
     write_sweep(1)
     write("data/rows", '{"loss": 1}')
     user("up -d --keep")
@@ -87,7 +87,7 @@ def test_a_table_of_two_data_sets_marks_the_old_row_and_the_mixed_mean(user):
     assert "mixed mean of 1 stale and 1 current" in user("results --mean-over seed")
 
 
-def test_a_job_that_continues_from_the_files_of_other_code_is_stale(user):
+def test_a_job_resumed_from_a_checkpoint_written_by_older_code_is_stale(user):
     run = "run --name a --copy code --outputs model"
     write("code/train", "echo 1 > model; false")
     user(f"{run} -- sh train", code=5)
@@ -98,7 +98,7 @@ def test_a_job_that_continues_from_the_files_of_other_code_is_stale(user):
     assert "1 stale (continued from a checkpoint, since which train has changed): job-0" in said
 
 
-def test_the_table_of_a_live_run_names_removed_outputs_once_and_warns_of_unchecked_data(user):
+def test_results_command_reports_deleted_outputs_and_uncheckable_inputs_of_a_live_run(user):
     write_sweep(1, 2)
     write("data/rows", '{"loss": 1}')
     user("up -d --keep")
@@ -114,7 +114,7 @@ def test_the_table_of_a_live_run_names_removed_outputs_once_and_warns_of_uncheck
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux names the file behind stdout")
 @pytest.mark.parametrize("flags", [[], ["-d"]])
-def test_the_redirected_output_of_up_in_the_code_folder_makes_no_result_stale(user, flags):
+def test_redirecting_cli_output_into_the_code_folder_does_not_make_results_stale(user, flags):
     write_sweep(1)
     write("data/rows", '{"loss": 1}')
 

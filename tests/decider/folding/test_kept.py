@@ -82,7 +82,7 @@ def test_a_node_keeps_its_final_startup_stage_when_a_progress_report_arrives_aft
     assert started(fold(node, seen(stage))).record.bootstrap.last_stage is end
 
 
-def test_a_node_is_not_marked_as_joined_by_a_report_from_another_startup(unknown):
+def test_a_nodes_join_report_is_ignored_if_its_session_id_does_not_match(unknown):
     node = started(fold(unknown, JOINED), 42)
 
     assert (node.record.stage, node.kept) == (NodeStage.BOOTSTRAP_RUNNING, ())

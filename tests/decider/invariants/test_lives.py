@@ -30,5 +30,5 @@ def test_invariant_checks_catch_each_broken_rule_about_starting_and_stopping_a_n
         ),
     ],
 )
-def test_an_action_is_refused_when_the_nodes_command_is_in_the_wrong_state(make, action, why):
+def test_stopping_or_restarting_a_nodes_command_is_refused_in_the_wrong_state(make, action, why):
     assert why in transitions.refusal(ClusterState(nodes={"g-0": make()}), action)

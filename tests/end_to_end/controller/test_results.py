@@ -49,7 +49,7 @@ def await_end(laptop):
     until(lambda: not any(laptop.there.glob("runs/*")))
 
 
-def test_records_and_logs_come_home_and_a_later_run_adds_to_them(laptop, go):
+def test_result_records_and_logs_of_every_run_are_downloaded_from_the_controller(laptop, go):
     go.touch()
     edit(laptop, "cp input", "cat input; cp input")
     laptop("up")

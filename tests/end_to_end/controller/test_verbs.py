@@ -312,7 +312,7 @@ def test_a_sweep_that_was_begun_on_the_laptop_is_resumed_on_the_controller(lapto
     assert "h0 lacks the results of the last start" in laptop("up", "--resume").said
 
 
-def test_fetched_results_are_compared_with_the_laptops_files_and_need_no_controller(laptop):
+def test_downloaded_results_can_be_checked_for_staleness_while_the_controller_is_off(laptop):
     laptop.write("cluster.toml", JOB.replace("cp input result", "tee result < input"))
     laptop.write("input", "first\n")
     laptop("up", "-d")

@@ -134,7 +134,7 @@ def test_all_ways_of_requesting_gpus_in_a_cluster_file_are_equivalent(provider, 
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
-def test_setting_a_workdir_does_not_activate_an_ignored_gpu_option():
+def test_setting_a_workdir_does_not_opt_a_group_in_to_the_gpu_option():
     [spec] = nodes("[groups.w]\ncommand = 'a'\nworkdir = '.'\nshape.options.gpu = 'all'").values()
 
     assert (ProcessOptions.of(spec.shape.options).workdir, requirement_of(spec)) == (

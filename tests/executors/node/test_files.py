@@ -274,7 +274,7 @@ def test_a_checkpoint_uploaded_to_a_node_counts_as_an_output_only_once_the_comma
         ("log", "net[[]64]", "log net[[]64]", True),
     ],
 )
-def test_outputs_may_be_mistyped_if_a_plain_name_is_missing_or_no_main_output_matches(
+def test_unmatched_output_patterns_suggest_a_typo_except_for_optional_globs(
     matched, missing, results, expected
 ):
     paths = f"{matched} {missing}".split()

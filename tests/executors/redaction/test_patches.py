@@ -27,7 +27,7 @@ def patch(name, line):
         ("a.txt", "-----BEGIN RSA PRIVATE KEY-----"),
     ],
 )
-def test_a_file_that_may_show_a_secret_is_only_named(name, line):
+def test_a_file_that_may_contain_a_secret_is_omitted_from_a_git_patch(name, line):
     other = patch("b.py", "lr = 1")
 
     kept = shareable(patch(name, line) + other, ["known-value"], 1000)
@@ -46,11 +46,11 @@ def test_a_file_that_may_show_a_secret_is_only_named(name, line):
         ("a.toml", 'env.HF_TOKEN = "env:HF_TOKEN"'),
     ],
 )
-def test_ordinary_code_is_kept(name, line):
+def test_redacting_a_git_patch_leaves_code_without_secrets_unchanged(name, line):
     assert shareable(patch(name, line), [], 1000) == patch(name, line)
 
 
-def test_a_file_that_does_not_fit_leaves_room_for_later_files():
+def test_an_oversized_file_is_omitted_from_a_git_patch_without_dropping_later_files():
     kept = shareable(patch("a", "x " * 100) + patch("b", "y"), [], 100)
 
     assert kept == b"# Left out (too large): a\n" + patch("b", "y")

@@ -102,7 +102,7 @@ def test_two_consecutive_up_commands_that_reuse_one_rented_machine_each_send_a_n
 
 
 @pytest.mark.process
-def test_kept_machines_repeat_a_job_for_edited_code_only_with_the_stale_flag(user, shop):
+def test_edited_code_reruns_a_job_on_a_reused_machine_only_with_the_stale_flag(user, shop):
     (user.folder / "code").mkdir()
     script, ran = user.folder / "code/train.sh", user.folder / "ran"
     script.write_text(f"echo 1 >> {ran}")
@@ -152,7 +152,7 @@ def test_the_check_for_changed_environment_variables_covers_only_those_that_node
 
 
 @pytest.mark.process
-def test_resuming_completes_a_repeat_of_all_jobs_that_was_interrupted_on_kept_machines(user, shop):
+def test_an_interrupted_rerun_of_all_jobs_on_reused_machines_can_be_resumed(user, shop):
     ran, hold = user.folder / "ran", user.folder / "hold"
     command = f"echo $CLUSTER_RECONCILER_INDEX >> {ran}; test ! -e {hold} || exec sleep 300"
     shop.write(f'{KEPT}parallel = 1\ncommand = "{command}"', count=3)

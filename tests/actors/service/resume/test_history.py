@@ -58,7 +58,7 @@ FINISHED = start("ab", a=DONE, b=DONE)
         pytest.param([start("ab", resumed=True, a=DONE)], "ab", id="a damaged line"),
     ],
 )
-def test_which_successes_of_a_finished_sweep_outlast_later_starts(later, kept):
+def test_a_tasks_success_is_remembered_across_runs_until_a_rerun_supersedes_it(later, kept):
     assert successes(standing_in([FINISHED, *later]).records) == kept
 
 
@@ -77,9 +77,7 @@ def test_starting_all_jobs_anew_discards_earlier_successes_if_there_is_no_matrix
         (Stale((OutputsGone(),)), "b"),
     ],
 )
-def test_a_success_that_an_interrupted_run_was_to_repeat_is_kept_only_if_it_is_up_to_date(
-    verdict, kept
-):
+def test_an_interrupted_rerun_keeps_a_tasks_earlier_success_only_if_still_up_to_date(verdict, kept):
     standing = standing_in([FINISHED, start("ac")])
     assessment = Assessment({}, dict.fromkeys(standing.records, verdict))
 
@@ -95,7 +93,7 @@ def test_a_success_that_an_interrupted_run_was_to_repeat_is_kept_only_if_it_is_u
         ([start("c", c=DONE)], "cd", "cd"),
     ],
 )
-def test_rows_keep_their_numbers_unless_a_later_result_has_taken_them(
+def test_a_matrix_task_keeps_its_index_across_runs_unless_another_task_took_that_index(
     tmp_path, later, values, rows
 ):
     file = tmp_path / "c.toml"

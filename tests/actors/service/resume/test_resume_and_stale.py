@@ -101,7 +101,7 @@ def test_removed_outputs_are_made_again_only_for_a_step_that_needs_them(user):
     assert best() == ["a-old", "b-old", "c-old"]
 
 
-def test_unfinished_work_continues_on_another_provider_and_says_what_has_changed(user):
+def test_a_failed_task_continues_from_its_outputs_on_another_provider(user):
     write_sweep(user, "ab", then="test $x = a")
     user("up", code=5)
     ran(user)
@@ -136,7 +136,7 @@ def test_up_without_resume_says_what_it_repeats_and_which_folders_are_left_over(
     assert best() == [f"{x}-old" for x in "abcde"]
 
 
-def test_a_takeover_in_a_renamed_folder_keeps_finished_jobs_and_fetches_to_the_new_path(user):
+def test_a_killed_run_continues_after_its_project_folder_is_renamed(user):
     wait = f"until [ $x = a -o -e {user.folder}/go ]; do sleep 0.05; done"
     write_sweep(user, "ab", then=wait)
     user("up -d")
@@ -183,7 +183,7 @@ def test_run_command_repeats_a_job_for_edited_code_only_with_the_stale_flag(user
     assert "--stale needs the --name" in user("run --stale -- true", code=2)
 
 
-def test_kept_results_follow_an_edited_outputs_folder(user):
+def test_finished_jobs_are_not_rerun_after_the_outputs_folder_setting_changes(user):
     write_sweep(user, "a")
     user("up")
     ran(user)
@@ -198,7 +198,7 @@ def test_kept_results_follow_an_edited_outputs_folder(user):
     assert {job["state"] for job in user.json("plan --stale")["jobs"]} == {"done"}
 
 
-def test_a_takeover_with_the_stale_flag_gives_finished_and_running_jobs_the_edited_code(user):
+def test_the_stale_flag_reruns_a_killed_runs_jobs_with_the_edited_code(user):
     Path("train").write_text(f"echo old >> out; [ $x = a ] || (touch {user.folder}/on; sleep 300)")
     Path("cluster.toml").write_text(
         "name = 'job'\n[groups.t]\ncopy = '.'\ncommand = 'sh train'\nrestart = 'never'\n"
@@ -250,7 +250,7 @@ def write_two_tasks(user, command):
 
 
 @pytest.mark.parametrize(("flag", "repeated"), [("--failed", ["b"]), ("--resume", ["a", "b"])])
-def test_only_the_failed_flag_remembers_successes_after_all_outputs_are_deleted(
+def test_jobs_with_deleted_outputs_rerun_with_the_resume_flag_but_not_the_failed_flag(
     user, flag, repeated
 ):
     write_two_tasks(user, "test $x = a")
@@ -263,7 +263,7 @@ def test_only_the_failed_flag_remembers_successes_after_all_outputs_are_deleted(
     assert ran(user) == repeated
 
 
-def test_resuming_repeats_no_success_although_the_records_cannot_be_written(user):
+def test_resuming_skips_succeeded_jobs_even_if_the_result_records_cannot_be_written(user):
     write_two_tasks(user, "test $x = a")
     Path("outputs").mkdir()
     Path("outputs/.results").write_text("in the way")
@@ -275,7 +275,7 @@ def test_resuming_repeats_no_success_although_the_records_cannot_be_written(user
         assert ran(user) == ["b"]
 
 
-def test_the_stale_flag_warns_if_it_takes_over_a_run_that_has_no_records(user):
+def test_resuming_with_the_stale_flag_warns_if_the_result_records_are_missing(user):
     write_two_tasks(user, "true")
     user("up -d --keep")
     until(lambda: RunStore(find_run(None).store).read().resting)

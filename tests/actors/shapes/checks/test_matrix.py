@@ -107,7 +107,9 @@ def test_a_matrix_variable_in_args_gets_a_warning_that_it_is_not_expanded(tmp_pa
         ("$a/m", "", "$a/m", "$a/m"),
     ],
 )
-def test_a_tasks_values_are_filled_into_its_paths_as_text(tmp_path, path, value, pattern, plain):
+def test_matrix_values_are_substituted_literally_into_a_tasks_output_paths(
+    tmp_path, path, value, pattern, plain
+):
     keys = f"matrix = {{ a = '{value}', b = 2 }}\ncheckpoints = '{path}'\nsummary = '{path}'"
     shape = load_shape(write(tmp_path, f"{JOB}\n{keys}")).shape
     [task] = shape.expand().values()
@@ -129,7 +131,9 @@ def test_a_tasks_values_are_filled_into_its_paths_as_text(tmp_path, path, value,
         ("matrix = { a = 1 }\noutputs = 'm'\noutputs_to = '$a'", "all tasks share outputs_to"),
     ],
 )
-def test_a_variable_that_is_not_filled_into_a_path_gets_a_notice(tmp_path, keys, told):
+def test_validation_warns_about_a_variable_that_cannot_be_substituted_into_an_output_path(
+    tmp_path, keys, told
+):
     [notice] = load(write(tmp_path, f"{JOB}\n{keys}")).cautions
 
     assert told in str(notice)

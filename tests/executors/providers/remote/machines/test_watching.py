@@ -541,7 +541,7 @@ def test_a_jobs_other_small_files_are_fetched_when_a_declared_output_is_missing(
 
 
 @pytest.mark.process
-def test_the_outputs_of_a_job_are_not_uploaded_for_a_plain_service(tmp_path):
+def test_job_outputs_are_excluded_from_the_code_uploaded_for_a_service(tmp_path):
     app, seen = tmp_path / "app", tmp_path / "seen"
     (app / "outputs").mkdir(parents=True)
     (app / "main.py").touch()
@@ -558,7 +558,7 @@ def test_the_outputs_of_a_job_are_not_uploaded_for_a_plain_service(tmp_path):
 
 
 @pytest.mark.process
-def test_tasks_on_one_machine_each_fetch_the_path_that_has_their_value(tmp_path):
+def test_tasks_sharing_a_machine_each_fetch_the_outputs_named_by_their_matrix_value(tmp_path):
     out = tmp_path / "out"
     job = Lifecycle("never", outputs=("$x.p*",), outputs_to=str(out), reuse=True)
     shape = workers(2, "touch a.pt b.pt", lifecycle=job)
