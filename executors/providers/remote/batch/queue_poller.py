@@ -475,16 +475,21 @@ class QueuePoller:
 
         The delay gives the batch scheduler time to reveal that it killed the command.  A normal
         exit waits only for the next poll, or for `CAUSE_S` if that is sooner.  An abnormal end
-        waits longer, and the node's status says so.
+        waits longer, and the node's status says so.  If the machine is already listed as offline,
+        the listed cause is reported instead, but not while the machine may still come back with its
+        outputs.
         """
-        run_id = record.identity.run_id
+        run_id, listed = record.identity.run_id, record.listed
+        offline = listed if listed and listed.is_offline and not listed.alive else None
         waited = monotonic() - held.since
         timeout = self._time_for_cause(record)
         has_looked = self._judged.get(run_id, 0) > held.since or bool(self.listing.trouble(run_id))
         if not held.is_abnormal:
             if has_looked or waited > CAUSE_S:
                 record.exit.release()
-        elif waited > timeout and (has_looked or self._fetches_first(record)):
+        elif offline and record.answers and waited > timeout:
+            self._give_up(record, self._records.why_stopped(offline))
+        elif not offline and waited > timeout and (has_looked or self._fetches_first(record)):
             record.waits(None)
             record.exit.release()
         else:

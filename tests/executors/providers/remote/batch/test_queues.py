@@ -315,6 +315,38 @@ def test_exit_code_zero_during_preemption_does_not_count_as_success(
 
 
 @pytest.mark.process
+@pytest.mark.parametrize("times_out", ["while offline", "once reconnected"])
+def test_a_killed_job_fails_with_the_cause_that_was_listed_while_its_machine_was_offline(
+    tmp_path, hasty, monkeypatch, times_out
+):
+    monkeypatch.setattr(queue_poller, "CAUSE_S", NEVER_S)
+    scheduler, keeper = Scheduler(tmp_path), tmp_path / "keeper"
+    provider = MachinesProvider(scheduler, lost_after=NEVER_S)
+    command = f"echo $PPID > {keeper}; exec sleep 1000"
+    shape = workers(1, command, lifecycle=Lifecycle(restart="never"))
+    with Cluster.start(shape, providers=[provider], retry=RETRY) as cluster:
+        until(lambda: keeper.exists() and keeper.read_text(), "it runs")
+        (connection,) = provider._links.connected()
+        os.kill(int(keeper.read_text()), signal.SIGTERM)
+        until(lambda: "the cause" in str(waits(cluster)), "the end is heard")
+        scheduler.cut("j0")
+        until(lambda: not connection.up.is_set(), "it is cut off")
+        scheduler.change("j0", alive=False, is_offline=True, cause="it ran out of memory")
+        await_listings(scheduler, 2)
+
+        if times_out == "while offline":
+            monkeypatch.setattr(queue_poller, "CAUSE_S", 0)
+            await_listings(scheduler, 3)
+        with scheduler.lock:  # No further listing can bring the cause.
+            scheduler.start("j0")
+            if times_out == "once reconnected":
+                until(connection.up.is_set, "it answers again")
+                monkeypatch.setattr(queue_poller, "CAUSE_S", 0)
+
+            assert "its machine j0 has stopped: it ran out of memory" in failure(cluster)
+
+
+@pytest.mark.process
 def test_a_successful_job_returns_its_machine_to_the_batch_scheduler(tmp_path):
     scheduler = Scheduler(tmp_path)
     with running(scheduler, workers(1, "true", lifecycle=Lifecycle(restart="never"))) as cluster:
