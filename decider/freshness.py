@@ -7,7 +7,7 @@ always shown, but `to_run` repeats a stale task only on request.
 from collections.abc import Container, Iterable, Iterator, Mapping
 from enum import Enum
 from graphlib import TopologicalSorter
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -40,7 +40,7 @@ from cluster_reconciler.messages.verdicts import (
 )
 
 
-class Wanted(Struct, frozen=True):
+class Wanted(Struct, frozen=True, gc=False):
     """The tasks that a group of jobs should have, and how they depend on other tasks."""
 
     tasks: tuple[TaskKey, ...]
@@ -53,7 +53,7 @@ class Wanted(Struct, frozen=True):
         return bool(self.tasks) and not isinstance(self.tasks[0][1], str)
 
 
-class Assessment(Struct, frozen=True):
+class Assessment(NamedTuple):
     """Says for each task of a run whether it is done, out of date, or not done yet."""
 
     groups: dict[str, Wanted]
@@ -81,7 +81,7 @@ class Differences(Protocol):
         """
 
 
-class _Step(Struct, frozen=True):
+class _Step(Struct, frozen=True, gc=False):
     """The current results of a group of jobs that other groups depend on."""
 
     gives: EarlierStep
@@ -187,7 +187,7 @@ def _lacks_outputs(verdict: Verdict) -> bool:
     return isinstance(verdict, Stale) and _GONE in verdict.reasons
 
 
-class _Present(Struct, frozen=True):
+class _Present(NamedTuple):
     """The code, data and upstream results that a group's jobs would use if they started now."""
 
     now: Fingerprints

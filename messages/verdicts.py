@@ -5,7 +5,7 @@ from typing import Literal
 from msgspec import Struct
 
 
-class Difference(Struct, frozen=True):
+class Difference(Struct, frozen=True, gc=False):
     """The paths of the files that differ between two versions of a folder."""
 
     changed: tuple[str, ...] = ()
@@ -13,7 +13,7 @@ class Difference(Struct, frozen=True):
     removed: tuple[str, ...] = ()
 
 
-class CodeChanged(Struct, frozen=True):
+class CodeChanged(Struct, frozen=True, gc=False, tag=True):
     """A job's source code (the `copy` setting) has changed.  `files` lists the changed files, if
     known.
     """
@@ -21,15 +21,15 @@ class CodeChanged(Struct, frozen=True):
     files: Difference = Difference()
 
 
-class CommandChanged(Struct, frozen=True):
+class CommandChanged(Struct, frozen=True, gc=False, tag=True):
     """The command has changed, or its setup, image or variables."""
 
 
-class EnvFileChanged(Struct, frozen=True):
+class EnvFileChanged(Struct, frozen=True, gc=False, tag=True):
     """A non-secret variable in a job's `env_file` has changed."""
 
 
-class InputChanged(Struct, frozen=True):
+class InputChanged(Struct, frozen=True, gc=False, tag=True):
     """A job's input file or folder has changed.  `files` lists the changed files, if known."""
 
     name: str
@@ -39,7 +39,7 @@ class InputChanged(Struct, frozen=True):
 Change = CodeChanged | CommandChanged | EnvFileChanged | InputChanged
 
 
-class OldCheckpoint(Struct, frozen=True):
+class OldCheckpoint(Struct, frozen=True, gc=False, tag=True):
     """A job resumed from an outdated checkpoint.  `changes` lists what has changed since the
     checkpoint was saved.
     """
@@ -47,14 +47,14 @@ class OldCheckpoint(Struct, frozen=True):
     changes: tuple[Change, ...]
 
 
-class AfterStep(Struct, frozen=True):
+class AfterStep(Struct, frozen=True, gc=False, tag=True):
     """A job's result is out of date because of `group`, a group of jobs that it depends on."""
 
     group: str
     why: Literal["not_done", "other_tasks", "other_results", "stale"]
 
 
-class OutputsGone(Struct, frozen=True):
+class OutputsGone(Struct, frozen=True, gc=False, tag=True):
     """The job's fetched outputs have been removed."""
 
 
@@ -64,7 +64,7 @@ Part = Literal["code", "command", "env_file", "inputs", "after", "checkpoint"]
 """The name of a field of `MadeFrom`."""
 
 
-class Done(Struct, frozen=True):
+class Done(Struct, frozen=True, gc=False, tag=True):
     """The task has succeeded, and its result is up to date as far as we know."""
 
     unknown: tuple[Part, ...] = ()
@@ -73,13 +73,13 @@ class Done(Struct, frozen=True):
     """The files that have been added to `copy` since, such as a saved table."""
 
 
-class Stale(Struct, frozen=True):
+class Stale(Struct, frozen=True, gc=False, tag=True):
     """The task has succeeded, but its result is out of date."""
 
     reasons: tuple[Reason, ...]
 
 
-class NotDone(Struct, frozen=True):
+class NotDone(Struct, frozen=True, gc=False, tag=True):
     """The task has not succeeded."""
 
     reasons: tuple[Reason, ...] = ()
