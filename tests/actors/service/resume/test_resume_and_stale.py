@@ -25,10 +25,10 @@ def _in_a_project(user, monkeypatch):
     Path("train.csv").write_text("old\n")
 
 
-def write_sweep(user, values, *, then="true", top=""):
+def write_sweep(user, values, *, then="true", top="", keys=""):
     def job(name, label, command):
         return (
-            f"[groups.{name}]\nrestart = 'never'\noutputs = ['out']\n"
+            f"[groups.{name}]\nrestart = 'never'\noutputs = ['out']\n{keys}\n"
             f"command = 'echo {label} >> {user.folder}/ran; {command}'\n"
         )
 
@@ -107,10 +107,11 @@ def test_a_failed_task_continues_from_its_outputs_on_another_provider(user):
     ran(user)
 
     other = f"[providers.other]\nkind = 'process'\nstate_dir = '{user.folder}/other'"
-    write_sweep(user, "ab", top=other)
+    write_sweep(user, "ab", top=other, keys="provider = 'other'")
     said = user("up -d --failed")
     user("wait")
 
+    assert (user.folder / "other").is_dir()
     assert "trial-1 continues from outputs/trial-1" in said and "from scratch" in said
     assert ran(user) == ["b", "best"]
     assert best() == ["a-old", "b-old", "b-old"]
