@@ -6,6 +6,7 @@ cannot claim files outside its home.
 
 import os
 import stat
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -102,7 +103,7 @@ def _lines(path: str) -> Iterator[bytes]:
         raise OSError(0, "it is no regular file")
     with open(path, "rb", buffering=256 * 1024) as file:
         while line := file.readline(LINE_BYTES_MAX):
-            yield line
+            yield line.removeprefix(BOM_UTF8)  # Some editors add it when they save.
 
 
 def _salvaged(line: bytes) -> Iterator[StartRecord | JobRecord]:
@@ -160,7 +161,9 @@ class Records:
                 return candidate
         fetched = self._fetched_to.get(folder, [job])
         is_latest = versions.get(folder) == () and fetched[-1].id == job.id
-        if is_latest and (not job.files or all(other.files == job.files for other in fetched)):
+        # A version in `earlier/` may be this job's, if the records of a later start are gone.
+        is_only = len(versions) == 1 and all(other.files == job.files for other in fetched)
+        if is_latest and (not job.files or is_only):
             return folder
         # The digest of a large folder is only a sample, which different results can share.
         if any(other.files == job.files and other.result_id != job.result_id for other in fetched):

@@ -234,3 +234,23 @@ def test_an_updated_job_record_stays_in_place_after_the_outputs_folder_setting_c
     files.write(syncs=True)
 
     assert jobs_in(read([str(home)])) == [job(0, cost=1.0)]
+
+
+def test_records_that_an_editor_saved_with_a_bom_and_crlf_are_intact(home):
+    lines = (encoded(record).replace(b"\n", b"\r\n") for record in (START, job(0)))
+
+    records = stored(home, b"\xef\xbb\xbf", *lines)
+
+    assert (records.starts[0].record, jobs_in(records), records.faults) == (START, [job(0)], [])
+
+
+def test_a_copied_result_does_not_claim_the_outputs_of_a_start_whose_records_are_gone(home):
+    own = home / "earlier/t-0-20260302-000000"
+    for folder, text in ((own, "old"), (home / "t-0", "new")):
+        folder.mkdir(parents=True)
+        (folder / "model").write_text(text)
+    old = job(0, files=contents.digest_of(str(own)))
+
+    records = stored(home, START, old)
+
+    assert records.outputs_of(old) == str(own)
