@@ -89,7 +89,7 @@ def in_the_way(workdir: str, name: str, source: str) -> str | None:
     """Check whether something blocks the path `workdir/name`, where the input `source` should
     appear.
 
-    Return a description for an error message, such as "the folder /home/me/data".  Return None if
+    Return a description for an error message, such as "the folder project/data".  Return None if
     the path does not exist, or already resolves to `source`.
     """
     destination = os.path.normpath(os.path.join(workdir, name))

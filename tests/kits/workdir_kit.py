@@ -54,7 +54,9 @@ def versions(folder, names):
 
 
 def files_in(folder):
-    return {str(path.relative_to(folder)) for path in folder.rglob("*") if not path.is_dir()}
+    """Return the relative paths of the folder's files, except the records of results."""
+    files = (path.relative_to(folder) for path in folder.rglob("*") if not path.is_dir())
+    return {str(file) for file in files if ".results" not in file.parts}
 
 
 def assert_ran_in_place(folder, before, results):
