@@ -6,6 +6,7 @@ that takes the output of `up` is remembered in the same way.
 
 import hashlib
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,6 +46,8 @@ def note_own_log() -> None:
 
     Otherwise a growing log would make every result look out of date.  This works only on Linux.
     """
+    if sys.platform != "linux":
+        return
     for path in {os.path.realpath(f"/proc/self/fd/{stream}") for stream in (1, 2)}:
         if os.path.isfile(path):
             note(path)
