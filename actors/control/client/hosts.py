@@ -12,11 +12,17 @@ from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.client import waiting
-from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.client.connection import ANSWER_S, Connection
 from cluster_reconciler.actors.control.client.launch import report_of
 from cluster_reconciler.actors.control.client.repeated_failures import Failures
 from cluster_reconciler.actors.control.client.teardown import silent_hosts
-from cluster_reconciler.actors.control.errors import NoAnswer, NotReady, RequestRefused, RunFailed
+from cluster_reconciler.actors.control.errors import (
+    ControlError,
+    NoAnswer,
+    NotReady,
+    RequestRefused,
+    RunFailed,
+)
 from cluster_reconciler.actors.control.run_dir.archive import id_of
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.executors.durations import duration
@@ -46,7 +52,10 @@ def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostLi
     if run.folder.pid() is not None:
         try:
             return run.ask(request, HostList)
-        except (NoAnswer, RequestRefused):
+        except ControlError as error:
+            is_provider_error = not isinstance(error, NoAnswer | RequestRefused)
+            if is_provider_error and isinstance(request, protocol.Hosts):
+                _await_exit(run)
             if run.folder.pid() is not None:  # Otherwise it has just ended, as after its last job.
                 raise
     arguments = ["hosts", f"--run={id_of(run.folder)}"]
@@ -54,6 +63,17 @@ def ask(run: Connection, request: protocol.Hosts | protocol.MarkHosts) -> HostLi
         action = next(word for word, mark in ACTIONS.items() if mark == request.mark)
         arguments += ["--no-wait", "--", action, *request.hosts]
     return report_of(arguments, HostList)
+
+
+def _await_exit(run: Connection) -> None:
+    """Wait for the reconciler to exit, if its run is ending.
+
+    The reconciler closes its providers before it saves the last results, so for a moment it still
+    runs but cannot list hosts.
+    """
+    deadline = time.monotonic() + ANSWER_S
+    while run.folder.is_ending() and run.folder.pid() is not None and time.monotonic() < deadline:
+        time.sleep(0.05)
 
 
 def set_cordon(

@@ -1,7 +1,7 @@
 """`hosts`, and a background run with a host that is dead or needs maintenance."""
 
 from contextlib import nullcontext
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -243,3 +243,14 @@ def test_the_next_task_avoids_a_drained_host_even_if_its_group_reuses_machines(u
     until(lambda: paths_under(hosts[1].home, "model"), "the second task runs elsewhere")
     assert (user.folder / "outputs/job-0/model").read_text() == "half\n"
     assert hosts[0].places() == []
+
+
+def test_hosts_are_listed_although_the_exiting_reconciler_has_closed_its_providers(monkeypatch):
+    run = Mock()
+    run.folder.path.name = "1-a"
+    run.folder.is_ending.return_value = True
+    run.folder.pid.side_effect = [7, 7, None, None]
+    run.ask.side_effect = control.ControlError("the provider is closed: make another one")
+    monkeypatch.setattr(control, "report_of", lambda arguments, _type: arguments)
+
+    assert control.ask(run, control.protocol.Hosts()) == ["hosts", "--run=1-a"]
