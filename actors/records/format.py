@@ -7,6 +7,7 @@ the field.
 import math
 import re
 from datetime import UTC, datetime
+from pathlib import PurePosixPath
 from zlib import crc32
 
 import msgspec
@@ -150,7 +151,8 @@ def _checked_start(start: StartRecord) -> StartRecord:
     paths = [start.project, start.file]
     for group in start.groups:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
-        if group.summary.startswith("/") or ".." in group.summary.split("/"):
+        summary_path = PurePosixPath(group.summary)
+        if summary_path.is_absolute() or ".." in summary_path.parts:
             raise BadLine
         paths += group.summary, group.workdir, *group.left_out, *group.left_out_paths
     if not _ID.fullmatch(start.id) or "/" in start.file or "\0" in "".join(paths):
