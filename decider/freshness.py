@@ -6,7 +6,6 @@ It never runs a cancelled task.
 """
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from enum import Enum
 from fnmatch import fnmatchcase
 from graphlib import TopologicalSorter
 from typing import NamedTuple, Protocol
@@ -29,6 +28,7 @@ from cluster_reconciler.messages.records import (
     earlier_step,
     task_key,
 )
+from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
     AfterStep,
     Along,
@@ -82,13 +82,6 @@ Running = dict[TaskKey, Along | None]
 """Maps each task to run to the group that forces that, or to None if it is itself not done or
 stale.
 """
-
-
-class Mode(Enum):
-    """Selects whether resuming a run also repeats the tasks whose results are out of date."""
-
-    RESUME = "resume"
-    STALE = "stale"
 
 
 class Differences(Protocol):

@@ -10,8 +10,9 @@ from typing import Any
 
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
-from cluster_reconciler.actors.control import PARALLEL, PROJECT_FILE, ResumeFlag
+from cluster_reconciler.actors.control import PARALLEL, PROJECT_FILE
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH, Unattended, parse_text
+from cluster_reconciler.messages.start_mode import Mode
 
 BENCH_NODES = (1_000, 10_000, 100_000)
 BENCH_NODES_MAX = 1_000_000
@@ -237,11 +238,13 @@ def _add_resuming(parser: Parser, does: str) -> None:
     add("--stale", action="store_true", help="like --resume, plus the jobs that are out of date")
 
 
-def resume_flag(options: Options) -> ResumeFlag | None:
-    """Return the flag with which `up` or `run` continues earlier work, if any."""
+def mode_of(options: Options) -> Mode:
+    """Return the mode of a start that the options of `up` or `run` select."""
     if options.stale:
-        return "--stale"
-    return "--failed" if options.failed else "--resume" if options.resume else None
+        return Mode.STALE
+    if options.failed:
+        return Mode.FAILED
+    return Mode.RESUME if options.resume else Mode.PLAIN
 
 
 def _add_up(parser: Parser) -> None:

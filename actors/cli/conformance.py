@@ -8,6 +8,12 @@ from contextlib import ExitStack, suppress
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.checks.conformance import (
+    TIME_LIMIT,
+    ConformanceReport,
+    Prepared,
+    prepare,
+)
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.conformance_file import ReportFile
@@ -18,12 +24,6 @@ from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.cli.usage import PROGRAM
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
-from cluster_reconciler.actors.service.conformance import (
-    TIME_LIMIT,
-    ConformanceReport,
-    Prepared,
-    prepare,
-)
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.conformance.paid_run import Verdict, laws_in_order

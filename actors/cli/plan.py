@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.shapes import plans, shape_file
 from cluster_reconciler.actors.shapes.comparison import change_words, node_lines, plan_report
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.system.text import printable
+from cluster_reconciler.messages.start_mode import Mode
 
 _COLOURS = {"+": "\x1b[32m", "-": "\x1b[31m", "~": "\x1b[33m"}
 
@@ -44,8 +44,8 @@ def plan(options: Options, output: Output) -> int:
     if resumes and new.loaded is not None:
         from cluster_reconciler.actors.cli.plan_jobs import with_jobs
 
-        flag: ResumeFlag = "--stale" if options.stale else "--resume"
-        report, progress = with_jobs(report, new.loaded, flag, output.inform_escaped)
+        mode = Mode.STALE if options.stale else Mode.RESUME
+        report, progress = with_jobs(report, new.loaded, mode, output.inform_escaped)
     if not report.valid:
         report = replace(report, exit_code=INVALID)
     elif options.exit_code and report.changed:

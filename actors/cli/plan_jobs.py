@@ -5,19 +5,19 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.errors import BudgetUsedUp
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
-from cluster_reconciler.actors.service.resume.carry_over import check_budget, repeat_lines
-from cluster_reconciler.actors.service.resume.earlier_run import progress_to_plan
-from cluster_reconciler.actors.service.resume.progress import Inform, Progress
+from cluster_reconciler.actors.resume.carry_over import check_budget, repeat_lines
+from cluster_reconciler.actors.resume.progress import Inform, Progress
 from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start.earlier_run import progress_to_plan
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider.freshness import Running
 from cluster_reconciler.messages.records import task_key
+from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale
 
 _STATES: dict[type, Literal["done", "stale", "not_done", "cancelled"]] = {
@@ -29,29 +29,29 @@ _STATES: dict[type, Literal["done", "stale", "not_done", "cancelled"]] = {
 
 
 def with_jobs(
-    report: PlanReport, loaded: LoadedShape, flag: ResumeFlag, inform: Inform
+    report: PlanReport, loaded: LoadedShape, mode: Mode, inform: Inform
 ) -> tuple[PlanReport, list[str]]:
     """Add to the report of `plan` which jobs are done and which would run.
 
     Return the new report and summary lines to print.  There are no lines if the shape has no jobs.
     """
-    progress = progress_to_plan(loaded, flag, inform)
+    progress = progress_to_plan(loaded, mode, inform)
     groups, verdicts = progress.assessment.groups, progress.assessment.verdicts
     if not groups:
         return report, []
     if progress.history.starts and progress.history.starts[-1].record.ended_at is None:
         inform("the last start has not ended, so it may have more results; `status` shows them")
     try:
-        check_budget(loaded.shape, progress.history, flag)
+        check_budget(loaded.shape, progress.history, mode)
     except BudgetUsedUp as refusal:
         inform(f"warning: the start would be refused: {refusal}")
-    running, width = progress.to_run(flag), max(map(len, groups))
+    running, width = progress.to_run(mode), max(map(len, groups))
     last = {job.task: job.outcome for past in progress.history.starts for job in past.jobs.values()}
     lines = [
         f"{name:{width}}   {verdicts_text((verdicts[t], last.get(t)) for t in group.tasks)}"
         for name, group in groups.items()
     ]
-    command = rerun_command(full_name(loaded.file), flag=flag, provider=loaded.default_provider)
+    command = rerun_command(full_name(loaded.file), mode=mode, provider=loaded.default_provider)
     lines.append(f"{command} would run {len(running)} of {counted(len(verdicts), 'job')}")
     lines += repeat_lines(progress, running)
     jobs = tuple(_jobs(progress, running))
@@ -60,8 +60,8 @@ def with_jobs(
 
 def hints_if_begun(loaded: LoadedShape, inform: Inform) -> Iterator[str]:
     """Yield a hint on how many jobs `up --resume` would run, if some jobs are already done."""
-    progress = progress_to_plan(loaded, "--resume", inform)
-    left, jobs = len(progress.to_run("--resume")), len(progress.assessment.verdicts)
+    progress = progress_to_plan(loaded, Mode.RESUME, inform)
+    left, jobs = len(progress.to_run(Mode.RESUME)), len(progress.assessment.verdicts)
     if left < jobs:
         command = rerun_command(full_name(loaded.file), provider=loaded.default_provider)
         again = f"{command} would run {left} of these {jobs} jobs"

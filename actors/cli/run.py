@@ -14,10 +14,11 @@ from itertools import starmap
 from pathlib import Path
 from typing import Any
 
-from cluster_reconciler.actors.cli.arguments import Options, resume_flag
+from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.cli.up.command import up
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.selection import current_directory
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
@@ -52,7 +53,7 @@ def run(options: Options, output: Output) -> int:
 def _rerun_text(options: Options, name: str) -> str:
     """Describe how to rerun the failed jobs of this `run`."""
     flags = shlex.join([*(() if options.name else ("--name", name)), "--resume"])
-    return "the same command" if resume_flag(options) else f"the same command with `{flags}`"
+    return "the same command" if mode_of(options).resumes else f"the same command with `{flags}`"
 
 
 @contextmanager
@@ -63,8 +64,8 @@ def declared(options: Options, output: Output) -> Iterator[tuple[Loading, str]]:
     """
     if (here := current_directory()) is None:
         raise RequestRefused("the current directory was removed; change to another one")
-    if (flag := resume_flag(options)) and not options.name:
-        raise RequestRefused(f"{flag} needs the --name of the earlier run")
+    if (mode := mode_of(options)).resumes and not options.name:
+        raise RequestRefused(f"{FLAGS[mode]} needs the --name of the earlier run")
     if options.idle_timeout and not options.name:
         raise RequestRefused("--idle-timeout needs a --name, by which the next `run` finds the run")
     name = options.name or f"run-{os.urandom(4).hex()}"

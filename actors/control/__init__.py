@@ -1,10 +1,5 @@
 """Lets other processes of the same user see and change a run: its folder, socket and client."""
 
-from typing import Literal
-
-ResumeFlag = Literal["--resume", "--stale", "--failed"]
-"""The option with which a start keeps the results of earlier starts."""
-
 PROJECT_FILE = "cluster.toml"
 """The default shape file."""
 

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import Controlled, controlled_runs
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.controller.requests import Secrets
-from cluster_reconciler.actors.runtime.commits import commit_in, patch_in
+from cluster_reconciler.actors.records.commits import commit_in, patch_in
 from cluster_reconciler.actors.shapes.checks.controller import (
     paths_of_controller,
     texts_in,

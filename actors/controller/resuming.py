@@ -23,7 +23,7 @@ from cluster_reconciler.actors.controller.requests import Result
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.reader import Records, read, with_each_checkpoint
-from cluster_reconciler.actors.service.resume.history import standing_in
+from cluster_reconciler.actors.resume.history import standing_in
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node.trees.listing import BadStream
 

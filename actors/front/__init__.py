@@ -61,11 +61,11 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster as AsyncCluster
     from cluster_reconciler.actors.runtime.cluster_like import ClusterLike as ClusterLike
     from cluster_reconciler.actors.runtime.errors import BudgetSpent as BudgetSpent
-    from cluster_reconciler.actors.service.background import up as up
     from cluster_reconciler.actors.shapes.faults import ShapeFileError as ShapeFileError
     from cluster_reconciler.actors.shapes.group import Group as Group
     from cluster_reconciler.actors.shapes.shape_file import LoadedShape as LoadedShape
     from cluster_reconciler.actors.shapes.shape_file import load_shape as load_shape
+    from cluster_reconciler.actors.start.background import up as up
     from cluster_reconciler.decider import RetryPolicy as RetryPolicy
     from cluster_reconciler.executors.fleet import SshHost as SshHost
     from cluster_reconciler.executors.machines import CommandAddress as CommandAddress
@@ -154,7 +154,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.actors.functions.executor": ("ClusterExecutor",),
             "cluster_reconciler.actors.metrics.collector": ("MetricsCollector",),
             "cluster_reconciler.actors.metrics.server": ("MetricsServer", "serve_metrics"),
-            "cluster_reconciler.actors.service.background": ("up",),
+            "cluster_reconciler.actors.start.background": ("up",),
             "cluster_reconciler.actors.shapes.faults": ("ShapeFileError",),
             "cluster_reconciler.actors.shapes.group": ("Group",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),

@@ -21,14 +21,15 @@ from cluster_reconciler.actors.functions.call_folder import CallFolder
 from cluster_reconciler.actors.functions.calls import group_keys
 from cluster_reconciler.actors.records.homes import homes_for
 from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.service.background import up
-from cluster_reconciler.actors.service.detached import launch_in
+from cluster_reconciler.actors.resume.progress import progress_of
 from cluster_reconciler.actors.service.project_provider import from_project
-from cluster_reconciler.actors.service.resume.progress import progress_of
-from cluster_reconciler.actors.service.resume.run_identity import stored_file
+from cluster_reconciler.actors.service.run_identity import stored_file
+from cluster_reconciler.actors.start.background import up
+from cluster_reconciler.actors.start.detached import launch_in
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.messages import NodeGroupId
+from cluster_reconciler.messages.start_mode import Mode
 
 OWN_KINDS = frozenset({"process", "docker", "ssh", "slurm", "kubernetes"})
 """The kinds whose machines are not rented.  A plug-in's machines may be."""
@@ -97,7 +98,7 @@ class CallRun:
             return set()
         rows = {NodeGroupId(self.name): tuple(job.values for job in done)}
         progress = progress_of(replace(loaded, shape=loaded.shape.with_added_rows(rows)))
-        again = (progress.records.get(task) for task in progress.to_run("--resume"))
+        again = (progress.records.get(task) for task in progress.to_run(Mode.RESUME))
         calls = {job.values["call"] for job in again if job and job.outcome == "succeeded"}
         return {job.node for job in done if job.values["call"] in calls}
 

@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.functions.errors import NotPicklable
 from cluster_reconciler.actors.functions.follower import CallFuture, Follower, OpenCall
 from cluster_reconciler.actors.functions.outcomes import read_outcome
-from cluster_reconciler.actors.service.background import refuse_wrong_types
+from cluster_reconciler.actors.start.background import refuse_wrong_types
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import duration, parse_duration
 from cluster_reconciler.messages import Budget

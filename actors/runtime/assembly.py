@@ -17,6 +17,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
+from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
@@ -37,7 +38,6 @@ from cluster_reconciler.actors.runtime.monitors.spend import RunSpending
 from cluster_reconciler.actors.runtime.monitors.usage import RunUsage
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.runtime.receiver import EventDelivery, Receiver
-from cluster_reconciler.actors.runtime.recorder import Recorder
 from cluster_reconciler.actors.runtime.snapshots import with_left_out
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.runtime.takeover.leases import Resumed, Takeover

@@ -44,7 +44,7 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.service.embedded import LogLine, ResultTable
+    from cluster_reconciler.actors.start.embedded import LogLine, ResultTable
 
 LINES_AT_ONCE = 1000
 LOGS_POLL_S = 0.1

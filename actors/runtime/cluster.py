@@ -89,7 +89,7 @@ from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.spec_changes import code_that_stays
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.service.embedded import LogLine, OwnFiles, ResultTable
+    from cluster_reconciler.actors.start.embedded import LogLine, OwnFiles, ResultTable
 
 SAFETY_TICK = timedelta(seconds=30)
 LEASE_CHECK = timedelta(seconds=30)
@@ -232,7 +232,7 @@ class Cluster(Orders):
             host_judges=is_judged_by_host(membership),
         )
         begin = partial(cls._begin, providers, settings, swarm)
-        from cluster_reconciler.actors.service import embedded  # noqa: PLC0415  # it builds on this
+        from cluster_reconciler.actors.start import embedded  # noqa: PLC0415  # it builds on this
 
         return embedded.started(begin, shape, providers, store, serve, resume)
 
@@ -252,7 +252,7 @@ class Cluster(Orders):
         The other arguments are those of `start`; `resume` without a `store` implies `serve`.
         Raises ShapeFileError, ProviderError, and the errors of `start`.
         """
-        from cluster_reconciler.actors.service import embedded  # noqa: PLC0415  # it builds on this
+        from cluster_reconciler.actors.start import embedded  # noqa: PLC0415  # it builds on this
 
         return embedded.from_file(cls.start, path, options, serve=serve, provider=provider)
 

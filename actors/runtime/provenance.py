@@ -18,7 +18,7 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.runtime.commits import commit_of
+from cluster_reconciler.actors.records.commits import commit_of
 from cluster_reconciler.actors.runtime.saves import Kill, judged, kill_of
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode

@@ -21,10 +21,10 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.records import commits
+from cluster_reconciler.actors.records.same_code import Narrowed, SameCode
 from cluster_reconciler.actors.reports.status import NodeStatus
-from cluster_reconciler.actors.runtime import commits
 from cluster_reconciler.actors.runtime.monitors.images import Images
-from cluster_reconciler.actors.runtime.same_code import Narrowed, SameCode
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.decider.lives.pins import with_old_settings

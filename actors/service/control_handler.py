@@ -31,10 +31,10 @@ from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.exec import ExecRouter
 from cluster_reconciler.actors.service.own_files import output_event
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
-from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.service.run_results import RunResults
 from cluster_reconciler.actors.service.scalars import ScalarsFollower
 from cluster_reconciler.actors.service.status_view import job_views, run_status
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
 from cluster_reconciler.executors.redaction import handed_over

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control.errors import ControlError, RequestRefuse
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.service.resume.run_identity import as_started
+from cluster_reconciler.actors.service.run_identity import as_started
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.fleet import HasHosts

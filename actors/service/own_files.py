@@ -17,23 +17,23 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir.archive import archive, ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.resume.returning_rows import returning_to
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import Reader
-from cluster_reconciler.actors.service.resume.returning_rows import returning_to
 from cluster_reconciler.actors.service.scalars import ScalarsFollower
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import AttemptIdentity, ClusterShape
 from cluster_reconciler.messages.addresses import group_of
+from cluster_reconciler.messages.start_mode import Mode
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.service.own_run import OwnRun
@@ -92,7 +92,7 @@ class OwnFiles:
         self.last: BeforeDrain | None = None
         """The state of a cluster with jobs just before its drain."""
         self.has_ended = False
-        self.resumes: ResumeFlag | None = None
+        self.mode: Mode = Mode.PLAIN
         """The command-line option that the cluster's `resume` argument stands for."""
         self._writer = _LogWriter(cluster, folder) if isinstance(folder, PrivateFolder) else None
 
@@ -106,10 +106,10 @@ class OwnFiles:
 
     def keep_earlier_results(self, shape: ClusterShape) -> None:
         """Give a resumed cluster the recorded successes of the matrix rows that `shape` adds."""
-        if self.resumes and not self.cluster.is_draining:
+        if self.mode.resumes and not self.cluster.is_draining:
             new = replace(self.loaded, shape=shape.canonical())
-            flag = self.resumes if self.resumes == "--stale" else None  # Else as `apply` does.
-            if returning := returning_to(self.cluster.shape, new, self.folder, flag):
+            mode = self.mode if self.mode is Mode.STALE else Mode.PLAIN  # Else as `apply` does.
+            if returning := returning_to(self.cluster.shape, new, self.folder, mode):
                 returning.hand_to(self.cluster)
 
     def before_drain(self) -> None:

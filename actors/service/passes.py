@@ -29,8 +29,8 @@ from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.passes import job_of
-from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.stored_run import StoredRun
+from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds.slurm import WITHOUT_PASSES

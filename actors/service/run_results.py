@@ -17,7 +17,7 @@ from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.reports.versions import Versions
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
+from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.decider import ExpandedShape, JobResult, ManagedNode, expand_shape
 from cluster_reconciler.decider.lives.results import Result, is_current, result_of, results_of
 from cluster_reconciler.decider.state import lifecycle_of, owes_outputs

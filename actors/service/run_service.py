@@ -9,7 +9,6 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.costs import view_of
 from cluster_reconciler.actors.control.api.jobs import is_cut_short
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
@@ -17,7 +16,11 @@ from cluster_reconciler.actors.control.client.selection import hint, start_hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.event_kinds import EventKind
+from cluster_reconciler.actors.resume.carry_over import checked_history
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
 from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_edits import old_code_warnings
 from cluster_reconciler.actors.service.control_handler import ControlHandler
@@ -25,10 +28,6 @@ from cluster_reconciler.actors.service.costs.quotes import machines_last, quote_
 from cluster_reconciler.actors.service.given_up import Search
 from cluster_reconciler.actors.service.notify.notifier import Notifier
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
-from cluster_reconciler.actors.service.resume import earlier_run, run_identity
-from cluster_reconciler.actors.service.resume.carry_over import checked_history
-from cluster_reconciler.actors.service.resume.stored_jobs import with_earlier_work
-from cluster_reconciler.actors.service.resume.stored_run import StoredRun
 from cluster_reconciler.actors.service.run_results import (
     RunResults,
     at_the_end,
@@ -36,14 +35,17 @@ from cluster_reconciler.actors.service.run_results import (
     has_results,
 )
 from cluster_reconciler.actors.service.status_view import run_status, view_of_run
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start import earlier_run
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, Unattended
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
+from cluster_reconciler.messages.start_mode import Mode
 
 
 class RunSettings(Struct, frozen=True, kw_only=True):
@@ -86,8 +88,8 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """Whether the run is served from a Python program, which decides when it ends."""
     keep: bool = False
     """Whether the run stays up after its jobs have ended."""
-    resumes: ResumeFlag | None = None
-    """The option by which jobs keep their earlier results, or None if all jobs run."""
+    mode: Mode = Mode.PLAIN
+    """Which jobs keep their earlier results."""
     provider: str | None = None
     """The provider of the groups that name none.  By default a stored run keeps its provider."""
 
@@ -261,9 +263,9 @@ class RunService:
 
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
         """Return the price quote for the start, or None if it is free.  Raises RequestRefused."""
-        reruns, background = bool(self._settings.resumes), self._settings.background
+        reruns, background = self._settings.mode.resumes, self._settings.background
         folder = self._run.folder if self._run else None
-        stored = earlier_run.stored_in(folder) if folder else None
+        stored = stored_in(folder) if folder else None
         self._has_worked = bool(stored and stored.resting) and not reruns
         try:
             quote = quote_start(loaded, providers, stored, reruns=reruns, background=background)
@@ -289,13 +291,13 @@ class RunService:
                     self._late_readers.add(provider.kind)
 
     def _to_start(self, run: StoredRun, loaded: LoadedShape) -> tuple[LoadedShape, LoadedShape]:
-        settings, flag, history = self._settings, self._settings.resumes, None
+        settings, mode, history = self._settings, self._settings.mode, None
         for text in run_identity.earlier_names(loaded):
             self._warn(printable(text))
-        if flag in {None, "--failed"}:  # Only the other flags carry results across a move.
+        if mode in {Mode.PLAIN, Mode.FAILED}:  # Only the other flags carry results across a move.
             earlier_run.refuse_other_provider(loaded, run.folder)
-        if flag and not run.folder.store.exists():
-            history = checked_history(loaded, flag)
+        if mode.resumes and not run.folder.store.exists():
+            history = checked_history(loaded, mode)
         file, start = run.to_start(
             loaded, settings.unattended, self._report, background=settings.background
         )
@@ -311,7 +313,7 @@ class RunService:
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
         history = None if is_stored else history
-        shape = with_earlier_work(run.folder, start, flag, history, self._report)
+        shape = with_earlier_work(run.folder, start, mode, history, self._report)
         return file, replace(start, shape=shape)
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
@@ -350,7 +352,7 @@ class RunService:
             return StoredRun(folder, create=not settings.only_takes_over)
         except (OSError, ProviderError) as error:
             cause = f"the run cannot be stored: {error}"
-            if settings.background or settings.in_program or settings.resumes:
+            if settings.background or settings.in_program or settings.mode.resumes:
                 raise RequestRefused(f"{cause}; set XDG_STATE_HOME to another folder") from None
             if not settings.once:
                 self._report(f"{cause}; other terminals do not see it")
@@ -376,7 +378,7 @@ class RunService:
         # A service manager would answer an end with a new start, which rents again.
         is_managed = settings.in_program or (settings.background and not settings.is_detached)
         desired.provisioning.goes_on = is_managed or bool(desired.cluster.found) or self._has_worked
-        if settings.resumes and not self._is_sealed and has_jobs(desired.cluster.shape):
+        if settings.mode.resumes and not self._is_sealed and has_jobs(desired.cluster.shape):
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         if self._run is not None:
             desired.cluster.internals.hosts.serve(self.hint, self._run.folder.is_hurried)

@@ -7,7 +7,7 @@ from time import monotonic
 
 from cluster_reconciler.actors.control.run_dir.journal import output_folder
 from cluster_reconciler.actors.control.run_dir.scalars import read_printed
-from cluster_reconciler.actors.runtime.recorder import Recorder
+from cluster_reconciler.actors.records.recorder import Recorder
 
 LOOK_S = 1.0
 RUNNING_S = 30.0

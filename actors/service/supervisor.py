@@ -33,9 +33,6 @@ from cluster_reconciler.actors.service.changes.file_watcher import FileWatcher
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.service.phase import Phase
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
-from cluster_reconciler.actors.service.resume import idle_run
-from cluster_reconciler.actors.service.resume.all_done import results_if_done
-from cluster_reconciler.actors.service.resume.earlier_run import complete_ending
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
@@ -43,6 +40,9 @@ from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start import idle_run
+from cluster_reconciler.actors.start.all_done import results_if_done
+from cluster_reconciler.actors.start.earlier_run import complete_ending
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
@@ -52,6 +52,7 @@ from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import ClusterShape, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import POOL
+from cluster_reconciler.messages.start_mode import Mode
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.service.passes import Passes
@@ -371,16 +372,16 @@ class Supervisor:
         then shown instead of starting a new run.
         """
         settings = self._settings
-        if settings.resumes == "--failed" and not has_jobs(loaded.shape):
+        if settings.mode is Mode.FAILED and not has_jobs(loaded.shape):
             raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
         if not settings.background and (idle := idle_run.idle_run(loaded, settings.takes_over)):
             idle_run.end(idle, "this start has a reconciler of its own", self._listener.warn)
         self.results = complete_ending(
-            loaded, settings.takes_over, self._listener.warn, resumes=settings.resumes
+            loaded, settings.takes_over, self._listener.warn, mode=settings.mode
         )
         needs_cluster = settings.keep or settings.watch or settings.trace or settings.is_detached
         if self.results is None and not needs_cluster:
-            self.results = results_if_done(loaded, settings.resumes, self._listener.warn)
+            self.results = results_if_done(loaded, settings.mode, self._listener.warn)
         return self.results is not None
 
     def _start_cluster(

@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.decider.freshness import (
-    Mode,
     Wanted,
     assess,
     changes_since_checkpoint,
@@ -20,6 +19,7 @@ from cluster_reconciler.messages.records import (
     earlier_step,
     task_key,
 )
+from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
     AfterStep,
     Along,
@@ -288,7 +288,7 @@ def test_a_task_that_got_data_which_changed_during_another_task_is_marked():
     assert run.verdict(TWO) == Done(rewritten=(InputChanged("data", Difference()),))
 
 
-@pytest.mark.parametrize("mode", Mode)
+@pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])
 @pytest.mark.parametrize(
     ("code", "condition", "later"),
     [("now", "gone", ()), ("old", "gone", (ONE, TWO, BEST)), ("now", "intact", (ONE, TWO, BEST))],
@@ -331,7 +331,7 @@ def test_changes_since_a_checkpoint_include_settings_but_not_data_that_was_never
     assert changes_since_checkpoint(job) == [SettingChanged("count"), InputChanged("c")]
 
 
-@pytest.mark.parametrize("mode", Mode)
+@pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])
 @pytest.mark.parametrize("is_gang", [False, True])
 def test_a_cancelled_task_does_not_run_even_if_the_step_before_it_does(mode, is_gang):
     pipeline = Pipeline(is_gang=is_gang)

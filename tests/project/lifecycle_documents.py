@@ -17,6 +17,9 @@ from pathlib import Path
 import msgspec
 
 from cluster_reconciler.actors.bench.report import BenchReport
+from cluster_reconciler.actors.checks.conformance import ConformanceReport
+from cluster_reconciler.actors.checks.doctor import DoctorReport
+from cluster_reconciler.actors.checks.offers import OffersReport
 from cluster_reconciler.actors.cli.dashboard import DashboardReport
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,
@@ -31,9 +34,6 @@ from cluster_reconciler.actors.control.api import reports
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
-from cluster_reconciler.actors.service.conformance import ConformanceReport
-from cluster_reconciler.actors.service.doctor import DoctorReport
-from cluster_reconciler.actors.service.offers import OffersReport
 from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from cluster_reconciler.decider import ROWS

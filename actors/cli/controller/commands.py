@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes
-from cluster_reconciler.actors.cli.arguments import Options, resume_flag
+from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.controller.relay import forward
 from cluster_reconciler.actors.cli.controller.route import whereabouts
 from cluster_reconciler.actors.cli.output import Output, as_json
@@ -311,12 +311,12 @@ def _start(project: "Project", verb: requests.Verb, options: Options, output: Ou
         is_named = starts and getattr(options, "run", None)
         if run.file and not is_named and look(link, replace(run, names=(), outputs=())).is_up:
             _refuse_unless_own(run)
-        if starts and resume_flag(options):  # An input may be among these results.
+        if starts and mode_of(options).resumes:  # An input may be among these results.
             from cluster_reconciler.actors.controller.resuming import upload_results
 
             upload_results(link, run, output.inform_escaped)
         mirror.upload(link, project)
-        if starts and not resume_flag(options) and awaits_fetch(link, run):
+        if starts and not mode_of(options).resumes and awaits_fetch(link, run):
             _download_outputs(link, [run], options, output)
             raise RequestRefused(
                 f"run {run.name} had ended on {run.host}, so nothing was started; `wait` shows its "

@@ -443,7 +443,7 @@ def down(options: Options, output: Output) -> int:
 
 def _down_without_run(not_up: NotUp, options: Options, output: Output) -> DownReport:
     from cluster_reconciler.actors.service.given_up import check_given_up
-    from cluster_reconciler.actors.service.resume.run_identity import may_be_up_here
+    from cluster_reconciler.actors.service.run_identity import may_be_up_here
 
     message = "\n".join([str(not_up), *selection.still_up_here()])
     if may_be_up_here():  # A script must not conclude that its machines are gone.
@@ -516,7 +516,7 @@ def _run_and_words(
         cause = f"{words[most]} is one word too many" if words else "a node or group is missing"
         raise RequestRefused(f"{cause}; `{options.verb} --help` has an example")
     if name is None and words and options.verb == "apply":
-        from cluster_reconciler.actors.service.resume.run_identity import run_to_apply
+        from cluster_reconciler.actors.service.run_identity import run_to_apply
 
         folder = run_to_apply(words[0])
     else:

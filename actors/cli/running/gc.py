@@ -2,6 +2,7 @@
 
 import shlex
 
+from cluster_reconciler.actors.checks.orphans import find_orphans, forget_hosts
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.log import logging_to
@@ -9,7 +10,6 @@ from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.cli.running.reporting import reported
 from cluster_reconciler.actors.cli.running.tables import table
 from cluster_reconciler.actors.control.api.reports import Orphan
-from cluster_reconciler.actors.service.orphans import find_orphans, forget_hosts
 
 _FOREIGN = ", another owner"
 

@@ -26,7 +26,7 @@ class RunWithEnds(Run):
         return self._with_ends(status) if status.run.next_pass and uncollected(status) else status
 
     def _with_ends(self, status: RunStatus) -> RunStatus:
-        from cluster_reconciler.actors.service.resume.waiting_results import (  # noqa: PLC0415  # slow
+        from cluster_reconciler.actors.start.waiting_results import (  # noqa: PLC0415  # slow
             with_waiting_results,
         )
 

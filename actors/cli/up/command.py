@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli import exit_codes, log, results
-from cluster_reconciler.actors.cli.arguments import Options, resume_flag
+from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import on_signals
 from cluster_reconciler.actors.cli.up.consent import DECLINED, agree
@@ -25,10 +25,10 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.metrics.collector import MetricsCollector
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
-from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import Loading
+from cluster_reconciler.actors.start.earlier_run import mark_reported
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 
@@ -104,7 +104,7 @@ def _settings(options: Options) -> RunSettings:
         takes_over=options.run,
         only_takes_over=options.only_takes_over,
         keep=options.keep,
-        resumes=resume_flag(options),
+        mode=mode_of(options),
     )
 
 

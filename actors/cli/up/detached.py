@@ -6,7 +6,7 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 
-from cluster_reconciler.actors.cli.arguments import Options, resume_flag
+from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.exit_codes import DONE
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.running import reporting
@@ -19,12 +19,12 @@ from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.client.waiting import successful
 from cluster_reconciler.actors.control.errors import NotReady, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
-from cluster_reconciler.actors.service.detached import DetachedStart, launch_in, settle_last_run
-from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
+from cluster_reconciler.actors.start.detached import DetachedStart, launch_in, settle_last_run
+from cluster_reconciler.actors.start.earlier_run import mark_reported
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 from cluster_reconciler.executors.providers import started_files
@@ -56,7 +56,7 @@ def up(options: Options, output: Output) -> int:
     if ended := caller.settle_last_run(caller.agree):
         return reporting.print_success(successful(ended), options, output)
     start = DetachedStart(
-        loaded, caller, takes_over=options.run, resumes=resume_flag(options), timeout=timeout
+        loaded, caller, takes_over=options.run, mode=mode_of(options), timeout=timeout
     )
     if timeout:  # The end of an earlier run may have used a part of it.
         timeout -= timedelta(seconds=monotonic() - began)
@@ -110,7 +110,7 @@ def launch(
         loaded,
         caller,
         takes_over=options.run,
-        resumes=resume_flag(options),
+        mode=mode_of(options),
         timeout=options.timeout,
     ).folder
     if not caller.has_repeated:
@@ -199,7 +199,7 @@ class _Caller:
             ask,
             self.inform,
             takes_over=options.run,
-            resumes=resume_flag(options),
+            mode=mode_of(options),
             timeout=options.timeout,
             needs_cluster=bool(options.keep or options.watch or options.trace),
             sets_unattended=bool(options.unattended),

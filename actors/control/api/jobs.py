@@ -10,11 +10,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.messages import ClusterShape, NodeGroupId, Step, WaitKind
 from cluster_reconciler.messages.matrix import Row
 from cluster_reconciler.messages.pools import served_by
+from cluster_reconciler.messages.start_mode import Mode
 
 NOTHING_TO_RUN = "there is no job to run: each group has count = 0"
 PROGRESS_EVERY = timedelta(seconds=2)
@@ -201,7 +203,7 @@ def short_path(path: str) -> str:
 
 
 def rerun_command(
-    file: str, *, background: bool = False, flag: str = "--resume", provider: str = ""
+    file: str, *, background: bool = False, mode: Mode = Mode.RESUME, provider: str = ""
 ) -> str:
     """Return the `up --resume` command for this shape file, in backticks."""
     file = short_path(file)
@@ -211,7 +213,7 @@ def rerun_command(
     if provider:
         named[:0] = "--provider", provider
     flags = ["-d"] if background else []
-    return f"`{shlex.join(['up', *flags, flag, *named])}`"
+    return f"`{shlex.join(['up', *flags, FLAGS[mode], *named])}`"
 
 
 class FetchProgress:

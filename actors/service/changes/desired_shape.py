@@ -12,6 +12,7 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.resume.returning_rows import Returning, returning_to
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.runtime.snapshots import Edit
@@ -19,7 +20,6 @@ from cluster_reconciler.actors.service.changes import live_settings, no_restart
 from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrors
 from cluster_reconciler.actors.service.costs.quotes import quote_change, refuse_unlimited
 from cluster_reconciler.actors.service.phase import RunPhase
-from cluster_reconciler.actors.service.resume.returning_rows import Returning, returning_to
 from cluster_reconciler.actors.service.run_results import has_jobs
 from cluster_reconciler.actors.service.verdicts import stale_steps
 from cluster_reconciler.actors.shapes.comparison import (

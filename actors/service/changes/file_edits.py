@@ -10,10 +10,10 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.runtime.snapshots import Edit, stored_edits, with_later_steps
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.actors.service.resume.run_identity import is_same, settled, stored_file
+from cluster_reconciler.actors.service.run_identity import is_same, settled, stored_file
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.messages import NodeGroupId, ShapeError

@@ -8,6 +8,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.checks.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.control.api.costs import about, disks_text
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import RequestRefused
@@ -21,7 +22,6 @@ from cluster_reconciler.actors.service.costs.estimates import ROUNDING
 from cluster_reconciler.actors.service.costs.uploads import upload_lines
 from cluster_reconciler.actors.service.leaving import words
 from cluster_reconciler.actors.service.leaving.facts import terms_of
-from cluster_reconciler.actors.service.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.shapes.checks.stages import at_the_same_time
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler import load_shape
-from cluster_reconciler.actors.service.doctor import diagnose
-from cluster_reconciler.actors.service.offers import offers_for
+from cluster_reconciler.actors.checks.doctor import diagnose
+from cluster_reconciler.actors.checks.offers import offers_for
 from cluster_reconciler.executors.kinds import docker
 from cluster_reconciler.executors.providers.process import spawning
 from tests.kits.cli import selling_plug_in

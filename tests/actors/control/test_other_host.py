@@ -10,7 +10,7 @@ from cluster_reconciler import RequestRefused
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir import folder as folders
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.resume import earlier_run
+from cluster_reconciler.actors.start import earlier_run
 
 
 @pytest.fixture

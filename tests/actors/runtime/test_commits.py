@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from cluster_reconciler.actors.controller.project import Controlled, Project
-from cluster_reconciler.actors.runtime.commits import (
+from cluster_reconciler.actors.records.commits import (
     PATCH_BYTES_MAX,
     commit_of,
     keep_patch,
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.process
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
     """Wait for git even on a busy machine."""
-    monkeypatch.setattr("cluster_reconciler.actors.runtime.commits.GIT_S", DEADLINE_S)
+    monkeypatch.setattr("cluster_reconciler.actors.records.commits.GIT_S", DEADLINE_S)
 
 
 def git(folder, *words):

@@ -25,8 +25,8 @@ from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
 from cluster_reconciler.actors.service.leaving import answer, words
 from cluster_reconciler.actors.service.leaving.facts import terms_of
-from cluster_reconciler.actors.service.resume.run_identity import folder_of
-from cluster_reconciler.actors.service.resume.stored_run import StoredRun
+from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.leaving import Progress, if_left
 from cluster_reconciler.executors.kinds.entry import ProviderEntry

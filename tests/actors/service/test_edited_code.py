@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.runtime.same_code import SameCode
+from cluster_reconciler.actors.records.same_code import SameCode
 from cluster_reconciler.actors.runtime.snapshots import Snapshots
 from cluster_reconciler.executors import code, copied_files, fingerprints
 from cluster_reconciler.executors.named_inputs import left_out_of

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.records import commits
 from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.runtime import commits
 from cluster_reconciler.executors.made_from import Fingerprinter
 from tests.kits.control.customer import shop
 from tests.kits.file_trees import write

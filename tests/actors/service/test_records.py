@@ -30,7 +30,7 @@ KEYS = 'restart = "never"\nsummary = "s.json"\n'
 WITH_HANGING_DISK = """
 import runpy, threading
 from cluster_reconciler.actors.records.writer import RecordFile
-from cluster_reconciler.actors.runtime import recorder
+from cluster_reconciler.actors.records import recorder
 RecordFile.write = lambda file: threading.Event().wait()
 recorder.END_S = 0
 runpy.run_module("cluster_reconciler", run_name="__main__")

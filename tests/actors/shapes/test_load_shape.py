@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from cluster_reconciler import ShapeFileError, load_shape
-from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.messages import ShapeError
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cluster_reconciler import Group, LoadedShape, load_shape
-from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
 from cluster_reconciler.actors.shapes.faults import Notice
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cluster_reconciler import Group, MachinesProvider, ProviderError
-from cluster_reconciler.actors.service.resume import run_identity
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.comparison import plan_report
 from cluster_reconciler.actors.shapes.schema.group_keys import GROUP_KEYS
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema

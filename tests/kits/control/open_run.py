@@ -8,7 +8,7 @@ from queue import SimpleQueue
 from unittest.mock import Mock
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.service.resume.run_identity import folder_of
+from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import load

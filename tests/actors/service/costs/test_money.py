@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.errors import OutOfBudget
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
 from cluster_reconciler.actors.service.costs import uploads
-from cluster_reconciler.actors.service.resume import earlier_run
+from cluster_reconciler.actors.start import earlier_run
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.control.customer import JOB, SERVICE, shop
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until

@@ -6,7 +6,7 @@ import pytest
 
 from cluster_reconciler import Group, SshHost, SshProvider
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.service.resume.run_identity import plain
+from cluster_reconciler.actors.service.run_identity import plain
 from cluster_reconciler.actors.shapes.comparison import change_words, plan_report
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.kinds.entry import ProviderEntry

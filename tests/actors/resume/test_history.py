@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.reader import Start
-from cluster_reconciler.actors.service.resume.history import (
+from cluster_reconciler.actors.resume.history import (
     numbered,
     spent_in,
     standing_in,
     tasks_of,
 )
-from cluster_reconciler.actors.service.resume.progress import still_counting
+from cluster_reconciler.actors.resume.progress import still_counting
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.freshness import Assessment
 from cluster_reconciler.messages.records import JobRecord

@@ -18,18 +18,18 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.records.commits import keep_patch
 from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.format import StartRecord, start_name
 from cluster_reconciler.actors.records.groups import group_record
 from cluster_reconciler.actors.records.homes import recorded_names
+from cluster_reconciler.actors.records.job_inputs import Inputs, JobInputs
+from cluster_reconciler.actors.records.job_records import Describe, JobRecords
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import KEPT, noted_start
 from cluster_reconciler.actors.reports.life_status import why_skipped
 from cluster_reconciler.actors.reports.money import spend_of
-from cluster_reconciler.actors.runtime.commits import keep_patch
-from cluster_reconciler.actors.runtime.job_inputs import Inputs, JobInputs
-from cluster_reconciler.actors.runtime.job_records import Describe, JobRecords
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, ManagedNode, expand_shape
 from cluster_reconciler.decider.lives.groups import Groups

@@ -7,7 +7,6 @@ from contextlib import closing, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.client.selection import current_directory
 from cluster_reconciler.actors.control.run_dir.folder import is_command
 from cluster_reconciler.actors.control.run_dir.intake import (
@@ -22,15 +21,16 @@ from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_h
 from cluster_reconciler.actors.records.judge import Judge, sources_by_group
 from cluster_reconciler.actors.records.reader import Records, Start, read
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.actors.service.resume.history import Standing, numbered, standing_in
+from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.decider.freshness import Assessment, Mode, Running, to_run, wanted_in
+from cluster_reconciler.decider.freshness import Assessment, Running, to_run, wanted_in
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
     Along,
     Cancelled,
@@ -74,12 +74,11 @@ class Progress(Struct, frozen=True):
         started = (task for task, job in self.records.items() if job.outcome == "started")
         return replace(self, under_way=frozenset(started))
 
-    def to_run(self, flag: ResumeFlag) -> Running:
-        """Return the tasks that the `up` command would run with `flag`, such as `--resume`."""
-        mode = Mode.STALE if flag == "--stale" else Mode.RESUME
+    def to_run(self, mode: Mode) -> Running:
+        """Return the tasks that the `up` command would run with `mode`, such as `--resume`."""
         running = to_run(self.assessment, mode, self.under_way)
         if groups := self.shape.added_rows():
-            outdated = (task for task in _outdated(self.assessment, flag) if task[0] in groups)
+            outdated = (task for task in _outdated(self.assessment, mode) if task[0] in groups)
             return dict.fromkeys(sorted(outdated)) | running
         return running
 
@@ -89,17 +88,19 @@ class Progress(Struct, frozen=True):
         own = () if isinstance(verdict, Done | Cancelled) else verdict.reasons
         return (*own, cause) if cause else own
 
-    def from_scratch(self, flag: ResumeFlag) -> list[str]:
+    def from_scratch(self, mode: Mode) -> list[str]:
         """Return the jobs that must discard their earlier result or checkpoint and start over.
 
-        `flag` is the option given to the `up` command, such as `--stale`.
+        `mode` is the option given to the `up` command, such as `--stale`.
         """
 
         def is_dropped(task: TaskKey) -> bool:
             verdict = self.assessment.verdicts[task]
-            return not isinstance(verdict, NotDone) or (flag == "--stale" and bool(verdict.reasons))
+            return not isinstance(verdict, NotDone) or (
+                mode is Mode.STALE and bool(verdict.reasons)
+            )
 
-        return self.nodes_of(filter(is_dropped, self.to_run(flag)))
+        return self.nodes_of(filter(is_dropped, self.to_run(mode)))
 
     def nodes_of(self, tasks: Iterable[TaskKey]) -> list[str]:
         """Return the names of these tasks' nodes, in the order of the shape."""
@@ -166,7 +167,7 @@ def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = 
 
 def progress_of(
     loaded: LoadedShape,
-    flag: ResumeFlag = "--resume",
+    mode: Mode = Mode.RESUME,
     inform: Inform = lambda _: None,
     history: History | None = None,
 ) -> Progress:
@@ -183,7 +184,7 @@ def progress_of(
     wanted = wanted_in(_with_recorded_rows(shape, history))
     tasks = {task for group in wanted.values() for task in group.tasks}
     # `--failed` continues the last start, so it keeps no older result that may be out of date.
-    standing = standing_in(history.starts, tasks if flag == "--failed" else ())
+    standing = standing_in(history.starts, tasks if mode is Mode.FAILED else ())
     records, found = standing.records, history.found
     sources = sources_by_group(shape, loaded.elsewhere)
     with closing(Fingerprinter(inform)) as fingerprinter:
@@ -197,7 +198,7 @@ def progress_of(
         if shape.added_rows():
             wanted = wanted_in(shape)
             absent = tasks.difference(*(group.tasks for group in wanted.values()))
-            outdated = absent & _outdated(assessment, flag)
+            outdated = absent & _outdated(assessment, mode)
             records = {task: job for task, job in records.items() if task not in outdated}
             assessment = judge.assess(wanted, sources, records, past)
     return Progress(shape, history, records, assessment)
@@ -215,17 +216,17 @@ def _with_recorded_rows(shape: ClusterShape, history: History) -> ClusterShape:
     return shape.with_added_rows(rows)
 
 
-def _outdated(assessment: Assessment, flag: ResumeFlag) -> set[TaskKey]:
+def _outdated(assessment: Assessment, mode: Mode) -> set[TaskKey]:
     """Return the tasks whose results or checkpoints must not answer a row that is added again.
 
     No person sees the warning about a stale result there.  Only edited code is tolerated, unless
-    `flag` is `--stale`, since the client's own script is often part of that code.
+    `mode` is `--stale`, since the client's own script is often part of that code.
     """
-    running = to_run(assessment, Mode.STALE if flag == "--stale" else Mode.RESUME)
+    running = to_run(assessment, mode)
     outdated = {task for task in running if not isinstance(assessment.verdicts[task], NotDone)}
     for task, verdict in assessment.verdicts.items():
         reasons = verdict.reasons if isinstance(verdict, Stale | NotDone) else ()
-        if any(flag == "--stale" or not isinstance(reason, CodeChanged) for reason in reasons):
+        if any(mode is Mode.STALE or not isinstance(reason, CodeChanged) for reason in reasons):
             outdated.add(task)
     return outdated
 

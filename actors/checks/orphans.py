@@ -15,9 +15,9 @@ from cluster_reconciler.actors.control.run_dir.controlled import is_kept_elsewhe
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id, run_folders
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.service.given_up import try_hosts
-from cluster_reconciler.actors.service.resume import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT

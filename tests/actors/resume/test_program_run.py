@@ -19,7 +19,7 @@ from cluster_reconciler import (
     ShapeRefused,
     StartFailed,
 )
-from cluster_reconciler.actors.service.resume import program_run
+from cluster_reconciler.actors.start import program_run
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.providers.memory import MemoryProvider

@@ -2,16 +2,15 @@
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.actors.service.resume.carry_over import summary_lines
-from cluster_reconciler.actors.service.resume.history import tasks_of
-from cluster_reconciler.actors.service.resume.progress import (
+from cluster_reconciler.actors.resume.carry_over import summary_lines
+from cluster_reconciler.actors.resume.history import tasks_of
+from cluster_reconciler.actors.resume.progress import (
     Inform,
     history_of,
     progress_of,
@@ -21,17 +20,16 @@ from cluster_reconciler.actors.service.verdicts import with_assessment
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.decider.freshness import wanted_in
+from cluster_reconciler.messages.start_mode import Mode
 
 
-def results_if_done(
-    loaded: LoadedShape, flag: ResumeFlag | None, inform: Inform
-) -> RunStatus | None:
+def results_if_done(loaded: LoadedShape, mode: Mode, inform: Inform) -> RunStatus | None:
     """Return the last run's results if `--resume` or `--stale` has nothing to do, or else None.
 
     `--failed` always gets None, because users rely on it to start a run and send a notification.
     """
     shape = loaded.shape
-    if flag is None or flag == "--failed" or folders_with_id(shape.run_id):
+    if mode in {Mode.PLAIN, Mode.FAILED} or folders_with_id(shape.run_id):
         return None
     if shape.added_rows():  # Nobody knows yet which rows will come.
         return None
@@ -45,10 +43,10 @@ def results_if_done(
     for job in map(last.latest().get, tasks):
         if not job or not job.is_settled or history.found.home_of(job) != homes[job.group]:
             return None
-    progress = progress_of(loaded, flag, lambda line: inform(printable(line)), history)
-    if progress.to_run(flag):
+    progress = progress_of(loaded, mode, lambda line: inform(printable(line)), history)
+    if progress.to_run(mode):
         return None
-    for line in summary_lines(progress, flag):
+    for line in summary_lines(progress, mode):
         inform(printable(line))
     status = with_assessment(RecordedRun(history.found, last).results(), progress.assessment)
     run = status.run

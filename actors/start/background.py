@@ -10,9 +10,10 @@ from typing import Literal, TypeVar
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import PROJECT_FILE, ResumeFlag
+from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
@@ -28,21 +29,23 @@ from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
+from cluster_reconciler.actors.resume.progress import history_of
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
 from cluster_reconciler.actors.service.command_file import python_file
-from cluster_reconciler.actors.service.detached import DetachedStart, settle_last_run
 from cluster_reconciler.actors.service.python_shape import PythonShape, Tables, content_of, keys_of
-from cluster_reconciler.actors.service.resume import idle_run, run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
-from cluster_reconciler.actors.service.resume.program_run import flag_of, inform
-from cluster_reconciler.actors.service.resume.progress import history_of
 from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, Notice, ShapeFileError
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
+from cluster_reconciler.actors.start import idle_run
+from cluster_reconciler.actors.start.detached import DetachedStart, settle_last_run
+from cluster_reconciler.actors.start.earlier_run import mark_reported
+from cluster_reconciler.actors.start.program_run import inform, mode_of
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages.start_mode import Mode
 
 _Finding = TypeVar("_Finding", Fault, Caution)
 
@@ -89,7 +92,7 @@ def up(
     refuse_wrong_types(str | None, "a name; tables belong in `providers`", provider=provider)
     if not (progress is None or callable(progress)):
         raise TypeError("progress: expected a function")
-    flag = flag_of(resume)
+    mode = mode_of(resume)
     limit = None if timeout is None else duration("timeout", timeout)
     caller = _Caller(accept_price, progress or (lambda _: None))
     with _loaded(shape, name, providers, provider) as loaded:
@@ -99,8 +102,8 @@ def up(
             raise RequestRefused(str(error)) from None
         news = Run(folder).news()
         if not _attach(loaded, folder, caller, apply=apply, restart=restart, keep=keep):
-            folder = _start(loaded, caller, limit, flag, keep=keep)
-        elif flag == "--stale":
+            folder = _start(loaded, caller, limit, mode, keep=keep)
+        elif mode is Mode.STALE:
             inform("the run is still up, and --stale repeats jobs only after its end")
     run = Run(folder, progress)
     if wait and not run.has_ended():
@@ -259,27 +262,31 @@ def _start(
     loaded: LoadedShape,
     caller: _Caller,
     timeout: timedelta | None,
-    flag: ResumeFlag | None,
+    mode: Mode,
     *,
     keep: bool,
 ) -> RunFolder:
     """Start the run, and return its folder, or that of the ended run if nothing is left to do."""
     ended, _ = settle_last_run(
-        loaded, caller.agree, inform, resumes=flag, timeout=timeout, needs_cluster=keep
+        loaded, caller.agree, inform, mode=mode, timeout=timeout, needs_cluster=keep
     )
     if ended:
         mark_reported(ended)
-        if not flag:  # The caller would take those results for the results of this shape.
+        if not mode.resumes:  # The caller would take those results for the results of this shape.
             raise RequestRefused(
                 "the last run has results that nobody has seen, so nothing was started; "
                 "pass resume=True to keep them, or repeat the call to run all jobs anew"
             )
         return _folder_of_ended(loaded, ended)
-    start = DetachedStart(loaded, caller, takes_over=None, resumes=flag, timeout=timeout)
+    start = DetachedStart(loaded, caller, takes_over=None, mode=mode, timeout=timeout)
     provider = loaded.default_provider
-    options = {str(flag): bool(flag), "--keep": keep, f"--provider={provider}": bool(provider)}
+    options = {
+        FLAGS.get(mode, ""): mode.resumes,
+        "--keep": keep,
+        f"--provider={provider}": bool(provider),
+    }
     start.run([*filter(options.get, options), "--", loaded.file], timeout, wait=False)
-    if flag == "--resume" and not loaded.shape.added_rows():  # A client judges its own rows.
+    if mode is Mode.RESUME and not loaded.shape.added_rows():  # A client judges its own rows.
         with suppress(NoAnswer):
             for line in stale_lines(Run(start.folder).status().nodes):
                 inform(f"{line}; --stale repeats such jobs")

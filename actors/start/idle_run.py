@@ -4,21 +4,21 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.teardown import complete_teardown
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.resume.carry_over import summary_lines
+from cluster_reconciler.actors.resume.progress import progress_of
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.warm import variables_of
-from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.carry_over import summary_lines
-from cluster_reconciler.actors.service.resume.earlier_run import mark_reported
-from cluster_reconciler.actors.service.resume.progress import progress_of
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start.earlier_run import mark_reported
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages.start_mode import Mode
 
 
 def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
@@ -47,7 +47,7 @@ def repeat(
     inform: Callable[[str], None],
     agree: Callable[[Quote], None],
     *,
-    resumes: ResumeFlag | None,
+    mode: Mode,
 ) -> str | None:
     """Ask a run whose jobs have ended to run them again on the machines that it still has, using
     the shape file `loaded`.
@@ -67,19 +67,19 @@ def repeat(
         return f"a setting needs a new reconciler: {plan.needs_restart[0]}"
     afresh: list[str] = []
     notes: list[str] = []
-    if resumes and resumes != "--failed":
-        progress, start = progress_of(loaded, resumes, inform), start_id(run.folder.store)
+    if mode in {Mode.RESUME, Mode.STALE}:
+        progress, start = progress_of(loaded, mode, inform), start_id(run.folder.store)
         own = next((past.jobs for past in progress.history.starts if past.record.id == start), {})
         wanted = progress.records.keys() & progress.assessment.verdicts.keys()
         if not own or any(progress.records[task].id not in own for task in wanted):
             return "it lacks the records of earlier results"
-        afresh, notes = progress.from_scratch(resumes), [*summary_lines(progress, resumes)]
-    if resumes and {*plan.repeated}.difference(afresh):
+        afresh, notes = progress.from_scratch(mode), [*summary_lines(progress, mode)]
+    if mode.resumes and {*plan.repeated}.difference(afresh):
         return "the edited file would repeat the jobs that have succeeded"
     if plan.quote:
         agree(plan.quote)
     try:
-        request = protocol.Again(plan.file, bool(resumes), variables_of(loaded), (*afresh,))
+        request = protocol.Again(plan.file, mode.resumes, variables_of(loaded), (*afresh,))
         lines = run.ask(request, protocol.Done).lines
     except RequestRefused as refused:
         return str(refused)

@@ -28,6 +28,9 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     RunRecord,
     is_command,
 )
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.resume.stored_jobs import follow_move, restore_results
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.desired_shape import (
     scales,
     successor,
@@ -35,9 +38,6 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
     with_scales,
 )
 from cluster_reconciler.actors.service.changes.live_settings import following
-from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.actors.service.resume.stored_jobs import follow_move, restore_results
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, version_of
 from cluster_reconciler.actors.store.moved import moved

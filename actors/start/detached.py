@@ -9,21 +9,22 @@ from datetime import timedelta
 from time import monotonic
 from typing import Protocol
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.client.connection import ANSWER_S
 from cluster_reconciler.actors.control.client.launch import Launch
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.service.resume import idle_run, run_identity
-from cluster_reconciler.actors.service.resume.all_done import results_if_done
-from cluster_reconciler.actors.service.resume.carry_over import checked_history
-from cluster_reconciler.actors.service.resume.earlier_run import complete_ending, finish_down
+from cluster_reconciler.actors.resume.carry_over import checked_history
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start import idle_run
+from cluster_reconciler.actors.start.all_done import results_if_done
+from cluster_reconciler.actors.start.earlier_run import complete_ending, finish_down
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.messages.start_mode import Mode
 
 
 class DetachedCaller(Protocol):
@@ -47,7 +48,7 @@ def settle_last_run(
     ask: Callable[[Quote], None],
     inform: Callable[[str], None],
     *,
-    resumes: ResumeFlag | None,
+    mode: Mode,
     timeout: timedelta | None,
     needs_cluster: bool,
     takes_over: str | None = None,
@@ -66,13 +67,13 @@ def settle_last_run(
     if idle := idle_run.idle_run(loaded, takes_over):
         note = (lambda _: None) if is_quiet else inform
         why = "the options need a new reconciler" if needs_cluster or sets_unattended else None
-        why = why or idle_run.repeat(idle, loaded, note, ask, resumes=resumes)
+        why = why or idle_run.repeat(idle, loaded, note, ask, mode=mode)
         if not why:
             return None, True
         idle_run.end(idle, why, inform)
-    ended = complete_ending(loaded, takes_over, inform, resumes=resumes, timeout=timeout)
+    ended = complete_ending(loaded, takes_over, inform, mode=mode, timeout=timeout)
     if not (ended or needs_cluster):
-        ended = results_if_done(loaded, resumes, inform)
+        ended = results_if_done(loaded, mode, inform)
     return ended, False
 
 
@@ -85,7 +86,7 @@ class DetachedStart:
         caller: DetachedCaller,
         *,
         takes_over: str | None,
-        resumes: ResumeFlag | None,
+        mode: Mode,
         timeout: timedelta | None,
     ) -> None:
         """Prepare to start a run in the background.  If an earlier `down` of that run was
@@ -102,8 +103,8 @@ class DetachedStart:
             raise RequestRefused(str(error)) from None
         for text in run_identity.earlier_names(loaded):
             caller.inform(printable(f"warning: {text}"))
-        if resumes and not self.folder.store.exists():
-            checked_history(loaded, resumes)  # The reconciler's refusal would lose its exit code.
+        if mode.resumes and not self.folder.store.exists():
+            checked_history(loaded, mode)  # The reconciler's refusal would lose its exit code.
 
     def run(
         self, arguments: Sequence[str], timeout: timedelta | None, *, wait: bool = True

@@ -12,33 +12,33 @@ from datetime import UTC, datetime
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.driver.interfaces import KeepResults
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import RecordFile, noted_start
-from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.service.resume.carry_over import (
+from cluster_reconciler.actors.resume.carry_over import (
     command_digests,
     kept_as,
     success_of,
     write_store,
 )
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
-from cluster_reconciler.actors.service.resume.progress import (
+from cluster_reconciler.actors.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.resume.progress import (
     History,
     Inform,
     history_of,
     progress_of,
     project_folder,
 )
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued, with_successes
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.matrix import Rows
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Cancelled, CommandChanged, Stale
 
 
@@ -85,14 +85,14 @@ def returning_to(
     running: ClusterShape,
     loaded: LoadedShape,
     folder: RunFolder,
-    flag: ResumeFlag | None = None,
+    mode: Mode = Mode.PLAIN,
     *,
     takes_over: bool = False,
 ) -> Returning | None:
     """Return the successes that `loaded` brings back to the run in `folder`, or None.
 
-    Without a `flag`, these are the ones that `--resume` would keep, except that an edited command
-    repeats a success, as it does for the run's own rows.
+    In the plain `mode`, these are the ones that `--resume` would keep, except that an edited
+    command repeats a success, as it does for the run's own rows.
     """
     without_matrix = running.group_ids() - running.rows.keys()
     added = {task for task in _rows_in(loaded.shape) if task[0] not in without_matrix}
@@ -106,17 +106,17 @@ def returning_to(
         return None
     progress = progress_of(loaded, history=history)
     progress, kept = progress.of_takeover() if takes_over else progress, []
-    for task in sorted(added.difference(progress.to_run(flag or "--resume"))):
+    for task in sorted(added.difference(progress.to_run(mode))):
         verdict = progress.assessment.verdicts[task]
         if isinstance(verdict, Cancelled):
             continue  # Removing its whole group has undone that.
-        if flag or not (isinstance(verdict, Stale) and CommandChanged() in verdict.reasons):
+        if mode.resumes or not (isinstance(verdict, Stale) and CommandChanged() in verdict.reasons):
             kept.append(progress.records[task])
     return Returning(loaded, folder, history, *_numbered(kept, running, history)) if kept else None
 
 
 def return_to_store(
-    folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag | None, inform: Inform
+    folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: Inform
 ) -> ClusterShape:
     """Add the successes of returning rows to a run that is about to be taken over with `loaded`.
 
@@ -125,8 +125,8 @@ def return_to_store(
     stored, start = stored_in(folder) if loaded.shape.rows else None, noted_start(folder.store)
     if stored is None or start is None or stored.draining:
         return loaded.shape
-    flag = None if flag == "--failed" else flag  # That flag takes over as a plain `up` does.
-    returning = returning_to(stored.shape, loaded, folder, flag, takes_over=True)
+    mode = Mode.PLAIN if mode is Mode.FAILED else mode  # That mode takes over as a plain `up` does.
+    returning = returning_to(stored.shape, loaded, folder, mode, takes_over=True)
     if returning is None:
         return loaded.shape
     records, jobs = returning.placed(stored.next_attempt)

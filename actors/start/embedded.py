@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.reports import LogLine
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client.selection import current_directory, hint, id_taken
@@ -24,6 +23,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
 from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.resume.progress import ProgramShape
 from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
 from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
@@ -32,15 +32,14 @@ from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, b
 from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
 from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFolder, output_event
-from cluster_reconciler.actors.service.resume import program_run
-from cluster_reconciler.actors.service.resume.earlier_run import complete_ending
-from cluster_reconciler.actors.service.resume.progress import ProgramShape
-from cluster_reconciler.actors.service.resume.run_identity import folder_of, is_of_another_project
-from cluster_reconciler.actors.service.resume.stored_run import RunKept, StoredRun
+from cluster_reconciler.actors.service.run_identity import folder_of, is_of_another_project
 from cluster_reconciler.actors.service.scalars import ScalarsFollower
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
+from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
+from cluster_reconciler.actors.start import program_run
+from cluster_reconciler.actors.start.earlier_run import complete_ending
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTooNew
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
@@ -48,6 +47,7 @@ from cluster_reconciler.executors.operations.checked_provider import checked_lis
 from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import ClusterShape, RunId
+from cluster_reconciler.messages.start_mode import Mode
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
@@ -75,7 +75,7 @@ def from_file(
     if not isinstance(serve, bool):
         raise ValueError("serve: expected True or False; the run has the name in its file")
     has_store, start = options.get("store") is not None, partial(start, **options)
-    flag = program_run.flag_of(options.get("resume", False))
+    mode = program_run.mode_of(options.get("resume", False))
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
     loaded = load_shape(path, provider=provider or remembered_provider(os.fsdecode(path)))
@@ -85,9 +85,9 @@ def from_file(
         raise RunLocked(why)
     for warning in loaded.warnings:
         logger.warning("{}", warning)
-    if serve or (flag and not has_store):
-        cluster = _serve_file(partial(start, resume=False), loaded, flag)
-        cluster._files.resumes = flag
+    if serve or (mode.resumes and not has_store):
+        cluster = _serve_file(partial(start, resume=False), loaded, mode)
+        cluster._files.mode = mode
     else:
         _refuse_stored_run(loaded)
         # Without a store nobody could take the nodes over.
@@ -100,22 +100,20 @@ def from_file(
     return _with_own_id(cast("C", cluster))
 
 
-def _serve_file(
-    start: Callable[..., Cluster], loaded: LoadedShape, flag: ResumeFlag | None
-) -> Cluster:
+def _serve_file(start: Callable[..., Cluster], loaded: LoadedShape, mode: Mode) -> Cluster:
     def start_in(file: LoadedShape, folder: RunFolder | None) -> Cluster:
-        if not flag and folder and not folder.store.exists():
+        if not mode.resumes and folder and not folder.store.exists():
             program_run.warn_of_repeats(file)
         stored = partial(start, store=store_of(file, folder), serve=file)
         return start_cluster(file, stored, folder=folder)
 
     def begin(service: "RunService") -> "DesiredShape":
         with suppress(ProviderError):  # The start refuses this, and also a run that is up.
-            if flag and folder_of(loaded).pid() is None:
-                complete_ending(loaded, None, program_run.inform, resumes=flag)
+            if mode.resumes and folder_of(loaded).pid() is None:
+                complete_ending(loaded, None, program_run.inform, mode=mode)
         return service.start(loaded, start_in)
 
-    return _serve(begin, flag)
+    return _serve(begin, mode)
 
 
 def _with_own_id(cluster: C) -> C:
@@ -155,11 +153,11 @@ def started(
     string, they can reach it by that name.  `from_file`, which does its own serving, passes the
     loaded shape file instead.
     """
-    flag, store = program_run.flag_of(resume), None if store is None else checked_store(store)
+    mode, store = program_run.mode_of(resume), None if store is None else checked_store(store)
     name = serve if isinstance(serve, str) else ""
     if not (isinstance(serve, bool | LoadedShape) or (name and name.isprintable())):
         raise ValueError(f"serve: expected True, False or a name for the run, found {serve!r}")
-    if flag and not (store or name):
+    if mode.resumes and not (store or name):
         raise ValueError(
             "resume: nothing tells this run from others; "
             'name it with serve="NAME", or pass store=Path("FILE")'
@@ -167,10 +165,10 @@ def started(
     takes_id = bool(name) and shape.run_id == DEFAULT_RUN
     shape = in_run(shape, run_id_of(name, create=True)) if takes_id else shape
     if store and isinstance(serve, bool) and shape.run_id == DEFAULT_RUN:
-        shape = in_run(shape, _id_for(store.path, resumes=bool(flag)))
+        shape = in_run(shape, _id_for(store.path, resumes=mode.resumes))
         takes_id = shape.run_id != DEFAULT_RUN
     loaded = serve if isinstance(serve, LoadedShape) else _described(shape, name, store)
-    start = _Start(begin, loaded, providers, store, flag)
+    start = _Start(begin, loaded, providers, store, mode)
     if name or serve is True:
         cluster = cast("C", _serve(partial(start.served, name)))
     else:
@@ -227,10 +225,10 @@ class _Start(Generic[C]):
         loaded: LoadedShape,
         providers: Sequence[Provider],
         store: RunStore | None,
-        flag: ResumeFlag | None,
+        mode: Mode,
     ) -> None:
         self._begin, self._loaded, self._providers = begin, loaded, providers
-        self._store, self._flag = store, flag
+        self._store, self._mode = store, mode
         self._is_recorded = bool(loaded.name or loaded.file)
         self._unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
         self._finishes = any(map(finishes_jobs, providers))
@@ -252,13 +250,13 @@ class _Start(Generic[C]):
         run_id, path = self._loaded.shape.run_id, self._store.path if self._store else None
         program = os.path.realpath(path) if path else str(current_directory())
         try:
-            run = _locked(run_id, name, program, has_store=bool(path), resumes=bool(self._flag))
+            run = _locked(run_id, name, program, has_store=bool(path), resumes=self._mode.resumes)
         except (OSError, ProviderError) as error:
             advice = "set XDG_STATE_HOME to another folder"
             raise StartFailed(f"the run cannot be served: {error}; {advice}") from None
         folder = run.folder
         folder.state_file = path or folder.store
-        if self._store is None and (self._flag or folder.store.exists()):
+        if self._store is None and (self._mode.resumes or folder.store.exists()):
             self._store = RunStore(folder.store)
 
         def renew() -> None:
@@ -277,9 +275,9 @@ class _Start(Generic[C]):
         )
 
     def _prepared(self, folder: RunFolder, renew: Callable[[], None]) -> ClusterShape:
-        if self._flag:
+        if self._mode.resumes:
             tear_down = partial(self._tear_down, folder)
-            return program_run.prepare_resumed(self._loaded, folder, self._flag, renew, tear_down)
+            return program_run.prepare_resumed(self._loaded, folder, self._mode, renew, tear_down)
         if self._is_recorded:
             program_run.prepare_plain(self._loaded, folder, renew)
         return self._loaded.shape
@@ -288,7 +286,7 @@ class _Start(Generic[C]):
         records = program_run.records_in(folder, self._loaded) if self._is_recorded else None
         cluster = self._begin(self._store, shape, records=records, only_drains=only_drains)
         cluster._files = OwnFiles(cluster, self._loaded, folder)
-        cluster._files.resumes = self._flag
+        cluster._files.mode = self._mode
         return cluster
 
     def _start(self, folder: RunFolder, shape: ClusterShape) -> C:
@@ -297,7 +295,7 @@ class _Start(Generic[C]):
             if self._store:
                 leaves_nodes = bool(self._unattended) or self._finishes
                 program_run.note_start(folder, self._loaded.shape, leaves_nodes=leaves_nodes)
-            if self._flag:
+            if self._mode.resumes:
                 cluster.rerun_failed()  # Those of a stored run that was taken over.
         except BaseException:
             cluster._end(close_providers=False)  # The run stays stored, as after a kill.
@@ -352,16 +350,14 @@ def _renewed(folder: RunFolder) -> StoredRun:
     return StoredRun(folder)
 
 
-def _serve(
-    start: Callable[["RunService"], "DesiredShape"], flag: ResumeFlag | None = None
-) -> Cluster:
+def _serve(start: Callable[["RunService"], "DesiredShape"], mode: Mode = Mode.PLAIN) -> Cluster:
     from cluster_reconciler.actors.service import report, run_service, supervisor  # noqa: PLC0415 - slow
 
     class Listener(report.RunListener):
         def warn(self, text: str) -> None:
             program_run.inform(text)
 
-    settings = run_service.RunSettings(in_program=True, resumes=flag)
+    settings = run_service.RunSettings(in_program=True, mode=mode)
     try:
         return supervisor.Supervisor(settings, Listener()).serve(start)
     except ControlError as error:

@@ -17,10 +17,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.costs import spent_text
 from cluster_reconciler.actors.control.api.jobs import is_spent
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import ANSWER_S, Connection
 from cluster_reconciler.actors.control.client.selection import hint, way_to_continue
 from cluster_reconciler.actors.control.client.teardown import complete_teardown, down, way_out
@@ -37,20 +37,21 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.records.writer import start_id
-from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.carry_over import plain_start_warnings
-from cluster_reconciler.actors.service.resume.history import tasks_of
-from cluster_reconciler.actors.service.resume.progress import (
+from cluster_reconciler.actors.resume.carry_over import plain_start_warnings
+from cluster_reconciler.actors.resume.history import tasks_of
+from cluster_reconciler.actors.resume.progress import (
     Inform,
     Progress,
     history_of,
     progress_of,
 )
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.start_mode import Mode
 
 RETRY_TIMEOUT_S = 10.0
 """The seconds that `up` waits while the previous run's reconciler keeps failing to remove machines.
@@ -63,13 +64,13 @@ def complete_ending(
     named: str | None,
     inform: Callable[[str], None],
     *,
-    resumes: ResumeFlag | None,
+    mode: Mode,
     timeout: timedelta | None = None,
 ) -> RunStatus | None:
     """Finish cleaning up the shape file's previous run, if its reconciler died before doing so.
 
     Return that run's results if the user has not seen them, or else None.  The caller must show
-    them and call `mark_reported`.  If the user gave a flag such as `--resume` (`resumes`), always
+    them and call `mark_reported`.  If `mode` resumes, always
     return None.
 
     `named` is the run that the user has asked to take over.  Raises ControlError.
@@ -82,16 +83,16 @@ def complete_ending(
     record = folder.record()
     is_own = record is not None and not run_identity.is_foreign(loaded, record)
     was_spent = is_own and _end_if_spent(folder)
-    if resumes and folder.is_up() and not folder.is_ending():
+    if mode.resumes and folder.is_up() and not folder.is_ending():
         run_identity.refuse_other_run(loaded, folder, named)
-        ways = _ways_while_up(folder, resumes)
+        ways = _ways_while_up(folder, mode)
         if run_identity.has_other_provider(loaded, folder):
             ways = f"to move it, end it with {hint(folder, 'down')}, and repeat this command"
         raise RequestRefused(f"the run is still up; {ways}")
     # A takeover would count the jobs that died with the reconciler as failed, and not run them.
     has_died = record is not None and not (record.leaves_nodes or record.background)
-    is_cut_off = has_died and resumes in {"--resume", "--stale"} and _has_jobs_here(loaded, folder)
-    if record is None and not resumes:
+    is_cut_off = has_died and mode in {Mode.RESUME, Mode.STALE} and _has_jobs_here(loaded, folder)
+    if record is None and not mode.resumes:
         last = next(_ended_runs(loaded, folder), None)
         results = last.results() if last and last.is_unreported() else None
         if folder.store.exists():
@@ -103,7 +104,7 @@ def complete_ending(
                 inform(printable(warning))
             return None
     elif is_own and (
-        was_spent or is_cut_off or (results is not None and (resumes or results.finished))
+        was_spent or is_cut_off or (results is not None and (mode.resumes or results.finished))
     ):
         run_identity.refuse_other_run(loaded, folder, named)
         inform("the last run has not come to its end yet; that is completed first")
@@ -113,9 +114,9 @@ def complete_ending(
             results = complete_teardown(Connection(folder, None), timeout)
     else:
         return None
-    if not resumes and not is_spent(results):
+    if not mode.resumes and not is_spent(results):
         inform("its jobs had ended, so nothing runs now; the next start runs them anew")
-    return None if resumes else Connection(folder, None).judged(results).status
+    return None if mode.resumes else Connection(folder, None).judged(results).status
 
 
 def refuse_other_provider(loaded: LoadedShape, folder: RunFolder) -> None:
@@ -134,8 +135,8 @@ def refuse_other_provider(loaded: LoadedShape, folder: RunFolder) -> None:
     )
 
 
-def progress_to_plan(loaded: LoadedShape, flag: ResumeFlag, inform: Inform) -> Progress:
-    """Predict which jobs `up` would count as done under `flag`, without changing any run.
+def progress_to_plan(loaded: LoadedShape, mode: Mode, inform: Inform) -> Progress:
+    """Predict which jobs `up` would count as done under `mode`, without changing any run.
 
     If the last run was killed, `up` would continue it.  Older results of that run's tasks then do
     not count, because the run had set out to repeat them.
@@ -156,18 +157,18 @@ def progress_to_plan(loaded: LoadedShape, flag: ResumeFlag, inform: Inform) -> P
                 if past is not own
             )
             history = replace(history, starts=[*older, own])
-            return progress_of(loaded, flag, inform, history).of_takeover()
-    return progress_of(loaded, flag, inform, history)
+            return progress_of(loaded, mode, inform, history).of_takeover()
+    return progress_of(loaded, mode, inform, history)
 
 
-def _ways_while_up(folder: RunFolder, flag: ResumeFlag) -> str:
-    """Return advice on which subcommands take the place of `flag` while the run is up."""
+def _ways_while_up(folder: RunFolder, mode: Mode) -> str:
+    """Return advice on which subcommands take the place of `mode` while the run is up."""
     ways = f"{hint(folder, 'restart --failed')} runs its failed jobs again"
-    if flag != "--failed":
+    if mode is not Mode.FAILED:
         ways += f", {hint(folder, 'apply')} adds new ones"
-        if flag == "--stale":
+        if mode is Mode.STALE:
             ways += f", {hint(folder, 'restart GROUP')} repeats a stale group"
-        ways += f", and {flag} works after its end"
+        ways += f", and {FLAGS[mode]} works after its end"
     return ways
 
 
@@ -297,15 +298,6 @@ def why_repeated(record: RunRecord, shape: ClusterShape) -> str | None:
         f"the budget has stopped the last run with {spent_text(spend)}, "
         "and this start would spend that again"
     )
-
-
-def stored_in(folder: RunFolder) -> Stored | None:
-    """Read the run's state file.  Return None if it is missing or damaged; the cluster reports the
-    damage when it starts.
-    """
-    with suppress(StoreRefused):
-        return RunStore(folder.state_file).read()
-    return None
 
 
 def _end_if_spent(folder: RunFolder) -> bool:

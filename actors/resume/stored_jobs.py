@@ -10,30 +10,29 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
-from cluster_reconciler.actors.service.resume.carry_over import (
+from cluster_reconciler.actors.resume.carry_over import (
     carry_over,
     command_digests,
     success_of,
     summary_lines,
     write_store,
 )
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.actors.service.resume.history import with_lost_rows
-from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
-from cluster_reconciler.actors.service.resume.lost_successes import lost_successes
-from cluster_reconciler.actors.service.resume.progress import (
+from cluster_reconciler.actors.resume.history import with_lost_rows
+from cluster_reconciler.actors.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.resume.lost_successes import lost_successes
+from cluster_reconciler.actors.resume.progress import (
     History,
     Inform,
     history_of,
     progress_of,
 )
-from cluster_reconciler.actors.service.resume.returning_rows import return_to_store
+from cluster_reconciler.actors.resume.returning_rows import return_to_store
+from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, warning_of
 from cluster_reconciler.actors.store.moved import moved
@@ -46,6 +45,7 @@ from cluster_reconciler.actors.store.rerun import (
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.lives import Move
+from cluster_reconciler.messages.start_mode import Mode
 
 
 def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, inform: Inform) -> None:
@@ -126,7 +126,7 @@ def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> Non
 def with_earlier_work(
     folder: RunFolder,
     start: LoadedShape,
-    flag: ResumeFlag | None,
+    mode: Mode,
     history: History | None,
     inform: Inform,
 ) -> ClusterShape:
@@ -135,31 +135,33 @@ def with_earlier_work(
     Pass `history` if a new run begins from the records, and None for a takeover.  Raises
     RequestRefused.
     """
-    if flag and history:
-        progress = progress_of(start, flag, inform, history)
+    if mode.resumes and history:
+        progress = progress_of(start, mode, inform, history)
         if history.starts:
-            carry_over(start, progress, flag, folder, inform)
+            carry_over(start, progress, mode, folder, inform)
             return progress.shape
     elif folder.state_file.exists():
-        start = replace(start, shape=return_to_store(folder, start, flag, inform))
-        if flag:
-            resume_stored(folder, start, flag, inform)
+        start = replace(start, shape=return_to_store(folder, start, mode, inform))
+        if mode.resumes:
+            resume_stored(folder, start, mode, inform)
     return start.shape
 
 
-def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, inform: Inform) -> None:
-    """Mark in the state file which jobs keep their results under `flag`, and which run again.
+def resume_stored(folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: Inform) -> None:
+    """Mark in the state file which jobs keep their results under `mode`, and which run again.
 
     This prepares the takeover of a run whose reconciler has died.  Without it, an edit of the shape
     file would repeat successful jobs.  Raises RequestRefused.
     """
     stored, start = stored_in(folder), start_id(folder.store)
-    # With `--failed`, a takeover is the same as without a flag.
-    if flag == "--failed" or stored is None or stored.draining:
+    # With `--failed`, a takeover is the same as without it.
+    if mode is Mode.FAILED or stored is None or stored.draining:
         return
     stored, history = with_unseen_ends(stored, loaded.shape), history_of(loaded, start)
     if not (start and history.starts):
-        if flag == "--stale" and any(entry.life and entry.life.is_done for entry in stored.resting):
+        if mode is Mode.STALE and any(
+            entry.life and entry.life.is_done for entry in stored.resting
+        ):
             cause = "this run has no records yet, so --stale cannot tell which jobs are out of date"
             inform(f"warning: {cause}; use --stale again after its end")
         write_store(folder, with_reruns(stored, ()))
@@ -167,8 +169,8 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, info
     loaded = replace(loaded, shape=_with_kept_rows(loaded.shape, stored))
     # Only this start's results count, but older records tell whether a repeat changes any file.
     whole = replace(history, found=history_of(loaded).found)
-    progress = replace(progress_of(loaded, flag, inform, whole).of_takeover(), shape=loaded.shape)
-    running, digests = progress.to_run(flag), command_digests(loaded.shape, loaded)
+    progress = replace(progress_of(loaded, mode, inform, whole).of_takeover(), shape=loaded.shape)
+    running, digests = progress.to_run(mode), command_digests(loaded.shape, loaded)
     ended = {
         (str(entry.node), int(entry.attempt))
         for entry in (*stored.resting, *stored.attempts)
@@ -180,8 +182,8 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, flag: ResumeFlag, info
         if job.outcome == "succeeded" and task not in running and (job.node, job.attempt) in ended
     }
     stored = with_successes(stored, loaded.shape, kept, datetime.now(UTC))
-    stored = with_reruns(stored, set(progress.from_scratch(flag)))
-    for line in summary_lines(progress, flag):
+    stored = with_reruns(stored, set(progress.from_scratch(mode)))
+    for line in summary_lines(progress, mode):
         inform(line)
     write_store(folder, stored)
 

@@ -13,9 +13,15 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.resume.carry_over import (
+    checked_history,
+    plain_start_warnings,
+)
+from cluster_reconciler.actors.resume.progress import history_of, project_folder
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.resume.stored_jobs import restore_results, with_earlier_work
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.takeover.resume import refuse_other_run
 from cluster_reconciler.actors.service.changes.desired_shape import (
@@ -24,18 +30,12 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
     with_counts,
     with_scales,
 )
-from cluster_reconciler.actors.service.resume.carry_over import (
-    checked_history,
-    plain_start_warnings,
-)
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
-from cluster_reconciler.actors.service.resume.progress import history_of, project_folder
-from cluster_reconciler.actors.service.resume.stored_jobs import restore_results, with_earlier_work
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, StoreTooNew
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.start_mode import Mode
 
 _ASKED = "program.json"
 
@@ -47,12 +47,12 @@ class _Asked(Struct, frozen=True):
     leaves_nodes: bool = True
 
 
-def flag_of(resume: object) -> ResumeFlag | None:
-    """Return the command-line option that the argument `resume` stands for.  Raises ValueError."""
+def mode_of(resume: object) -> Mode:
+    """Return the mode that the argument `resume` stands for.  Raises ValueError."""
     if isinstance(resume, bool):
-        return "--resume" if resume else None
+        return Mode.RESUME if resume else Mode.PLAIN
     if resume == "stale":
-        return "--stale"
+        return Mode.STALE
     raise ValueError(f'resume: expected True, False or "stale", found {resume!r}')
 
 
@@ -110,11 +110,11 @@ def prepare_plain(loaded: LoadedShape, folder: RunFolder, renew: Callable[[], No
 def prepare_resumed(
     loaded: LoadedShape,
     folder: RunFolder,
-    flag: ResumeFlag,
+    mode: Mode,
     renew: Callable[[], None],
     tear_down: Callable[[], None],
 ) -> ClusterShape:
-    """Write the results that `flag` keeps to the state file, and return the shape to start with.
+    """Write the results that `mode` keeps to the state file, and return the shape to start with.
 
     `tear_down` removes the machines of an earlier start, and `renew` sets its folder aside.
     Raises ControlError or ClusterError.
@@ -138,10 +138,10 @@ def prepare_resumed(
         stored, history = stored_in(folder), None
         if not path.exists() or (stored and _is_over(stored, loaded, folder)):
             renew()
-            history = checked_history(loaded, flag)
+            history = checked_history(loaded, mode)
         elif stored:
             loaded = replace(loaded, shape=successor(stored.shape, loaded.shape))
-        return with_earlier_work(folder, loaded, flag, history, inform)
+        return with_earlier_work(folder, loaded, mode, history, inform)
 
 
 def _is_over(stored: Stored, loaded: LoadedShape, folder: RunFolder) -> bool:

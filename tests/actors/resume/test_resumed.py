@@ -6,8 +6,8 @@ import pytest
 
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.service.resume.run_identity import folder_of
-from cluster_reconciler.actors.service.resume.stored_run import StoredRun
+from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
 from tests.kits.waiting import until
 

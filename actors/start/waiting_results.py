@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.reasons import cause_of
-from cluster_reconciler.actors.service.resume import run_identity
-from cluster_reconciler.actors.service.resume.earlier_run import stored_in
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.outages import JobNews
 from cluster_reconciler.executors.provider import ProviderError, scheduler_wait

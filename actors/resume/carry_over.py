@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control import ResumeFlag
 from cluster_reconciler.actors.control.api.costs import spent_text
 from cluster_reconciler.actors.control.api.jobs import short_path
 from cluster_reconciler.actors.control.api.reports import SpendView
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, is_command
 from cluster_reconciler.actors.records.groups import portable_digest
@@ -19,9 +19,9 @@ from cluster_reconciler.actors.records.reader import Records, with_each_checkpoi
 from cluster_reconciler.actors.records.writer import hand_over
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.actors.reports.versions import command_digest
-from cluster_reconciler.actors.service.resume.history import spent_in, standing_in, tasks_of
-from cluster_reconciler.actors.service.resume.kept_files import KeptFiles
-from cluster_reconciler.actors.service.resume.progress import (
+from cluster_reconciler.actors.resume.history import spent_in, standing_in, tasks_of
+from cluster_reconciler.actors.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.resume.progress import (
     History,
     Inform,
     Progress,
@@ -38,6 +38,7 @@ from cluster_reconciler.decider.life import Version
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
     Cancelled,
     Done,
@@ -50,31 +51,31 @@ from cluster_reconciler.messages.verdicts import (
 NAMED_MAX = 3
 
 
-def checked_history(loaded: LoadedShape, flag: ResumeFlag) -> History:
+def checked_history(loaded: LoadedShape, mode: Mode) -> History:
     """Read the records of the shape file's earlier runs, and check that they can be resumed.
 
     Raises BudgetUsedUp if the budget is spent.  For `--failed`, raises RequestRefused if there is
     no earlier run, or if the user has changed the number of jobs (`run -n`).
     """
-    history = history_of(loaded, restores_deleted=flag == "--failed")
+    history = history_of(loaded, restores_deleted=mode is Mode.FAILED)
     if not history.starts:
-        if flag == "--failed":
+        if mode is Mode.FAILED:
             cause = f"--failed: no results of an earlier run of {loaded.file} are kept"
             advice = f"{cause}; without --failed all jobs run"
             renamed = results_under_old_name(loaded, history)
             raise RequestRefused("\n".join([*history.found.faults, *renamed, advice]))
         return history
     shape = loaded.shape
-    if flag == "--failed" and is_command(loaded.file) and not shape.rows:
+    if mode is Mode.FAILED and is_command(loaded.file) and not shape.rows:
         before = len(tasks_of(history.starts[-1]))
         if before != sum(group.count for group in shape.groups):
             cause = f"--failed: the earlier run had -n {before}"
             raise RequestRefused(f"{cause}; give the same options")
-    check_budget(shape, history, flag)
+    check_budget(shape, history, mode)
     return history
 
 
-def check_budget(shape: ClusterShape, history: History, flag: ResumeFlag) -> None:
+def check_budget(shape: ClusterShape, history: History, mode: Mode) -> None:
     """Raise BudgetUsedUp if the earlier starts have left nothing of the shape's `budget.total`."""
     total = shape.budget and shape.budget.total
     if not (total and history.starts):
@@ -84,19 +85,19 @@ def check_budget(shape: ClusterShape, history: History, flag: ResumeFlag) -> Non
     so_far = spent_in(history.starts)
     if total <= max(so_far, used_up):
         spent = spent_text(SpendView(so_far, 0, 0, budget_total=last.budget_total))
-        cause = f"{flag} goes on counting from the last run, with {spent}"
+        cause = f"{FLAGS[mode]} goes on counting from the last run, with {spent}"
         raise BudgetUsedUp(f"{cause}; raise budget.total")
 
 
 def carry_over(
-    loaded: LoadedShape, progress: Progress, flag: ResumeFlag, folder: RunFolder, inform: Inform
+    loaded: LoadedShape, progress: Progress, mode: Mode, folder: RunFolder, inform: Inform
 ) -> None:
     """Set up a new run in `folder` with the results, costs and logs of earlier runs, so that it
     skips the jobs that are done.  Raises RequestRefused.
     """
-    shape, history, dropped = progress.shape, progress.history, set(progress.from_scratch(flag))
-    if flag == "--failed":
-        _refuse_without_inputs(progress, progress.to_run(flag))
+    shape, history, dropped = progress.shape, progress.history, set(progress.from_scratch(mode))
+    if mode is Mode.FAILED:
+        _refuse_without_inputs(progress, progress.to_run(mode))
     found, nodes, digests = history.found, _nodes_in(shape), command_digests(shape, loaded)
     files, homes = KeptFiles(loaded, found), homes_of(shape, project_folder(loaded))
     kept: dict[TaskKey, JobRecord] = {}
@@ -135,7 +136,7 @@ def carry_over(
     files.copy_logs(logged, folder)
     awaited = {name: tuple(filter(None, shape.rows[name])) for name in shape.added_rows()}
     notes = (
-        summary_lines(progress, flag),
+        summary_lines(progress, mode),
         _old_work(progress, kept.values(), jobs),
         _left(history, shape.with_added_rows(awaited)),
     )
@@ -193,18 +194,18 @@ def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -
     )
 
 
-def summary_lines(progress: Progress, flag: ResumeFlag) -> Iterator[str]:
+def summary_lines(progress: Progress, mode: Mode) -> Iterator[str]:
     """Yield messages that say how many jobs will run, and which results are out of date."""
-    running, jobs = progress.to_run(flag), len(progress.assessment.verdicts)
+    running, jobs = progress.to_run(mode), len(progress.assessment.verdicts)
     if not jobs and progress.shape.added_rows():
         done = sum(job.outcome == "succeeded" for job in progress.records.values())
-        yield f"{flag} keeps {counted(done, 'result')}, for rows that are added again"
+        yield f"{FLAGS[mode]} keeps {counted(done, 'result')}, for rows that are added again"
         return
-    count = f"{flag} runs {len(running)} of {counted(jobs, 'job')}"
+    count = f"{FLAGS[mode]} runs {len(running)} of {counted(jobs, 'job')}"
     if running:
         yield from (count, *repeat_lines(progress, running))
     else:  # The results follow at once, and they name the stale jobs.
-        stale = len(progress.to_run("--stale"))
+        stale = len(progress.to_run(Mode.STALE))
         yield f"{count}; --stale would run {stale}" if stale else count
         yield from _cancelled_lines(progress)
 

@@ -12,8 +12,8 @@ from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.service.resume.carry_over import command_digests, success_of
-from cluster_reconciler.actors.service.resume.progress import History
+from cluster_reconciler.actors.resume.carry_over import command_digests, success_of
+from cluster_reconciler.actors.resume.progress import History
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.store.rerun import EarlierJob
 from cluster_reconciler.messages import Step

@@ -1,0 +1,300 @@
+"""Asks the providers of a file what its machines would cost.  Rents nothing."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import partial
+from math import inf
+from time import monotonic, sleep
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from cluster_reconciler.actors.runtime.errors import StartFailed
+from cluster_reconciler.actors.runtime.monitors.spend import ends_after
+from cluster_reconciler.actors.runtime.takeover.leases import begin_call
+from cluster_reconciler.actors.service.costs import estimates
+from cluster_reconciler.actors.shapes.faults import Fault
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.decider.budget import price_share
+from cluster_reconciler.executors.capabilities import Capabilities
+from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
+from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.provider import Provider, ProviderError
+from cluster_reconciler.executors.renting import FEW_OFFERS, Finding, Offer, Prices
+from cluster_reconciler.executors.text import nearest, quoted
+from cluster_reconciler.messages import RunNodeGroupSpec, ShapeError
+from cluster_reconciler.messages.money import Budget
+from cluster_reconciler.messages.shape import first_node
+
+_Answer = Callable[[], list[Offer]]
+_PAUSE = timedelta(seconds=2)
+_WAIT_SHARE = 0.8
+"""The fraction of an offer search's timeout that may be spent waiting for a provider's rate limit.
+
+Giving up early lets the error name the rate limit, whereas a timeout would look like a network
+problem.
+"""
+
+ANSWER_TIMEOUT = timedelta(seconds=60)
+_CLOSE_TIMEOUT = timedelta(seconds=5)
+
+
+class ListedOffer(Offer, frozen=True):
+    """A provider's offer as the `offers` command lists it for one group.
+
+    It adds where the offer ranks, and how many machines the group would rent from it.
+    """
+
+    machines: int = 0
+    """The number of the group's machines that would be rented from this offer."""
+    rank: int = 0
+    """The offer's position in the order of preference for renting, where 0 is the first choice."""
+
+
+class GroupOffers(Struct, frozen=True):
+    """The machines for rent that match one group's requirements."""
+
+    group: str
+    provider: str
+    machines: int
+    """The number of machines that the group uses at the same time."""
+    prices: Prices
+    offers: tuple[ListedOffer, ...] = ()
+    """The matching offers, cheapest first."""
+    found: int = 0
+    """The number of matching offers that the provider returned, before `offers` was cut to the
+    display limit.  Vast.ai returns only its best matches, so more may exist.
+    """
+    per_hour: float | None = None
+    """The hourly price of all the group's machines, or None if unknown."""
+    error: str | None = None
+    """The reason why no offer matches, or why the provider could not be asked."""
+
+
+class OffersReport(Struct, frozen=True, tag_field="type", tag="offers"):
+    """The report that `offers --json` prints.  Its fields are a stable interface for scripts."""
+
+    file: str
+    groups: tuple[GroupOffers, ...] = ()
+    per_hour: float | None = None
+    """The peak hourly price of the listed groups, or None if unknown."""
+    budget: Budget | None = None
+    lasts: float | None = None
+    """How many seconds `budget.total` would last at the offered prices, or None if that is unknown.
+    """
+    findings: tuple[Finding, ...] = ()
+    """The problems that would keep the groups from running, or delay them."""
+    faults: tuple[Fault, ...] = ()
+    exit_code: int = 0
+
+
+def offers_for(
+    loaded: LoadedShape,
+    groups: Sequence[str] = (),
+    *,
+    limit: int | None = None,
+    is_whole: bool = False,
+    timeout: timedelta = ANSWER_TIMEOUT,
+    providers: Mapping[str, Provider] | None = None,
+    spent: float = 0.0,
+) -> OffersReport:
+    """Ask the providers, in parallel, which machines can be rented for each group.
+
+    Provider errors go into the report.  An unknown group raises ShapeError.
+
+    Args:
+        groups: the groups to ask about.  The default is all of them.
+        limit: the most offers to list for a group.
+        is_whole: search all offers, even where a provider could stop after the first few.
+        providers: providers to use, instead of creating and closing them here.
+        spent: dollars already spent, which lowers the highest bid shown for spot machines.
+    """
+    asked = _selected(loaded, groups)
+    to_make = (group.provider for group in asked if providers is None)
+    names = [name for name in to_make if _may_rent(loaded.providers[name].kind)]
+    with providers_of(loaded, names, timeout) as (made, errors):
+        known = made if providers is None else providers
+        offers, refusals = _ask(asked, known, timeout, None if is_whole else limit or 0)
+        prices = {name: Capabilities.of(provider).prices for name, provider in known.items()}
+        paid = {name for name, price in prices.items() if price != "free"}
+        for group in asked:
+            if any(offer.price_limit for offer in offers.get(group.group_id, ())):
+                spec = first_node(group)
+                alone = ends_after(known[group.provider], spec)
+                share = price_share(loaded.shape, spec, paid, alone, spent)
+                offers[group.group_id] = [
+                    offer.with_limit(share) for offer in offers[group.group_id]
+                ]
+    rows = []
+    for group in asked:
+        error = errors.get(group.provider) or refusals.get(group.group_id)
+        price = prices.get(group.provider, "unknown" if error else "free")
+        if price != "free":
+            offers.setdefault(group.group_id, ())
+        rows.append(_row(group, price, offers, error, limit))
+    shape = loaded.shape
+    per_hour = estimates.highest_per_hour(loaded.shape, offers)
+    lasts = estimates.time_paid_for(shape, per_hour)
+    findings = (
+        *_shortfalls(asked, rows, offers, shape.budget),
+        *estimates.over_budget(shape, offers),
+    )
+    seconds = None if lasts is None else lasts.total_seconds()
+    return OffersReport(loaded.file, tuple(rows), per_hour, shape.budget, seconds, findings)
+
+
+def _selected(loaded: LoadedShape, names: Sequence[str]) -> list[RunNodeGroupSpec]:
+    known: list[str] = [group.group_id for group in loaded.shape.groups]
+    for name in names:
+        if name not in known:
+            near = nearest(name, known)
+            meant = f" (did you mean {quoted(near)}?)" if near else ""
+            has = ", ".join(known) or "none"
+            raise ShapeError(f"{loaded.file} has no group {quoted(name)}{meant}; it has {has}")
+    return [group for group in loaded.shape.groups if not names or group.group_id in names]
+
+
+def _may_rent(kind: str) -> bool:
+    """Return whether this kind of provider may charge for machines.
+
+    Free kinds are skipped when listing prices, so that a problem such as a missing Docker causes no
+    error.
+    """
+    return kind not in BUILT_IN or kind_of(kind).rents
+
+
+def _ask(
+    groups: Sequence[RunNodeGroupSpec],
+    providers: Mapping[str, Provider],
+    timeout: timedelta,
+    shown: int | None,
+) -> tuple[dict[str, Sequence[Offer]], dict[str, str]]:
+    """Ask the providers which machines are for rent for each group.  Return two dicts keyed by
+    group name: the offers, and the error messages.
+
+    Groups with identical requirements share one query.  `shown` is how many offers will be
+    displayed, which lets a provider stop searching early.  None asks for all offers.
+    """
+    calls: dict[tuple[str, bytes], _Answer] = {}
+    answers: dict[str, _Answer] = {}
+    for group in groups:
+        can = Capabilities.of(providers.get(group.provider))
+        if can.renting is not None and can.is_paid:
+            key = group.provider, msgspec.json.encode(group.shape, order="sorted")
+            if key not in calls:
+                search = partial(can.renting.list_offers, group.shape)
+                if can.first_offers and shown is not None:  # Groups may compete for an offer.
+                    needed = sum(
+                        other.at_once for other in groups if other.provider == group.provider
+                    )
+                    search = partial(can.first_offers, group.shape, max(needed, shown) + FEW_OFFERS)
+                ask = partial(_checked_offers, search, timeout)
+                calls[key] = begin_call(timeout, f"provider {key[0]}", "list its offers", ask)
+            answers[group.group_id] = calls[key]
+    offers: dict[str, Sequence[Offer]] = {}
+    errors: dict[str, str] = {}
+    for name, answer in answers.items():
+        try:
+            offers[name] = answer()
+        except StartFailed as error:
+            errors[name] = cause_of(error)
+    return offers, errors
+
+
+def _checked_offers(search: Callable[[], Sequence[Offer]], timeout: timedelta) -> list[Offer]:
+    """Call `search` to list a provider's machines for rent, and validate its answer.
+
+    Retry while it is rate-limited, since a running reconciler may share the account's limit.
+    """
+    deadline = monotonic() + timeout.total_seconds() * _WAIT_SHARE
+    while True:
+        try:
+            return msgspec.convert(msgspec.to_builtins([*search()]), list[Offer])
+        except Throttled as error:
+            pause = max((error.error.retry_after or _PAUSE).total_seconds(), 0.1)
+            if monotonic() + pause >= deadline:
+                cause, advice = error.cause_and_advice()
+                raise ProviderError(cause, advice=advice or "try again in a minute") from None
+            sleep(pause)
+
+
+def _row(
+    group: RunNodeGroupSpec,
+    prices: Prices,
+    offers: estimates.Offers,
+    error: str | None,
+    limit: int | None,
+) -> GroupOffers:
+    machines = group.at_once
+    group_offers = offers.get(group.group_id, ())
+    taken = {offer.id: number for offer, number in estimates.chosen(group_offers, machines)}
+    ranked = (
+        ListedOffer(**asdict(offer), machines=taken.get(offer.id, 0), rank=rank)
+        for rank, offer in enumerate(group_offers)
+    )
+    # The limit must not hide a dearer offer that would be rented.
+    shown = sorted(ranked, key=lambda offer: (not offer.machines, _price_of(offer)))[:limit]
+    listed = tuple(sorted(shown, key=_price_of))
+    per_hour = estimates.per_hour_of([(group, machines)], offers)
+    return GroupOffers(
+        group.group_id, group.provider, machines, prices, listed, len(group_offers), per_hour, error
+    )
+
+
+def _price_of(offer: Offer) -> float:
+    return inf if offer.price is None else offer.price
+
+
+def _shortfalls(
+    groups: Sequence[RunNodeGroupSpec],
+    rows: Sequence[GroupOffers],
+    offers: estimates.Offers,
+    budget: Budget | None,
+) -> Iterator[Finding]:
+    for group, row in zip(groups, rows, strict=True):
+        if row.error or row.prices == "free":
+            continue
+        there = sum(number for _, number in estimates.chosen(offers[row.group], row.machines))
+        if budget is not None and (row.prices == "unknown" or row.per_hour is None):
+            text = f"provider {row.provider} does not tell what the machines of {row.group} cost"
+            advice = "a budget refuses them: remove it, or use a provider that knows its prices"
+            yield Finding("budget", "error", text, advice)
+        elif row.found and there < row.machines:
+            text = f"only {there} of the {row.machines} machines of {row.group} are on offer now"
+            if group.boot.lifecycle and group.boot.lifecycle.together:
+                text += ", and the gang would pay for them while it waits for the others"
+            yield Finding("offers", "warning", text, "lower count, or allow more kinds of machines")
+
+
+@contextmanager
+def providers_of(
+    loaded: LoadedShape, names: Iterable[str], timeout: timedelta
+) -> Iterator[tuple[dict[str, Provider], dict[str, str]]]:
+    """Create the named providers, and close them when the block ends.
+
+    Yield two dicts by provider name: the providers, and the errors of those that could not be
+    created.
+    """
+    made: dict[str, Provider] = {}
+    errors: dict[str, str] = {}
+    try:
+        for name in dict.fromkeys(names):  # One at a time, because they import the same modules.
+            make = partial(loaded.make_provider, name, names_table=False)
+            try:
+                made[name] = begin_call(timeout, f"provider {name}", "load", make)()
+            except StartFailed as error:
+                errors[name] = cause_of(error)
+        yield made, errors
+    finally:
+        for closed in [begin_call(_CLOSE_TIMEOUT, n, "close", p.close) for n, p in made.items()]:
+            with suppress(StartFailed):
+                closed()
+
+
+def cause_of(error: StartFailed) -> str:
+    """Describe why a provider call failed: the exception that it raised, or its timeout."""
+    if error.__cause__ is None:
+        return f"{error}; check the network, or allow more time with --timeout"
+    return str(error.__cause__) or type(error.__cause__).__name__
