@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.contents import SAMPLED, with_contents
 from cluster_reconciler.actors.records.homes import absolute, relative
-from cluster_reconciler.actors.records.reader import Start
+from cluster_reconciler.actors.records.reader import RecordedStart
 from cluster_reconciler.actors.records.summary import Mask, Summary, SummaryReader, with_summary
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.redaction.secret_references import MASK
@@ -70,7 +70,7 @@ def without_texts(job: JobRecord) -> JobRecord:
     return replace(job, numbers=job.numbers | texts, summary_fault=TEXTS_HIDDEN) if texts else job
 
 
-def origin_of(job: JobRecord, start: Start) -> origins.Origin:
+def origin_of(job: JobRecord, start: RecordedStart) -> origins.Origin:
     """Rebuild the metadata that says which job an outputs folder came from, using the job's record.
 
     It is stored in an extended attribute, which `cp -r` does not copy.

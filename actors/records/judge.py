@@ -1,7 +1,7 @@
 """Gathers what `decider/freshness.py` needs from the project's files, and asks it for verdicts.
 
-Live runs, ended runs and new starts all go through `Judge`.  It reads files, so the driver's thread
-must not call it.  This module is slow to import.
+Live runs, ended runs and new starts all go through `FreshnessJudge`.  It reads files, so the
+driver's thread must not call it.  This module is slow to import.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -58,7 +58,7 @@ def _without_outputs(files: Difference, sources: Sources) -> Difference:
     return replace(files, removed=tuple(path for path in files.removed if path not in outputs))
 
 
-class Judge:
+class FreshnessJudge:
     """Compares job records with the present code and data.
 
     Each file is read only once, so use a new object to see later edits.

@@ -39,7 +39,7 @@ _CONFLICT_MARK = re.compile(rb"([<|=>])\1{6}(\s|$)")
 _NEVER = datetime.fromtimestamp(0, UTC)
 
 
-class Start(Struct):
+class RecordedStart(Struct):
     """The saved history of a run and its jobs, from one `up` command until the run ends."""
 
     record: StartRecord
@@ -144,7 +144,9 @@ class Records:
     Lookups are cached, so call `read` again to see later changes.
     """
 
-    def __init__(self, starts: list[Start], faults: list[str], homes: dict[str, str]) -> None:
+    def __init__(
+        self, starts: list[RecordedStart], faults: list[str], homes: dict[str, str]
+    ) -> None:
         """Hold the recorded runs `starts`, oldest first, and the warnings `faults` from reading
         them.
 
@@ -164,7 +166,7 @@ class Records:
         `jobs` has (job record, outputs folder) pairs.  Call this before any lookup, since lookups
         are cached.
         """
-        start = Start(record, record.project, {job.id: job for job, _ in jobs})
+        start = RecordedStart(record, record.project, {job.id: job for job, _ in jobs})
         others = (other for other in self.starts if other.record.id != record.id)
         self.starts = sorted([*others, start], key=lambda each: each.record.sorts_at)
         self._homes |= {job.id: home for job, home in jobs}
@@ -322,7 +324,7 @@ def read(homes: Iterable[str], only: str = "") -> Records:
 
     Each start of a run has its own file.  Pass a start's id as `only` to skip the others.
     """
-    starts: dict[str, Start] = {}
+    starts: dict[str, RecordedStart] = {}
     faults: list[str] = []
     job_homes: dict[str, str] = {}
     for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
@@ -338,7 +340,7 @@ def read(homes: Iterable[str], only: str = "") -> Records:
                     faults.append(printable(f"{cause}; restore the file, or delete it"))
                 continue
             record = content.start or _guessed_start(name, [*content.jobs.values()])
-            found = Start(record, absolute(record.project or ".", home), content.jobs)
+            found = RecordedStart(record, absolute(record.project or ".", home), content.jobs)
             if (start := starts.setdefault(record.id, found)) is not found:
                 for job in [*content.jobs.values()]:
                     if (

@@ -4,7 +4,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.records.reader import Start
+from cluster_reconciler.actors.records.reader import RecordedStart
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.matrix import Row, identity_of
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
@@ -23,7 +23,7 @@ class Standing(Struct, frozen=True):
     """
 
 
-def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Standing:
+def standing_in(starts: Sequence[RecordedStart], asked: Iterable[TaskKey] = ()) -> Standing:
     """Choose, for each task, the earlier job whose result or files a resumed run can build on.
 
     `starts` has the records of each `up` command so far, oldest first.  The tasks in `asked` count
@@ -60,13 +60,13 @@ def standing_in(starts: Sequence[Start], asked: Iterable[TaskKey] = ()) -> Stand
     return standing
 
 
-def tasks_of(start: Start) -> set[TaskKey]:
+def tasks_of(start: RecordedStart) -> set[TaskKey]:
     """Return all tasks that one `up` command was asked to run, even those that never began."""
     groups = start.record.groups
     return {task_key(group.name, *task) for group in groups for task in group.tasks.items()}
 
 
-def spent_in(starts: Sequence[Start]) -> float:
+def spent_in(starts: Sequence[RecordedStart]) -> float:
     """Return the US dollars that a run has spent so far.
 
     `starts` has the records of each `up` command, oldest first.  An `up` that was killed saved no
@@ -84,7 +84,7 @@ def spent_in(starts: Sequence[Start]) -> float:
 
 def numbered(
     shape: ClusterShape,
-    starts: Sequence[Start],
+    starts: Sequence[RecordedStart],
     records: Mapping[TaskKey, JobRecord],
     wanted: Container[TaskKey],
 ) -> ClusterShape:
@@ -121,7 +121,7 @@ def numbered(
     return shape.with_rows(known)
 
 
-def with_lost_rows(shape: ClusterShape, start: Start) -> ClusterShape:
+def with_lost_rows(shape: ClusterShape, start: RecordedStart) -> ClusterShape:
     """Complete the open matrices of a damaged state file from the records of its `start`."""
     groups = {group.name: group for group in start.record.groups}
     for name in shape.added_rows().keys() & groups.keys():

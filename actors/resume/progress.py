@@ -18,8 +18,8 @@ from cluster_reconciler.actors.control.run_dir.intake import (
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
-from cluster_reconciler.actors.records.judge import Judge, sources_by_group
-from cluster_reconciler.actors.records.reader import Records, Start, read
+from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
+from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -53,7 +53,7 @@ class ProgramShape(LoadedShape, frozen=True, kw_only=True):
 class History(Struct, frozen=True):
     """The records of the earlier `up` commands for one shape file, and of their jobs."""
 
-    starts: list[Start]
+    starts: list[RecordedStart]
     """The starts, oldest first."""
     found: Records
     """All that was read, including the records of other runs that share a folder of outputs."""
@@ -188,7 +188,7 @@ def progress_of(
     records, found = standing.records, history.found
     sources = sources_by_group(shape, loaded.elsewhere)
     with closing(Fingerprinter(inform)) as fingerprinter:
-        judge = Judge(fingerprinter, found.homes(), found.condition_of, waits=True)
+        judge = FreshnessJudge(fingerprinter, found.homes(), found.condition_of, waits=True)
         past = found.jobs_of(history.starts[-1].record.run) if history.starts else []
         assessment = judge.assess(wanted, sources, records, past)
         if standing.asked_again:
@@ -269,7 +269,7 @@ def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, 
     return {task: job for task, job in standing.records.items() if counts(task)}
 
 
-def _is_of(start: Start, loaded: LoadedShape, project: str) -> bool:
+def _is_of(start: RecordedStart, loaded: LoadedShape, project: str) -> bool:
     """Return whether the recorded `up` command, `start`, was for this shape file.
 
     The caller must already have checked that the run names match.

@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.judging import with_cancellations
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun, records_of
 from cluster_reconciler.actors.records.homes import homes_for
-from cluster_reconciler.actors.records.reader import Records, Start
+from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.writer import RecordFile
 from cluster_reconciler.messages import ShapeError
 from cluster_reconciler.messages.addresses import group_of
@@ -49,7 +49,7 @@ def _update_status(folder: RunFolder) -> None:
             folder.write_results(with_cancellations(results, start.latest()))
 
 
-def _last_start(folder: RunFolder) -> tuple[Records, Start]:
+def _last_start(folder: RunFolder) -> tuple[Records, RecordedStart]:
     """Return all records beside the run's outputs, and the part that belongs to this run.
 
     Raises RequestRefused if the run did not end cleanly, or has been started again since.
@@ -71,7 +71,7 @@ def _last_start(folder: RunFolder) -> tuple[Records, Start]:
     return records, start
 
 
-def _chosen(start: Start, words: Sequence[str]) -> list[JobRecord]:
+def _chosen(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
     """Return the records of the chosen jobs and their gangs, with new ones for jobs never begun."""
     run, latest = start.record, start.latest()
     try:
@@ -96,7 +96,7 @@ def _chosen(start: Start, words: Sequence[str]) -> list[JobRecord]:
     ]
 
 
-def _append(records: Records, start: Start, jobs: Iterable[JobRecord]) -> None:
+def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -> None:
     run = start.record
     files = {home: RecordFile(home, run.id) for home in records.homes()}
     # Records are untrusted, so only files that the start has itself written are used.

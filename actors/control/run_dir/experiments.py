@@ -30,7 +30,7 @@ from cluster_reconciler.actors.control.run_dir.summaries import (
     table_of,
     unchecked_calls,
 )
-from cluster_reconciler.actors.records.reader import Records, Start
+from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, series_of
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.records import JobRecord
@@ -39,7 +39,7 @@ from cluster_reconciler.messages.verdicts import Stale, Verdict
 _ARGUMENT = re.compile(r"-[^\s=]+ +(?!-\D)\S+|\S+")
 """Matches a word of a command, or a flag together with its value."""
 
-_Experiment = tuple[Start, list[JobRecord]]
+_Experiment = tuple[RecordedStart, list[JobRecord]]
 
 
 def experiments_table(
@@ -174,7 +174,7 @@ def _chosen(experiments: list[_Experiment], names: Sequence[str]) -> list[_Exper
     return chosen
 
 
-def _names_of(start: Start) -> set[str]:
+def _names_of(start: RecordedStart) -> set[str]:
     return {start.record.run, start_label(start.record)}
 
 

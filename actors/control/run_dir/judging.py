@@ -19,9 +19,9 @@ from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, record
 from cluster_reconciler.actors.control.run_dir.scalars import Printed
 from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.records.groups import sources_in
-from cluster_reconciler.actors.records.judge import Judge, sources_by_group
+from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
-from cluster_reconciler.actors.records.reader import Records, Start
+from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
@@ -49,13 +49,13 @@ class StartJudge:
         self._shapes: dict[tuple[str, str], LoadedShape | None] = {}
         self._records = records
         self._last = {(s.record.run, s.record.file): s.record.id for s in records.starts}
-        self._judge = Judge(self._fingerprinter, records.homes(), records.condition_of)
+        self._judge = FreshnessJudge(self._fingerprinter, records.homes(), records.condition_of)
 
     def close(self) -> None:
         """Cancel any hashing of the project's data files that is still in progress."""
         self._fingerprinter.close()
 
-    def verdicts(self, start: Start) -> dict[str, Verdict]:
+    def verdicts(self, start: RecordedStart) -> dict[str, Verdict]:
         """Return whether each job of a recorded run is done, stale or not done, by record id.
 
         A job is left out if its run has since repeated or dropped its task.
@@ -82,7 +82,7 @@ class StartJudge:
             verdicts |= self._judge.assess(wanted_in(shape), sources, latest, past).verdicts
         return {job.id: verdicts[task] for task, job in latest.items() if task in verdicts}
 
-    def edited_scalars(self, start: Start) -> dict[str, dict[str, str]]:
+    def edited_scalars(self, start: RecordedStart) -> dict[str, dict[str, str]]:
         """Return the `scalars` that were edited in the shape file after this run, by group.
 
         Only the file's last run gains and loses names, so that a new name rereads no older logs.
@@ -99,7 +99,7 @@ class StartJudge:
                 edited[str(group.group_id)] = new
         return edited
 
-    def _shape_of(self, start: Start) -> LoadedShape | None:
+    def _shape_of(self, start: RecordedStart) -> LoadedShape | None:
         """Load the current version of a recorded run's shape file.
 
         Return None if the file is missing, invalid or untrusted.
@@ -132,7 +132,7 @@ def _is_among_outputs(project: Path) -> bool:
     return any(os.path.isdir(folder / RESULTS) for folder in project.parents)
 
 
-def _sources(start: Start, loaded: LoadedShape | None) -> dict[str, Sources]:
+def _sources(start: RecordedStart, loaded: LoadedShape | None) -> dict[str, Sources]:
     """Return each group's command digest and the paths of its code and data, by group name.
 
     They come from `loaded`, which is the shape file as it is now.  For a group that is not in

@@ -30,7 +30,7 @@ from cluster_reconciler.actors.control.run_dir.journal import output_folder
 from cluster_reconciler.actors.control.run_dir.projects import declared, project_of
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
-from cluster_reconciler.actors.records.reader import Records, Start, read
+from cluster_reconciler.actors.records.reader import RecordedStart, Records, read
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.executors.origins import RESULTS, names_in
 from cluster_reconciler.executors.provider import ProviderError
@@ -49,7 +49,7 @@ class RecordedRun(RunFolder):
     reconciler or machines, and write nothing.
     """
 
-    def __init__(self, records: Records, start: Start) -> None:
+    def __init__(self, records: Records, start: RecordedStart) -> None:
         self.records, self.start = records, start
         run = start.record
         stamp = int((run.ended_at or run.began_at).timestamp() * 1e9)
@@ -171,7 +171,7 @@ def start_label(start: StartRecord) -> str:
     return f"{start.run}@{crc32(start.id.encode()) % 16**6:06x}"
 
 
-def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
+def records_of(folder: RunFolder) -> tuple[Records, RecordedStart | None]:
     """Read all records that are stored with this run's outputs.
 
     Return those records, and the part that belongs to this run, or None if no part does.
@@ -182,7 +182,7 @@ def records_of(folder: RunFolder) -> tuple[Records, Start | None]:
         return read([]), None
     records = _read_with_named_homes(_homes_in(noted, noted.project), noted.project)
     start = next((start for start in records.starts if start.record.id == noted.id), None)
-    return records, start and Start(start.record, noted.project, start.jobs)
+    return records, start and RecordedStart(start.record, noted.project, start.jobs)
 
 
 def jobs_recorded_in(folder: RunFolder) -> list[JobRecord]:
@@ -251,7 +251,7 @@ def project_records(directory: Path) -> Records:
     return records
 
 
-def _settle_in(root: str, start: Start, records: Records) -> bool:
+def _settle_in(root: str, start: RecordedStart, records: Records) -> bool:
     """Return whether a recorded run belongs to the project in the folder `root`.
 
     Several projects may share an `outputs_to`.  If the run was recorded before the project moved to

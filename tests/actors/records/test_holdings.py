@@ -10,7 +10,7 @@ import pytest
 from cluster_reconciler.actors.records import contents
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.format import StartRecord
-from cluster_reconciler.actors.records.reader import Records, Start
+from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.file_trees import write
@@ -28,7 +28,7 @@ def fetched(folder, name, more=()):
     write(Path(folder), {"model": name, "config": "same", **dict(more)})
     os.utime(f"{folder}/model", ns=(1, 1))
     job = JobRecord(id=name, fetch=name, group="t", node="t-0", outputs="t-0", outcome="succeeded")
-    origins.write(folder, origin_of(job, Start(START, "", {})))
+    origins.write(folder, origin_of(job, RecordedStart(START, "", {})))
     return contents.with_contents(job, folder)
 
 

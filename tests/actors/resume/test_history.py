@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
-from cluster_reconciler.actors.records.reader import Start
+from cluster_reconciler.actors.records.reader import RecordedStart
 from cluster_reconciler.actors.resume.history import (
     numbered,
     spent_in,
@@ -34,7 +34,7 @@ def start(values, *, resumed=False, has_matrix=True, **ends):
         for x, node in zip(values, tasks, strict=True)
         if x in ends
     }
-    return Start(record, "/project", jobs)
+    return RecordedStart(record, "/project", jobs)
 
 
 def successes(records):

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from cluster_reconciler import Cluster
-from cluster_reconciler.actors.records.judge import Judge, sources_by_group
+from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.decider.freshness import wanted_in
 from cluster_reconciler.executors import fingerprints, input_hashes
@@ -54,7 +54,7 @@ def verdicts(cluster, folder):
     """Judge the cluster's records as a later process would."""
     shape = load(str(folder / "cluster.toml")).loaded.shape
     with closing(Fingerprinter()) as fingerprinter:
-        judge = Judge(fingerprinter, [], bool, waits=True)
+        judge = FreshnessJudge(fingerprinter, [], bool, waits=True)
         records = cluster.internals.recorder.latest()
         return [*judge.assess(wanted_in(shape), sources_by_group(shape), records).verdicts.values()]
 
