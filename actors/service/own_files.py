@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunEvent
-from cluster_reconciler.actors.control.run_dir.archive import archive, ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain

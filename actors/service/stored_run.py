@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.client.connection import damaged
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir import projects
-from cluster_reconciler.actors.control.run_dir.archive import archive
+from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import (
     Origin,
     RunFolder,

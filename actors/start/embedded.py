@@ -18,7 +18,7 @@ from cluster_reconciler.actors.control.api.reports import LogLine
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client.selection import current_directory, hint, id_taken
 from cluster_reconciler.actors.control.errors import ControlError
-from cluster_reconciler.actors.control.run_dir.archive import archive
+from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
 from cluster_reconciler.actors.control.run_dir.journal import Journal

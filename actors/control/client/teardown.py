@@ -13,7 +13,8 @@ from cluster_reconciler.actors.control.client.connection import ANSWER_S, POLL_S
 from cluster_reconciler.actors.control.client.launch import Launch
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
-from cluster_reconciler.actors.control.run_dir.archive import archive, ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.executors.durations import duration, format_duration

@@ -1,4 +1,4 @@
-"""Keeps the output, events and results of ended runs, for a limited time and up to a size."""
+"""Lists and names the ended runs in the archive, and deletes those that have expired."""
 
 import os
 import shutil
@@ -7,8 +7,6 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from zlib import crc32
-
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.run_dir.folder import (
     ENDED_RUNS,
@@ -19,55 +17,6 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 from cluster_reconciler.executors.provider import ProviderError
 
 KEPT_FOR = timedelta(days=7)
-RUNS_MAX = 50
-BYTES_MAX = 512 * 1024 * 1024
-"""The disk space limit for the archive of ended runs.  Above it, the oldest runs are deleted, but
-never the latest one.
-"""
-
-_KEPT = {
-    "output",
-    "events",
-    "status.json",
-    "results.json",
-    "run.json",
-    "reconciler.log",
-    "reconciler.log.1",
-    "untold",
-    "continuation",
-    "store.json.start",
-    "store.json.kept",
-    "store.json.records",
-}
-
-
-def archive(folder: RunFolder) -> None:
-    """Move an ended run's folder to the archive, or delete the folder if the move fails."""
-    root = folder.path.parent.with_name(ENDED_RUNS)
-    # Do the slow pruning first: once the folder moves, clients assume that the reconciler has
-    # exited.
-    earlier = _unexpired(root)
-    size = _size_of(folder.path) if earlier else 0
-    for number, path in enumerate(earlier, 1):
-        size += _size_of(path)
-        is_due = number >= RUNS_MAX or size > BYTES_MAX or _has_expired(path)
-        if is_due and _secure_results(path):
-            shutil.rmtree(path, ignore_errors=True)
-    target = root / f"{time.time_ns()}.{folder.path.name}"
-    try:
-        root.mkdir(0o700, exist_ok=True)
-        folder.path.rename(target)
-    except OSError:
-        folder.remove()
-        return
-    with suppress(OSError):
-        for path in [target / name for name in {*os.listdir(target)} - _KEPT]:
-            if path.is_dir():
-                shutil.rmtree(path, ignore_errors=True)
-            else:
-                path.unlink()
-        if record := RunFolder(target).record():  # Its files may spell out secrets.
-            RunFolder(target).write_record(replace(record, version=1, files={}, providers={}))
 
 
 def ended_runs(beside: RunFolder | None = None) -> list[RunFolder]:
@@ -123,15 +72,16 @@ def _unexpired(root: Path) -> list[Path]:
         for path in sorted(root.iterdir(), reverse=True):
             if not path.name.partition(".")[0].isdecimal():
                 continue
-            if _has_expired(path) and not lacks_records(RunFolder(path)):
+            if has_expired(RunFolder(path)) and not lacks_records(RunFolder(path)):
                 shutil.rmtree(path, ignore_errors=True)
             else:
                 kept.append(path)
     return kept
 
 
-def _has_expired(path: Path) -> bool:
-    return ended_at(RunFolder(path)) < time.time() - KEPT_FOR.total_seconds()
+def has_expired(folder: RunFolder) -> bool:
+    """Return whether an archived run has been kept for long enough."""
+    return ended_at(folder) < time.time() - KEPT_FOR.total_seconds()
 
 
 def lacks_records(folder: RunFolder) -> bool:
@@ -140,21 +90,3 @@ def lacks_records(folder: RunFolder) -> bool:
 
     noted = noted_start(folder.store)
     return not (noted and noted.ended_at) and os.path.exists(folder.path / "results.json")
-
-
-def _secure_results(path: Path) -> bool:
-    """Write any records that the archived run lacks, and return whether it may now be deleted."""
-    from cluster_reconciler.actors.control.run_dir import intake  # noqa: PLC0415  # slow
-
-    return not intake.take_in_run(RunFolder(path), skips_deleted=True)
-
-
-def _size_of(path: Path | str) -> int:
-    try:
-        return sum(
-            entry.stat(follow_symlinks=False).st_size
-            + (_size_of(entry.path) if entry.is_dir(follow_symlinks=False) else 0)
-            for entry in list(os.scandir(path))
-        )
-    except OSError:  # Another process is removing it.
-        return 0

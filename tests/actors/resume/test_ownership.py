@@ -21,7 +21,7 @@ from cluster_reconciler import (
     load_shape,
 )
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.archive import archive
+from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord, runs_dir
 from cluster_reconciler.actors.control.run_dir.projects import changes_hands, full_name, inode_of
 from cluster_reconciler.actors.service.run_identity import is_of_another_project

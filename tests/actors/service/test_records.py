@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir import archive
+from cluster_reconciler.actors.control.run_dir import archive, archiving
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
 from cluster_reconciler.actors.control.run_dir.intake import take_in
@@ -326,7 +326,7 @@ def test_a_job_keeps_its_working_path_when_its_local_provider_is_renamed(user):
 
 def end_another_run():
     (folder := RunFolder(runs_dir() / "other")).path.mkdir(parents=True)
-    archive.archive(folder)
+    archiving.archive(folder)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("RUNS_MAX", 1), ("KEPT_FOR", timedelta(0))])
@@ -335,7 +335,7 @@ def test_an_ended_run_is_pruned_only_once_its_results_have_records(user, monkeyp
     user("up")
     [old] = ended_runs()
     remove_records()
-    monkeypatch.setattr(archive, limit, value)
+    monkeypatch.setattr(archive if limit == "KEPT_FOR" else archiving, limit, value)
     Path("outputs/.results").write_text("in the way")
     end_another_run()
     assert old.path.exists()
@@ -351,7 +351,7 @@ def test_pruning_an_ended_run_does_not_bring_back_a_deleted_outputs_folder(user,
     user("up")
     remove_records()
     shutil.rmtree("outputs")
-    monkeypatch.setattr(archive, "RUNS_MAX", 1)
+    monkeypatch.setattr(archiving, "RUNS_MAX", 1)
 
     end_another_run()
 

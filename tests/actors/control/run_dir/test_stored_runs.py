@@ -8,7 +8,7 @@ import pytest
 
 from cluster_reconciler import Cluster, StartFailed, connect, list_runs
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir import archive
+from cluster_reconciler.actors.control.run_dir import archive, archiving
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
 
 LAST_WORDS = "trap 'echo saved; exit' TERM; echo up; sleep 300 & wait"
@@ -49,12 +49,12 @@ def test_each_project_keeps_the_output_of_its_latest_run(user):
     [("RUNS_MAX", 2, "32"), ("BYTES_MAX", 250, "32"), ("BYTES_MAX", 1, "3"), ("KEPT_FOR", timedelta(0), "")],
 )  # fmt: skip
 def test_ended_runs_are_pruned_by_count_size_and_age(user, monkeypatch, limit, value, kept):
-    monkeypatch.setattr(archive, limit, value)
+    monkeypatch.setattr(archive if limit == "KEPT_FOR" else archiving, limit, value)
 
     for name in "123":
         (folder := RunFolder(runs_dir() / name)).path.mkdir(parents=True)
         folder.log.write_bytes(bytes(100))
-        archive.archive(folder)
+        archiving.archive(folder)
 
     assert "".join(map(archive.id_of, archive.ended_runs())) == kept
 
