@@ -6,10 +6,12 @@ from typing import Literal
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import rerun_command
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.errors import BudgetUsedUp
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
-from cluster_reconciler.actors.resume.carry_over import check_budget, repeat_lines
+from cluster_reconciler.actors.resume.advice import repeat_lines
+from cluster_reconciler.actors.resume.carry_over import check_budget
 from cluster_reconciler.actors.resume.progress import Inform, Progress
 from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -42,7 +44,7 @@ def with_jobs(
     if progress.history.starts and progress.history.starts[-1].record.ended_at is None:
         inform("the last start has not ended, so it may have more results; `status` shows them")
     try:
-        check_budget(loaded.shape, progress.history, mode)
+        check_budget(loaded.shape, progress.history, mode, FLAGS)
     except BudgetUsedUp as refusal:
         inform(f"warning: the start would be refused: {refusal}")
     running, width = progress.to_run(mode), max(map(len, groups))
@@ -53,7 +55,7 @@ def with_jobs(
     ]
     command = rerun_command(full_name(loaded.file), mode=mode, provider=loaded.default_provider)
     lines.append(f"{command} would run {len(running)} of {counted(len(verdicts), 'job')}")
-    lines += repeat_lines(progress, running)
+    lines += repeat_lines(progress, running, FLAGS)
     jobs = tuple(_jobs(progress, running))
     return replace(report, jobs=jobs, changed=bool(running)), [*map(printable, lines)]
 

@@ -1,25 +1,24 @@
 """Begins a new run from the records of earlier starts, for `--resume`, `--stale` and `--failed`."""
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.costs import spent_text
 from cluster_reconciler.actors.control.api.jobs import short_path
 from cluster_reconciler.actors.control.api.reports import SpendView
-from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, is_command
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.reader import Records, with_each_checkpoint
 from cluster_reconciler.actors.records.writer import hand_over
-from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.actors.reports.versions import command_digest
-from cluster_reconciler.actors.resume.history import spent_in, standing_in, tasks_of
+from cluster_reconciler.actors.resume import advice
+from cluster_reconciler.actors.resume.history import spent_in, tasks_of
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.progress import (
     History,
@@ -32,26 +31,19 @@ from cluster_reconciler.actors.resume.progress import (
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued, with_cancelled
-from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.decider.freshness import Running, wanted_in
+from cluster_reconciler.decider.freshness import Running
 from cluster_reconciler.decider.life import Version
-from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
-    Cancelled,
-    Done,
     NotDone,
     OldCheckpoint,
-    Stale,
     Verdict,
 )
 
-NAMED_MAX = 3
 
-
-def checked_history(loaded: LoadedShape, mode: Mode) -> History:
+def checked_history(loaded: LoadedShape, mode: Mode, wording: Wording) -> History:
     """Read the records of the shape file's earlier runs, and check that they can be resumed.
 
     Raises BudgetUsedUp if the budget is spent.  For `--failed`, raises RequestRefused if there is
@@ -60,22 +52,20 @@ def checked_history(loaded: LoadedShape, mode: Mode) -> History:
     history = history_of(loaded, restores_deleted=mode is Mode.FAILED)
     if not history.starts:
         if mode is Mode.FAILED:
-            cause = f"--failed: no results of an earlier run of {loaded.file} are kept"
-            advice = f"{cause}; without --failed all jobs run"
+            refusal = advice.no_earlier_run(loaded.file, wording)
             renamed = results_under_old_name(loaded, history)
-            raise RequestRefused("\n".join([*history.found.faults, *renamed, advice]))
+            raise RequestRefused("\n".join([*history.found.faults, *renamed, refusal]))
         return history
     shape = loaded.shape
     if mode is Mode.FAILED and is_command(loaded.file) and not shape.rows:
         before = len(tasks_of(history.starts[-1]))
         if before != sum(group.count for group in shape.groups):
-            cause = f"--failed: the earlier run had -n {before}"
-            raise RequestRefused(f"{cause}; give the same options")
-    check_budget(shape, history, mode)
+            raise RequestRefused(advice.other_count(before, wording))
+    check_budget(shape, history, mode, wording)
     return history
 
 
-def check_budget(shape: ClusterShape, history: History, mode: Mode) -> None:
+def check_budget(shape: ClusterShape, history: History, mode: Mode, wording: Wording) -> None:
     """Raise BudgetUsedUp if the earlier starts have left nothing of the shape's `budget.total`."""
     total = shape.budget and shape.budget.total
     if not (total and history.starts):
@@ -84,20 +74,24 @@ def check_budget(shape: ClusterShape, history: History, mode: Mode) -> None:
     used_up = (last.budget_total or 0) if last.is_spent else 0
     so_far = spent_in(history.starts)
     if total <= max(so_far, used_up):
-        spent = spent_text(SpendView(so_far, 0, 0, budget_total=last.budget_total))
-        cause = f"{FLAGS[mode]} goes on counting from the last run, with {spent}"
-        raise BudgetUsedUp(f"{cause}; raise budget.total")
+        spent = SpendView(so_far, 0, 0, budget_total=last.budget_total)
+        raise BudgetUsedUp(advice.budget_is_spent(spent, mode, wording))
 
 
 def carry_over(
-    loaded: LoadedShape, progress: Progress, mode: Mode, folder: RunFolder, inform: Inform
+    loaded: LoadedShape,
+    progress: Progress,
+    mode: Mode,
+    folder: RunFolder,
+    inform: Inform,
+    wording: Wording,
 ) -> None:
     """Set up a new run in `folder` with the results, costs and logs of earlier runs, so that it
     skips the jobs that are done.  Raises RequestRefused.
     """
     shape, history, dropped = progress.shape, progress.history, set(progress.from_scratch(mode))
     if mode is Mode.FAILED:
-        _refuse_without_inputs(progress, progress.to_run(mode))
+        _refuse_without_inputs(progress, progress.to_run(mode), wording)
     found, nodes, digests = history.found, _nodes_in(shape), command_digests(shape, loaded)
     files, homes = KeptFiles(loaded, found), homes_of(shape, project_folder(loaded))
     kept: dict[TaskKey, JobRecord] = {}
@@ -135,10 +129,15 @@ def carry_over(
     write_store(folder, replace(stored, next_attempt=following), kept.values())
     files.copy_logs(logged, folder)
     awaited = {name: tuple(filter(None, shape.rows[name])) for name in shape.added_rows()}
+    sources = {
+        task: jobs[nodes[task]].saved_to or found.outputs_of(job) or ""
+        for task, job in kept.items()
+        if found.checkpoint_of(job) or found.outputs_of(job)
+    }
     notes = (
-        summary_lines(progress, mode),
-        _old_work(progress, kept.values(), jobs),
-        _left(history, shape.with_added_rows(awaited)),
+        advice.summary_lines(progress, mode, wording),
+        advice.old_work(progress, sources, wording),
+        advice.left_folders(history, shape.with_added_rows(awaited)),
     )
     for lines in notes:
         for line in lines:
@@ -192,69 +191,6 @@ def success_of(job: JobRecord, home: str, digests: dict[tuple[str, str], str]) -
         values=job.values,
         cost=job.cost,
     )
-
-
-def summary_lines(progress: Progress, mode: Mode) -> Iterator[str]:
-    """Yield messages that say how many jobs will run, and which results are out of date."""
-    running, jobs = progress.to_run(mode), len(progress.assessment.verdicts)
-    if not jobs and progress.shape.added_rows():
-        done = sum(job.outcome == "succeeded" for job in progress.records.values())
-        yield f"{FLAGS[mode]} keeps {counted(done, 'result')}, for rows that are added again"
-        return
-    count = f"{FLAGS[mode]} runs {len(running)} of {counted(jobs, 'job')}"
-    if running:
-        yield from (count, *repeat_lines(progress, running))
-    else:  # The results follow at once, and they name the stale jobs.
-        stale = len(progress.to_run(Mode.STALE))
-        yield f"{count}; --stale would run {stale}" if stale else count
-        yield from _cancelled_lines(progress)
-
-
-def repeat_lines(progress: Progress, running: Running) -> Iterator[str]:
-    """Yield messages that say which successful jobs run again, and which stale ones are kept."""
-    verdicts = progress.assessment.verdicts
-    for kind, runs, noun, text in (
-        (Stale, True, "stale job", "it repeats {}"),
-        (Done, True, "done job", "it repeats {}"),
-        (Stale, False, "stale job", "it keeps {}; --stale repeats such jobs"),
-    ):
-        tasks = [
-            task for task, v in verdicts.items() if type(v) is kind and (task in running) == runs
-        ]
-        if tasks:
-            why = reasons_text(
-                reason for task in tasks for reason in progress.reasons(task, running)
-            )
-            names = some(progress.nodes_of(tasks), NAMED_MAX)
-            yield text.format(f"{counted(len(tasks), noun)} ({why}): {names}")
-    yield from _cancelled_lines(progress)
-
-
-def _cancelled_lines(progress: Progress) -> Iterator[str]:
-    verdicts = progress.assessment.verdicts
-    if tasks := [task for task, verdict in verdicts.items() if type(verdict) is Cancelled]:
-        names = some(progress.nodes_of(tasks), NAMED_MAX)
-        yield f"it leaves out {counted(len(tasks), 'cancelled job')}: {names}; `start` undoes that"
-
-
-def plain_start_warnings(loaded: LoadedShape) -> Iterator[str]:
-    """Yield the warnings for an `up` without `--resume`: how many finished tasks it repeats, and
-    which old output folders will remain among the new ones.
-    """
-    history = history_of(loaded)
-    if not history.starts:
-        return
-    records = standing_in(history.starts).records
-    tasks = (task for group in wanted_in(loaded.shape).values() for task in group.tasks)
-    outcomes = [records[task].outcome for task in tasks if task in records]
-    if cancelled := outcomes.count("cancelled"):
-        yield f"this start runs {counted(cancelled, 'cancelled task')} again; --resume does not"
-    if done := outcomes.count("succeeded"):
-        yield (
-            f"this start repeats {counted(done, 'task')} that had finished; "
-            "--resume runs only what is not done, and --stale also what is out of date"
-        )
-    yield from _left(history, loaded.shape)
 
 
 def _nodes_in(shape: ClusterShape) -> dict[TaskKey, str]:
@@ -369,7 +305,7 @@ def _newest_if_edited(work: EarlierJob, verdict: Verdict | None) -> EarlierJob:
     return work
 
 
-def _refuse_without_inputs(progress: Progress, running: Running) -> None:
+def _refuse_without_inputs(progress: Progress, running: Running, wording: Wording) -> None:
     """Raise RequestRefused if a task in `running` needs an earlier job's deleted outputs.
 
     `--resume` would run that earlier job again, but `--failed` must not.
@@ -377,44 +313,5 @@ def _refuse_without_inputs(progress: Progress, running: Running) -> None:
     for task, cause in reversed(running.items()):
         if cause and cause.why == "needed":
             job = progress.records[task]
-            raise RequestRefused(
-                f"--failed: {cause.group} needs the outputs of {job.node}, but what it fetched to "
-                f"{progress.history.found.home_of(job)}/{job.outputs} is gone; "
-                "put it back, or let --resume run that job again"
-            )
-
-
-def _old_work(
-    progress: Progress, kept: Iterable[JobRecord], work: dict[str, EarlierJob]
-) -> Iterator[str]:
-    """Yield warnings about jobs that resume from files made with older code or data."""
-    found, alike = progress.history.found, dict[str, list[JobRecord]]()
-    for job in kept:
-        verdict = progress.assessment.verdicts.get(job.task)
-        if (
-            isinstance(verdict, NotDone)
-            and verdict.reasons
-            and (found.checkpoint_of(job) or found.outputs_of(job))
-        ):
-            alike.setdefault(reasons_text(verdict.reasons), []).append(job)
-    for why, (job, *others) in alike.items():
-        source = short_path(work[job.node].saved_to or found.outputs_of(job) or "")
-        more = f", and so for {counted(len(others), 'more job')}" if others else ""
-        yield (
-            f"warning: {job.node} continues from {source}, which is out of date ({why}){more}; "
-            "to start from scratch, end this run and use --stale"
-        )
-
-
-def _left(history: History, shape: ClusterShape) -> Iterator[str]:
-    """Yield a message naming the old output folders that no job of this shape will replace."""
-    nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
-    left = {
-        short_path(folder)
-        for start in history.starts
-        for job in start.jobs.values()
-        if job.node not in nodes and (folder := history.found.outputs_of(job))
-        if os.path.basename(folder) == job.outputs
-    }
-    if left:
-        yield f"left from an earlier start, and not of this one: {some(sorted(left), NAMED_MAX)}"
+            home = progress.history.found.home_of(job)
+            raise RequestRefused(advice.inputs_are_gone(cause.group, job, home, wording))

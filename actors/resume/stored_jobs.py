@@ -11,15 +11,16 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import with_rows_of
+from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
+from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.carry_over import (
     carry_over,
     command_digests,
     success_of,
-    summary_lines,
     write_store,
 )
 from cluster_reconciler.actors.resume.history import with_lost_rows
@@ -129,6 +130,7 @@ def with_earlier_work(
     mode: Mode,
     history: History | None,
     inform: Inform,
+    wording: Wording,
 ) -> ClusterShape:
     """Write the results that a start keeps to its state file, and return the shape to start with.
 
@@ -138,16 +140,18 @@ def with_earlier_work(
     if mode.resumes and history:
         progress = progress_of(start, mode, inform, history)
         if history.starts:
-            carry_over(start, progress, mode, folder, inform)
+            carry_over(start, progress, mode, folder, inform, wording)
             return progress.shape
     elif folder.state_file.exists():
         start = replace(start, shape=return_to_store(folder, start, mode, inform))
         if mode.resumes:
-            resume_stored(folder, start, mode, inform)
+            resume_stored(folder, start, mode, inform, wording)
     return start.shape
 
 
-def resume_stored(folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: Inform) -> None:
+def resume_stored(
+    folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: Inform, wording: Wording
+) -> None:
     """Mark in the state file which jobs keep their results under `mode`, and which run again.
 
     This prepares the takeover of a run whose reconciler has died.  Without it, an edit of the shape
@@ -162,8 +166,7 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: In
         if mode is Mode.STALE and any(
             entry.life and entry.life.is_done for entry in stored.resting
         ):
-            cause = "this run has no records yet, so --stale cannot tell which jobs are out of date"
-            inform(f"warning: {cause}; use --stale again after its end")
+            inform(advice.cannot_tell_stale(wording))
         write_store(folder, with_reruns(stored, ()))
         return
     loaded = replace(loaded, shape=_with_kept_rows(loaded.shape, stored))
@@ -183,7 +186,7 @@ def resume_stored(folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: In
     }
     stored = with_successes(stored, loaded.shape, kept, datetime.now(UTC))
     stored = with_reruns(stored, set(progress.from_scratch(mode)))
-    for line in summary_lines(progress, mode):
+    for line in advice.summary_lines(progress, mode, wording):
         inform(line)
     write_store(folder, stored)
 

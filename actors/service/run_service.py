@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.costs import view_of
 from cluster_reconciler.actors.control.api.jobs import is_cut_short
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.selection import hint, start_hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -297,7 +298,7 @@ class RunService:
         if mode in {Mode.PLAIN, Mode.FAILED}:  # Only the other flags carry results across a move.
             earlier_run.refuse_other_provider(loaded, run.folder)
         if mode.resumes and not run.folder.store.exists():
-            history = checked_history(loaded, mode)
+            history = checked_history(loaded, mode, FLAGS)
         file, start = run.to_start(
             loaded, settings.unattended, self._report, background=settings.background
         )
@@ -313,7 +314,7 @@ class RunService:
         if settings.keep or settings.once:
             run.update(keep=settings.keep)
         history = None if is_stored else history
-        shape = with_earlier_work(run.folder, start, mode, history, self._report)
+        shape = with_earlier_work(run.folder, start, mode, history, self._report, FLAGS)
         return file, replace(start, shape=shape)
 
     def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:

@@ -3,12 +3,13 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.actors.resume.carry_over import summary_lines
+from cluster_reconciler.actors.resume.advice import summary_lines
 from cluster_reconciler.actors.resume.history import tasks_of
 from cluster_reconciler.actors.resume.progress import (
     Inform,
@@ -46,7 +47,7 @@ def results_if_done(loaded: LoadedShape, mode: Mode, inform: Inform) -> RunStatu
     progress = progress_of(loaded, mode, lambda line: inform(printable(line)), history)
     if progress.to_run(mode):
         return None
-    for line in summary_lines(progress, mode):
+    for line in summary_lines(progress, mode, FLAGS):
         inform(printable(line))
     status = with_assessment(RecordedRun(history.found, last).results(), progress.assessment)
     run = status.run

@@ -10,6 +10,7 @@ from time import monotonic
 from typing import Protocol
 
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import ANSWER_S
 from cluster_reconciler.actors.control.client.launch import Launch
 from cluster_reconciler.actors.control.client.run import Run
@@ -104,7 +105,8 @@ class DetachedStart:
         for text in run_identity.earlier_names(loaded):
             caller.inform(printable(f"warning: {text}"))
         if mode.resumes and not self.folder.store.exists():
-            checked_history(loaded, mode)  # The reconciler's refusal would lose its exit code.
+            # The reconciler's refusal would lose its exit code.
+            checked_history(loaded, mode, FLAGS)
 
     def run(
         self, arguments: Sequence[str], timeout: timedelta | None, *, wait: bool = True

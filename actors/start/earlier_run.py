@@ -37,7 +37,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.records.writer import start_id
-from cluster_reconciler.actors.resume.carry_over import plain_start_warnings
+from cluster_reconciler.actors.resume.advice import plain_start_warnings
 from cluster_reconciler.actors.resume.history import tasks_of
 from cluster_reconciler.actors.resume.progress import (
     Inform,
@@ -100,7 +100,7 @@ def complete_ending(
         if results is None or not results.finished:
             if last is not None:
                 _warn_of_repeated_work(last, inform)
-            for warning in plain_start_warnings(loaded):
+            for warning in plain_start_warnings(loaded, FLAGS):
                 inform(printable(warning))
             return None
     elif is_own and (

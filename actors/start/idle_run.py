@@ -6,11 +6,12 @@ from contextlib import suppress
 
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.teardown import complete_teardown
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.records.writer import start_id
-from cluster_reconciler.actors.resume.carry_over import summary_lines
+from cluster_reconciler.actors.resume.advice import summary_lines
 from cluster_reconciler.actors.resume.progress import progress_of
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.warm import variables_of
@@ -73,7 +74,7 @@ def repeat(
         wanted = progress.records.keys() & progress.assessment.verdicts.keys()
         if not own or any(progress.records[task].id not in own for task in wanted):
             return "it lacks the records of earlier results"
-        afresh, notes = progress.from_scratch(mode), [*summary_lines(progress, mode)]
+        afresh, notes = progress.from_scratch(mode), [*summary_lines(progress, mode, FLAGS)]
     if mode.resumes and {*plan.repeated}.difference(afresh):
         return "the edited file would repeat the jobs that have succeeded"
     if plan.quote:

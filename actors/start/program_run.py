@@ -13,12 +13,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.api.wording import ARGUMENTS
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.records.writer import start_id
-from cluster_reconciler.actors.resume.carry_over import (
-    checked_history,
-    plain_start_warnings,
-)
+from cluster_reconciler.actors.resume.advice import plain_start_warnings
+from cluster_reconciler.actors.resume.carry_over import checked_history
 from cluster_reconciler.actors.resume.progress import history_of, project_folder
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.resume.stored_jobs import restore_results, with_earlier_work
@@ -71,7 +70,7 @@ def inform(text: str) -> None:
 
 def warn_of_repeats(loaded: LoadedShape) -> None:
     """Log how many finished tasks a start without `resume` repeats."""
-    for text in plain_start_warnings(loaded):
+    for text in plain_start_warnings(loaded, ARGUMENTS):
         inform(text)
 
 
@@ -138,10 +137,10 @@ def prepare_resumed(
         stored, history = stored_in(folder), None
         if not path.exists() or (stored and _is_over(stored, loaded, folder)):
             renew()
-            history = checked_history(loaded, mode)
+            history = checked_history(loaded, mode, ARGUMENTS)
         elif stored:
             loaded = replace(loaded, shape=successor(stored.shape, loaded.shape))
-        return with_earlier_work(folder, loaded, mode, history, inform)
+        return with_earlier_work(folder, loaded, mode, history, inform, ARGUMENTS)
 
 
 def _is_over(stored: Stored, loaded: LoadedShape, folder: RunFolder) -> bool:

@@ -1,0 +1,162 @@
+"""Words what a start keeps and repeats, for the command line or for Python.  It decides nothing.
+
+A `Wording` names the modes.  Commands in backticks are for a shell, so they always use flags.
+"""
+
+import os
+from collections.abc import Iterator
+
+from cluster_reconciler.actors.control.api.costs import spent_text
+from cluster_reconciler.actors.control.api.jobs import short_path
+from cluster_reconciler.actors.control.api.reports import SpendView
+from cluster_reconciler.actors.control.api.wording import Wording
+from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.actors.resume.history import standing_in
+from cluster_reconciler.actors.resume.progress import History, Progress, history_of
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.decider.freshness import Running, wanted_in
+from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.records import JobRecord, TaskKey
+from cluster_reconciler.messages.start_mode import Mode
+from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale
+
+NAMED_MAX = 3
+
+
+def summary_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[str]:
+    """Yield messages that say how many jobs will run, and which results are out of date."""
+    jobs = len(progress.assessment.verdicts)
+    if not jobs and progress.shape.added_rows():
+        done = sum(job.outcome == "succeeded" for job in progress.records.values())
+        yield f"{wording[mode]} keeps {counted(done, 'result')}, for rows that are added again"
+        return
+    running = progress.to_run(mode)
+    count = f"{wording[mode]} runs {len(running)} of {counted(jobs, 'job')}"
+    if running:
+        yield count
+        yield from repeat_lines(progress, running, wording)
+        return
+    # The results follow at once, and they name the stale jobs.
+    if stale := len(progress.to_run(Mode.STALE)):
+        count += f"; {wording[Mode.STALE]} would run {stale}"
+    yield count
+    yield from _cancelled_lines(progress)
+
+
+def repeat_lines(progress: Progress, running: Running, wording: Wording) -> Iterator[str]:
+    """Yield messages that say which successful jobs run again, and which stale ones are kept."""
+
+    def described(tasks: list[TaskKey], noun: str) -> str:
+        why = reasons_text(reason for task in tasks for reason in progress.reasons(task, running))
+        return f"{counted(len(tasks), noun)} ({why}): {_names(progress, tasks)}"
+
+    stale = _tasks_that_are(Stale, progress)
+    if repeated := [task for task in stale if task in running]:
+        yield f"it repeats {described(repeated, 'stale job')}"
+    if repeated := [task for task in _tasks_that_are(Done, progress) if task in running]:
+        yield f"it repeats {described(repeated, 'done job')}"
+    if kept := [task for task in stale if task not in running]:
+        yield f"it keeps {described(kept, 'stale job')}; {wording[Mode.STALE]} repeats such jobs"
+    yield from _cancelled_lines(progress)
+
+
+def plain_start_warnings(loaded: LoadedShape, wording: Wording) -> Iterator[str]:
+    """Yield the warnings for a start that does not resume: how many finished tasks it repeats, and
+    which old output folders will remain among the new ones.
+    """
+    history = history_of(loaded)
+    records = standing_in(history.starts).records
+    tasks = (task for group in wanted_in(loaded.shape).values() for task in group.tasks)
+    outcomes = [records[task].outcome for task in tasks if task in records]
+    resume = wording[Mode.RESUME]
+    if cancelled := outcomes.count("cancelled"):
+        yield f"this start runs {counted(cancelled, 'cancelled task')} again; {resume} does not"
+    if done := outcomes.count("succeeded"):
+        yield (
+            f"this start repeats {counted(done, 'task')} that had finished; {resume} runs only "
+            f"what is not done, and {wording[Mode.STALE]} also what is out of date"
+        )
+    yield from left_folders(history, loaded.shape)
+
+
+def left_folders(history: History, shape: ClusterShape) -> Iterator[str]:
+    """Yield a message naming the old output folders that no job of this shape will replace."""
+    nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
+    left = {
+        short_path(folder)
+        for start in history.starts
+        for job in start.jobs.values()
+        if job.node not in nodes and (folder := history.found.outputs_of(job))
+        if os.path.basename(folder) == job.outputs
+    }
+    if left:
+        yield f"left from an earlier start, and not of this one: {some(sorted(left), NAMED_MAX)}"
+
+
+def old_work(progress: Progress, sources: dict[TaskKey, str], wording: Wording) -> Iterator[str]:
+    """Yield warnings about jobs that resume from files made with older code or data.
+
+    `sources` has the folder from which each unfinished task continues.
+    """
+    alike: dict[str, list[TaskKey]] = {}
+    for task in sources:
+        verdict = progress.assessment.verdicts.get(task)
+        if isinstance(verdict, NotDone) and verdict.reasons:
+            alike.setdefault(reasons_text(verdict.reasons), []).append(task)
+    for why, (task, *others) in alike.items():
+        more = f", and so for {counted(len(others), 'more job')}" if others else ""
+        yield (
+            f"warning: {progress.records[task].node} continues from {short_path(sources[task])}, "
+            f"which is out of date ({why}){more}; "
+            f"to start from scratch, end this run and use {wording[Mode.STALE]}"
+        )
+
+
+def cannot_tell_stale(wording: Wording) -> str:
+    """Return the warning for a takeover that is to repeat stale jobs, but has no records."""
+    stale = wording[Mode.STALE]
+    cause = f"this run has no records yet, so {stale} cannot tell which jobs are out of date"
+    return f"warning: {cause}; use {stale} again after its end"
+
+
+def budget_is_spent(spend: SpendView, mode: Mode, wording: Wording) -> str:
+    """Return the refusal for a start whose earlier starts have spent its whole budget."""
+    cause = f"{wording[mode]} goes on counting from the last run, with {spent_text(spend)}"
+    return f"{cause}; raise budget.total"
+
+
+def no_earlier_run(file: str, wording: Wording) -> str:
+    """Return the refusal to repeat the failed jobs of a shape file that has no records."""
+    failed = wording[Mode.FAILED]
+    cause = f"{failed}: no results of an earlier run of {file} are kept"
+    return f"{cause}; without {failed} all jobs run"
+
+
+def other_count(before: int, wording: Wording) -> str:
+    """Return the refusal to repeat the failed jobs of a `run` command with another `-n`."""
+    return f"{wording[Mode.FAILED]}: the earlier run had -n {before}; give the same options"
+
+
+def inputs_are_gone(group: str, job: JobRecord, home: str, wording: Wording) -> str:
+    """Return the refusal to repeat the failed jobs of `group` without the outputs of `job`."""
+    return (
+        f"{wording[Mode.FAILED]}: {group} needs the outputs of {job.node}, but what it fetched to "
+        f"{home}/{job.outputs} is gone; "
+        f"put it back, or let {wording[Mode.RESUME]} run that job again"
+    )
+
+
+def _cancelled_lines(progress: Progress) -> Iterator[str]:
+    if tasks := _tasks_that_are(Cancelled, progress):
+        jobs = counted(len(tasks), "cancelled job")
+        yield f"it leaves out {jobs}: {_names(progress, tasks)}; `start` undoes that"
+
+
+def _tasks_that_are(kind: type, progress: Progress) -> list[TaskKey]:
+    return [task for task, verdict in progress.assessment.verdicts.items() if type(verdict) is kind]
+
+
+def _names(progress: Progress, tasks: list[TaskKey]) -> str:
+    return some(progress.nodes_of(tasks), NAMED_MAX)
