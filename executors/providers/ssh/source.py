@@ -408,7 +408,7 @@ class Hosts:
             return LeaseAbsent()
         if (answer := self._runner.endpoint(node, node.link.name)) is not None:
             return answer
-        if (is_alive := self._is_alive(f"{node.link.name}/{node.name}")) is None:
+        if (is_alive := self._is_alive(machine)) is None:
             return LeaseAbsent()
         if not is_alive:
             raise ProviderError("its machine has stopped", Disposition.ATTEMPT_ENDING)

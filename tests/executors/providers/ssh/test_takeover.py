@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from cluster_reconciler import ClusterShape, Group
 from tests.kits.ssh.pings import SILENCE_S, STEPPED_PYTHON, host_clock
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
@@ -51,6 +52,34 @@ def test_a_new_reconciler_does_not_restart_a_node_whose_host_is_briefly_unreacha
 
     cluster.wait_converged(DEADLINE_S)
     assert ([host.processes("sleep") for host in hosts], restarts(cluster)) == (before, 0)
+
+
+def test_a_new_reconciler_waits_for_the_unreachable_host_of_a_task_on_a_reused_machine(
+    lab, resume, tmp_path
+):
+    host, began = lab.host(), tmp_path / "began"
+    tasks = Group(
+        "trial",
+        provider="ssh",
+        reuse=True,
+        parallel=1,
+        setup=f"echo setup >>{began}",
+        command=f"echo task >>{began}; exec sleep 1000",
+        restart="on-failure",
+    )
+    shape = ClusterShape(run_id=1, groups=[tasks])
+    leave(resume(shape))
+    await_commands([host], [1])
+    before = host.processes("sleep")
+
+    cluster = resume(shape, ssh_config=(config := refusing(lab)))
+    until(lambda: any(node.unreachable for node in cluster.status().nodes), "it shows")
+    config.write_text(lab.config.read_text())
+
+    cluster.wait_converged(DEADLINE_S)
+    await_commands([host], [1])
+    assert began.read_text().split() == ["setup", "task"]
+    assert (host.processes("sleep"), restarts(cluster)) == (before, 0)
 
 
 def test_a_new_reconciler_moves_a_node_whose_host_was_removed_from_the_host_list(lab, resume):
