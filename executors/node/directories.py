@@ -17,8 +17,8 @@
 A directory is alive while an agent holds it or its keeper runs.  The kernel knows both, so a crash
 or a reboot frees the slot without anybody's help.  A directory with the record of a life (see
 `keeper/life.py`) is alive until it is removed, because its next life, its result and its outputs
-need it.  A dead directory stays taken while its run may be taken over, because its node would then
-start there again.
+need it.  The record of its current task counts too.  A dead directory stays taken while its run may
+be taken over, because its node would then start there again.
 """
 
 from __future__ import annotations
@@ -436,6 +436,8 @@ class NodeDirectories:
 
     def _is_alive(self, name: str) -> bool:
         if name in self._held or self.has_lived(name):
+            return True
+        if self.has_lived(self.user_of(name)):  # Without a setup, only its task has a record.
             return True
         path = os.path.join(self.root, name, "held")
         mode = "r+b" if os.access(path, os.W_OK) else "rb"  # NFS locks only what may be written.

@@ -9,6 +9,7 @@ import pytest
 from cluster_reconciler.executors.code import tree_in
 from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.node.files import note_start
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.task_directories import begin_turn
 from cluster_reconciler.executors.node.trees.delivery import deliver, delivered
 
@@ -79,6 +80,17 @@ def test_work_folder_is_reset_to_its_state_after_setup_between_tasks(tmp_path, l
     assert files_in(machine.work) == AFTER_SETUP
     assert (machine.work / "empty").is_dir()
     assert not (machine.work.parent / "task-1").exists()
+
+
+def test_a_machine_without_a_setup_or_an_agent_is_alive_once_its_task_has_started(tmp_path):
+    machine = Machine(tmp_path, setup=":")
+    machine.begin(1)
+    assert not machine.directories.listing()["m"]["alive"]
+
+    machine.directories.write("m/task-1", LIFE_FILE, {"number": 1})
+
+    listed = machine.directories.listing()["m"]
+    assert (listed["alive"], listed["taken"]) == (True, True)
 
 
 def test_task_cleanup_removes_a_symlink_without_deleting_its_target(tmp_path):
