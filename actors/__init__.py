@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from cluster_reconciler.lazy_names import lazy_names
 
 if TYPE_CHECKING:
+    from cluster_reconciler.actors.embedding.cluster import Cluster as Cluster
     from cluster_reconciler.actors.reports.events import ClusterEvent as ClusterEvent
     from cluster_reconciler.actors.reports.events import EventKind as EventKind
     from cluster_reconciler.actors.reports.status import ClusterStatus as ClusterStatus
     from cluster_reconciler.actors.reports.status import FailureNote as FailureNote
     from cluster_reconciler.actors.reports.status import NodeStatus as NodeStatus
     from cluster_reconciler.actors.reports.status import StatusCounts as StatusCounts
-    from cluster_reconciler.actors.runtime.cluster import Cluster as Cluster
     from cluster_reconciler.actors.runtime.errors import ClusterClosed as ClusterClosed
     from cluster_reconciler.actors.runtime.errors import ClusterError as ClusterError
     from cluster_reconciler.actors.runtime.errors import DrainIncomplete as DrainIncomplete
@@ -45,7 +45,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
                 "StartFailed",
             ),
             "cluster_reconciler.actors.reports.events": ("ClusterEvent", "EventKind"),
-            "cluster_reconciler.actors.runtime.cluster": ("Cluster",),
+            "cluster_reconciler.actors.embedding.cluster": ("Cluster",),
             "cluster_reconciler.actors.reports.status": (
                 "ClusterStatus",
                 "FailureNote",

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.errors import OutOfBudget as OutOfBudget
     from cluster_reconciler.actors.control.errors import RequestRefused as RequestRefused
     from cluster_reconciler.actors.control.errors import RunFailed as RunFailed
+    from cluster_reconciler.actors.embedding.async_cluster import AsyncCluster as AsyncCluster
     from cluster_reconciler.actors.functions.errors import CallError as CallError
     from cluster_reconciler.actors.functions.errors import CallExited as CallExited
     from cluster_reconciler.actors.functions.errors import CallLost as CallLost
@@ -58,7 +59,6 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.metrics.server import MetricsServer as MetricsServer
     from cluster_reconciler.actors.metrics.server import serve_metrics as serve_metrics
     from cluster_reconciler.actors.numbers.series import Series as Series
-    from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster as AsyncCluster
     from cluster_reconciler.actors.runtime.cluster_like import ClusterLike as ClusterLike
     from cluster_reconciler.actors.runtime.errors import BudgetSpent as BudgetSpent
     from cluster_reconciler.actors.shapes.faults import ShapeFileError as ShapeFileError
@@ -158,7 +158,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.actors.shapes.faults": ("ShapeFileError",),
             "cluster_reconciler.actors.shapes.group": ("Group",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),
-            "cluster_reconciler.actors.runtime.async_cluster": ("AsyncCluster",),
+            "cluster_reconciler.actors.embedding.async_cluster": ("AsyncCluster",),
             "cluster_reconciler.actors.runtime.cluster_like": ("ClusterLike",),
             "cluster_reconciler.actors.runtime.errors": ("BudgetSpent",),
             "cluster_reconciler.decider": ("RetryPolicy",),

@@ -1,7 +1,7 @@
 """`MetricsCollector`: gives prometheus-client the metrics of any number of clusters."""
 
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from cluster_reconciler.actors.metrics.samples import (
     METRICS,
@@ -11,15 +11,13 @@ from cluster_reconciler.actors.metrics.samples import (
     values_of,
 )
 from cluster_reconciler.actors.runtime.assembly import Assembly
-from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.runtime.errors import ClusterError
+from cluster_reconciler.actors.runtime.internals import ClusterInternals
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.extras import require
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
-
-    from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
 
 
 def refuse_without_library() -> None:
@@ -30,11 +28,26 @@ def refuse_without_library() -> None:
         raise ClusterError(str(missing)) from None
 
 
-def sync_of(cluster: "Cluster | AsyncCluster") -> Cluster:
-    """Return the `Cluster` itself, or the one an `AsyncCluster` wraps.  Raises ValueError."""
-    if not isinstance(unwrapped := getattr(cluster, "sync", cluster), Cluster):
+class _HasInternals(Protocol):
+    @property
+    def internals(self) -> ClusterInternals: ...
+
+
+class _WrapsCluster(Protocol):
+    @property
+    def sync(self) -> _HasInternals: ...
+
+
+AnyCluster = _HasInternals | _WrapsCluster
+"""A `Cluster`, an `AsyncCluster`, or the running cluster of the service."""
+
+
+def internals_of(cluster: AnyCluster) -> ClusterInternals:
+    """Return the internals of a cluster of any kind.  Raises ValueError for another object."""
+    internals = getattr(getattr(cluster, "sync", cluster), "internals", None)
+    if not isinstance(internals, ClusterInternals):
         raise ValueError(f"expected a Cluster or an AsyncCluster, found {type(cluster).__name__}")
-    return unwrapped
+    return internals
 
 
 class MetricsCollector:
@@ -48,7 +61,7 @@ class MetricsCollector:
     cluster is removed from the collector automatically.
     """
 
-    def __init__(self, *clusters: "Cluster | AsyncCluster") -> None:
+    def __init__(self, *clusters: AnyCluster) -> None:
         """Create a collector for `clusters`, labelling each with its run id.
 
         Raises ValueError if two of them have the same id, and ClusterError if prometheus-client
@@ -60,17 +73,17 @@ class MetricsCollector:
         for cluster in clusters:
             self.add(cluster)
 
-    def add(self, cluster: "Cluster | AsyncCluster", name: str | None = None) -> None:
+    def add(self, cluster: AnyCluster, name: str | None = None) -> None:
         """Add a cluster, with `name` as its `run` label.  The default is its `run_id`.
 
         Raises ValueError if an open cluster already has that name.
         """
-        self._add(sync_of(cluster), name)
+        self._add(cluster, name)
 
     def _add(
-        self, cluster: Cluster, name: str | None, why_stalled: WhyStalled | None = None
+        self, cluster: AnyCluster, name: str | None, why_stalled: WhyStalled | None = None
     ) -> None:
-        assembly = cluster.internals.assembly
+        assembly = internals_of(cluster).assembly
         name = str(assembly.driver.desired.shape.run_id) if name is None else name
         if not (isinstance(name, str) and name and name.isprintable()):
             raise ValueError(f"name: expected a printable text, found {name!r}")

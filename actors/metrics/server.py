@@ -11,18 +11,14 @@ import threading
 from http import HTTPStatus
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 from time import monotonic, sleep
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from cluster_reconciler.actors.control.api.protocol import disconnect
 from cluster_reconciler.actors.metrics.address import MetricsAddress
-from cluster_reconciler.actors.metrics.collector import MetricsCollector, sync_of
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.metrics.collector import AnyCluster, MetricsCollector, internals_of
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.runtime.async_cluster import AsyncCluster
 
 CLIENTS_MAX = 16
 """The most concurrent clients.  A new one evicts the oldest, so idle clients cannot block
@@ -74,9 +70,7 @@ class MetricsServer:
         self._listener.server_close()
 
 
-def serve_metrics(
-    source: "Cluster | AsyncCluster | MetricsCollector", address: str | int
-) -> MetricsServer:
+def serve_metrics(source: AnyCluster | MetricsCollector, address: str | int) -> MetricsServer:
     """Serve Prometheus metrics at `address`: either `HOST:PORT`, or a port on 127.0.0.1.  Port 0
     picks a free one.
 
@@ -89,20 +83,13 @@ def serve_metrics(
         server = MetricsServer(source, parsed)
     else:
         server = MetricsServer(MetricsCollector(source), parsed)
-        _close_with(sync_of(source), server)
+        internals = internals_of(source)
+        internals.hooks.after_close.append(server.close)
+        if internals.is_closed:
+            server.close()
     if parsed.caution:
         logger.warning("{}", parsed.caution)
     return server
-
-
-def _close_with(cluster: Cluster, server: MetricsServer) -> None:
-    def after_close() -> None:
-        server.close()
-        others()
-
-    others, cluster.after_close = cluster.after_close, after_close
-    if cluster.internals.is_closed:
-        server.close()
 
 
 def _handler_for(collector: MetricsCollector) -> type[BaseRequestHandler]:

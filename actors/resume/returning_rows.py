@@ -31,7 +31,7 @@ from cluster_reconciler.actors.resume.progress import (
     project_folder,
 )
 from cluster_reconciler.actors.resume.state_file import stored_in
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued, with_successes
 from cluster_reconciler.actors.system.text import counted
@@ -56,7 +56,7 @@ class Returning(Struct, frozen=True):
     def __str__(self) -> str:
         return f"earlier results are kept for {counted(len(self.jobs), 'added task')}"
 
-    def hand_to(self, cluster: Cluster) -> None:
+    def hand_to(self, cluster: RunningCluster) -> None:
         """Give the successes to a run that is up, ahead of the edit.  Raises RequestRefused."""
         records, jobs = self.placed(first_attempt=1)  # The driver assigns the attempts.
         stored = continued(self.loaded.shape.with_rows(self.rows), jobs, datetime.now(UTC))

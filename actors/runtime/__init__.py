@@ -1,10 +1,15 @@
-"""The running cluster that programs embed."""
+"""The running cluster, with its store.  It knows nothing of run folders, starts or the service.
+
+`Cluster` is offered here only because version 0.1.0 had it at this path.
+"""
 
 from typing import TYPE_CHECKING
 
 from cluster_reconciler.lazy_names import lazy_names
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.runtime.cluster import Cluster as Cluster
+    from cluster_reconciler.actors.embedding.cluster import Cluster as Cluster
 else:  # Hidden from type checkers: with a `__getattr__`, they would accept any name.
-    __getattr__, __dir__, __all__ = lazy_names(__name__, {f"{__name__}.cluster": ("Cluster",)})
+    __getattr__, __dir__, __all__ = lazy_names(
+        __name__, {"cluster_reconciler.actors.embedding.cluster": ("Cluster",)}
+    )

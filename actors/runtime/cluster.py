@@ -1,40 +1,29 @@
-"""`Cluster`: what programs use to start, change, watch and close a cluster.
+"""`RunningCluster`: changes, watches and closes a cluster that has been started.
 
 Calls come from any thread.  They become messages to the driver, which alone changes the state, and
 wait for its answer with a timeout.
 """
 
-import secrets
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from math import inf
-from os import PathLike
-from pathlib import Path
 from time import monotonic
-from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self, Unpack
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.driver.admission import refuse_unknown_providers
 from cluster_reconciler.actors.driver.interfaces import StatusQuery, UpdateRetry
 from cluster_reconciler.actors.reports.details import described
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.arguments import (
-    FileOptions,
     boot_options_of,
-    checked_providers,
-    checked_store,
-    is_judged_by_host,
     refuse_unable_providers,
     refuse_wrong_kind,
-    refuse_wrong_parts,
 )
-from cluster_reconciler.actors.runtime.assembly import Assembly, Settings, assembled
+from cluster_reconciler.actors.runtime.assembly import Assembly, Settings
 from cluster_reconciler.actors.runtime.drain_time import fit_stops_to_calls
 from cluster_reconciler.actors.runtime.draining import Draining
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
@@ -58,7 +47,6 @@ from cluster_reconciler.actors.runtime.orders import (
     refuse_if_spent,
     seeded,
 )
-from cluster_reconciler.actors.runtime.receiver import Receiver, checked_receiver
 from cluster_reconciler.actors.runtime.shape_edits import in_run
 from cluster_reconciler.actors.runtime.snapshots import (
     Edit,
@@ -67,13 +55,11 @@ from cluster_reconciler.actors.runtime.snapshots import (
     with_later_steps,
     with_pinned,
 )
-from cluster_reconciler.actors.runtime.takeover.leases import Takeover, take_over
-from cluster_reconciler.actors.runtime.takeover.resume import resume, unattended_of
-from cluster_reconciler.actors.store.file import RunStore
+from cluster_reconciler.actors.runtime.takeover.leases import Takeover
+from cluster_reconciler.actors.runtime.takeover.resume import unattended_of
 from cluster_reconciler.actors.store.first_state import FoundMachines
-from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
+from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ListedLease, Provider
@@ -82,32 +68,18 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeGroupId,
     OrderNodes,
-    ShapeError,
     UpdateDesired,
 )
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.spec_changes import code_that_stays
 
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.start.embedded import LogLine, OwnFiles, ResultTable
 
-SAFETY_TICK = timedelta(seconds=30)
-LEASE_CHECK = timedelta(seconds=30)
+class RunningCluster(Orders):
+    """A cluster that is running.  Its methods may be called from any thread.
 
-
-class Cluster(Orders):
-    """A running cluster, made by `start`.  Its methods may be called from any thread.
-
-    As a context manager it deletes all nodes at the end:
-
-    ```python
-    with Cluster.start(shape, providers=[ProcessProvider()]) as cluster:
-        cluster.wait_converged(timeout=60)
-    ```
+    `Launch.begin` makes one.  The service uses it directly, and programs through `Cluster`, which
+    offers its public methods with these docstrings.
     """
-
-    _files: "OwnFiles"
-    """The source of `results` and `logs`, which is set before `start` returns."""
 
     def __init__(
         self,
@@ -117,7 +89,7 @@ class Cluster(Orders):
         settings: Settings,
         snapshots: Snapshots,
     ) -> None:
-        """Create a cluster from its components.  Programs call `start` or `from_file` instead."""
+        """Create a cluster from its components."""
         self.leftovers: tuple[ListedLease, ...] = takeover.leftovers
         """The machines that an earlier reconciler of this run had left when this one started."""
         self.found = takeover.resumed.first.found if takeover.resumed else FoundMachines()
@@ -136,18 +108,7 @@ class Cluster(Orders):
         self._seed = settings.retry.seed
         self._ending = threading.Lock()
         """The lock held during shutdown, so that a second `close` waits for the first."""
-        self.before_drain: Callable[[], None] = lambda: None
-        self.after_close: Callable[[], None] = lambda: None
-        """A callback that runs after the cluster has closed.  The control service sets it."""
         self._calls = DriverCalls(assembly, self.possibly_left)
-        self.internals = ClusterInternals(
-            assembly,
-            providers,
-            self._edits,
-            self._run_again,
-            self._update_with_code,
-            self._calls.ask,
-        )
         self._scaling = threading.Lock()
         self._drain = Draining(
             assembly,
@@ -157,161 +118,26 @@ class Cluster(Orders):
             self.possibly_left,
             self._before_drain,
         )
+        self.internals = ClusterInternals(
+            assembly,
+            providers,
+            calls=self._calls,
+            draining=self._drain,
+            has_jobs=self._has_jobs,
+            edits=self._edits,
+            run_again=self._run_again,
+            update_with_code=self._update_with_code,
+        )
+        self._actor.watch(self._calls.driver_died)
 
     def _before_drain(self) -> None:
-        self._files.before_drain()
-        self.before_drain()
-
-    # -- start and end of a `with` ----------------------------------------------------------------
-
-    @classmethod
-    def start(  # noqa: PLR0913 - all but two are optional
-        cls,
-        shape: ClusterShape,
-        *,
-        providers: Iterable[Provider],
-        retry: RetryPolicy | None = None,
-        swarm: SwarmSource | None = None,
-        trace: Path | str | None = None,
-        drain_timeout: timedelta | float = DRAIN_TIMEOUT,
-        safety_tick: timedelta | float = SAFETY_TICK,
-        lease_check: timedelta | float = LEASE_CHECK,
-        reclaim_leftovers: bool = False,
-        debug_invariants: bool = False,
-        store: RunStore | Path | None = None,
-        serve: bool | str = False,
-        standby: Collection[str] = (),
-        on_event: Receiver | None = None,
-        membership: Literal["nodes", "host"] = "nodes",
-        resume: bool | Literal["stale"] = False,
-    ) -> Self:
-        """Start a cluster, which then creates the nodes of the shape.
-
-        Durations are timedeltas or seconds.  The cluster closes `providers` and `swarm`.
-
-        Args:
-            providers: all providers that this shape or any later shape uses.
-            swarm: tracks which nodes are alive; the default is a heartbeat listener on 127.0.0.1.
-            trace: a file that records every message that the cluster handles, for `replay`.
-            drain_timeout: how long `close` waits for the nodes; the default grows with `stop_time`.
-            safety_tick: how often an idle cluster rechecks that its nodes match the shape.
-            lease_check: how often providers are asked whether the machines still exist.
-            reclaim_leftovers: destroy an earlier process's machines even if they still run.
-            debug_invariants: check the state after each message; slow.
-            store: a state file, which lets a later process take over the running nodes.
-            serve: let `ps`, `status` and the other subcommands reach the cluster, under this name
-                or, with True, under its `run_id`.  A name also replaces the default `run_id`.
-            standby: the names of unused providers, for whose answers the start does not wait.
-            on_event: a function or a pykka `ActorRef` that gets all events, from another thread.
-            membership: with "host", a service becomes ready only through `report_ready`.
-            resume: keep earlier work, like `up --resume` or `--stale`; needs a store or a name.
-
-        Raises ShapeRefused, RunLocked, StartFailed, ValueError for an argument that can't work, or
-        OSError for the trace or the listener.  Everything that was started is then stopped, the
-        swarm too, and the providers are still open.
-        """
-        if not isinstance(shape, ClusterShape):
-            raise ShapeError(f"expected a ClusterShape, found {type(shape).__name__}")
-        shape = shape.canonical()
-        shape.expand()
-        trace = Path(trace) if isinstance(trace, str) else trace
-        refuse_wrong_parts(retry, swarm, trace)
-        providers = checked_providers(providers)
-        refuse_unknown_providers(shape, [provider.kind for provider in providers])
-        refuse_unable_providers(shape, providers)
-        settings = Settings(
-            seeded(retry or RetryPolicy(), secrets.randbits(48)),
-            trace,
-            duration("safety_tick", safety_tick, above=timedelta(0)),  # With 0, a thread spins.
-            duration("lease_check", lease_check, above=timedelta(0)),
-            debug_invariants,
-            duration("drain_timeout", drain_timeout),
-            reclaim_leftovers,
-            frozenset(standby) - {group.provider for group in shape.groups},
-            on_event=checked_receiver(on_event),
-            host_judges=is_judged_by_host(membership),
-        )
-        begin = partial(cls._begin, providers, settings, swarm)
-        from cluster_reconciler.actors.start import embedded  # noqa: PLC0415  # it builds on this
-
-        return embedded.started(begin, shape, providers, store, serve, resume)
-
-    @classmethod
-    def from_file(
-        cls,
-        path: str | PathLike[str],
-        *,
-        serve: bool = False,
-        provider: str | None = None,
-        **options: Unpack[FileOptions],
-    ) -> Self:
-        """Start the cluster that a shape file describes, like the `up` subcommand.
-
-        With `serve`, subcommands such as `status` can reach the cluster, and it takes over the
-        nodes of an earlier process, as `up` does.  `provider` is for the groups that name none.
-        The other arguments are those of `start`; `resume` without a `store` implies `serve`.
-        Raises ShapeFileError, ProviderError, and the errors of `start`.
-        """
-        from cluster_reconciler.actors.start import embedded  # noqa: PLC0415  # it builds on this
-
-        return embedded.from_file(cls.start, path, options, serve=serve, provider=provider)
-
-    @classmethod
-    def _begin(
-        cls,
-        providers: Sequence[Provider],
-        settings: Settings,
-        swarm: SwarmSource | None,
-        store: RunStore | Path | None,
-        shape: ClusterShape,
-        *,
-        records: RunStore | None = None,
-        only_drains: bool = False,
-    ) -> Self:
-        settings = replace(settings, records=records)
-        if only_drains:  # The program's swarm, trace and receiver are for the cluster that follows.
-            settings, swarm = replace(settings, trace=None, on_event=None, host_judges=False), None
-        shape = replace(shape, code={}, pinned=())
-        file = None if store is None else checked_store(store)
-        if file is None:
-            takeover = take_over(
-                providers,
-                shape.run_id,
-                reclaim=settings.reclaim_leftovers,
-                standby=settings.standby,
-            )
-        else:
-            takeover = resume(providers, shape, file, settings.standby)
-            shape = takeover.resumed.first.shape if takeover.resumed else shape
-        snapshots = Snapshots(
-            None if file is None else file.path, is_resumed=takeover.resumed is not None
-        )
-        try:
-            renews = takeover.resumed is not None and takeover.resumed.first.renews_code
-            kept = snapshots.unedited(shape, shape.code) if renews else shape.code
-            shape = snapshots.completed(shape, kept)
-            with assembled(shape, providers, swarm, takeover, settings) as assembly:
-                cluster = cls(assembly, providers, takeover, settings, snapshots)
-                cluster._actor.watch(cluster._calls.driver_died)
-                assembly.begin()
-        except BaseException:
-            takeover.locks.close()
-            raise
-        logger.info("run {}: started; seed of its random waits: {}", shape.run_id, cluster._seed)
-        return cluster
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.close()
-
-    # -- use --------------------------------------------------------------------------------------
+        if not self.is_draining and self._driver.desired.lives:
+            with suppress(ClusterError):  # The drain meets the same error, and reports it.
+                self.internals.last_jobs = self.internals.moment(
+                    partial(self.status, details=False)
+                )
+        for hook in self.internals.hooks.before_drain:
+            hook()
 
     def update_desired(self, shape: ClusterShape, *, restart: bool = True) -> None:
         """Change the desired shape, and return once the change is accepted.
@@ -326,7 +152,8 @@ class Cluster(Orders):
             shape = in_run(shape, self._driver.desired.shape.run_id)
         if _needs_optional_features(shape):
             with self._snapshots.lock:
-                self._files.keep_earlier_results(shape)
+                for hook in self.internals.hooks.before_update:
+                    hook(shape)
         if not restart and isinstance(shape, ClusterShape):
             self._update_with_code(shape, edited=shape.canonical().group_ids(), restart=False)
             return
@@ -468,7 +295,7 @@ class Cluster(Orders):
         ValueError.
         """
         deadline, flag = deadline_after(timeout), self._news.may_have_finished
-        with self._budget_first():
+        with self.internals.budget_first():
             while True:
                 flag.clear()
                 status = self.status(details=False)
@@ -482,17 +309,8 @@ class Cluster(Orders):
                     raise ClusterError(NO_JOB)
                 if monotonic() >= deadline:
                     raise NotFinished(status)
-                while self._may_wait_for_jobs(deadline):
+                while self.internals.may_wait_for_jobs(deadline):
                     flag.wait(min(0.2, deadline - monotonic()))
-
-    def _may_wait_for_jobs(self, deadline: float) -> bool:
-        """Return whether to keep waiting for the jobs to finish.
-
-        The wait ends at `deadline`, when the jobs may all have finished, or if there are no jobs.
-        """
-        self._calls.refuse_if_over()
-        is_news = self._news.may_have_finished.is_set() or not self._has_jobs()
-        return not is_news and monotonic() < deadline
 
     def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the cluster's nodes match its desired shape, and return its status.
@@ -507,7 +325,7 @@ class Cluster(Orders):
         """
         deadline, generation = deadline_after(timeout), self._driver.desired.shape.generation
         while True:
-            with self._budget_first():
+            with self.internals.budget_first():
                 in_time = self._calls.wait_converged(generation, deadline - monotonic())
                 status = self.status()  # A node may have been lost since the last pass.
             refuse_if_spent(status)
@@ -516,17 +334,6 @@ class Cluster(Orders):
             if status.converged:
                 self._assembly.flush()
                 return status
-
-    @contextmanager
-    def _budget_first(self) -> Iterator[None]:
-        """Turn ClusterClosed from the `with` block into BudgetSpent, if the cluster was closed
-        because it had reached its spending limit.
-        """
-        try:
-            yield
-        except ClusterClosed:
-            refuse_if_spent(self._driver.status(self._driver.now))
-            raise
 
     def status(self, *, details: bool = True) -> ClusterStatus:
         """Return the current status of the cluster and its nodes.  Raises DriverDied.
@@ -551,32 +358,6 @@ class Cluster(Orders):
         it missed.
         """
         return self._assembly.subscriptions.subscribe(past=past)
-
-    def results(
-        self,
-        *names: str,
-        sort: str | Sequence[str] | None = None,
-        descending: bool = False,
-        columns: str | Sequence[str] = (),
-        mean_over: str | Sequence[str] = (),
-    ) -> "ResultTable":
-        """Return the jobs' table of results, as `Run.results` does, even after `close`."""
-        return self._files.run().results(
-            *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over
-        )
-
-    def logs(
-        self,
-        *names: str,
-        tail: int | None = None,
-        previous: bool = False,
-        all: bool = False,  # noqa: A002 - as on the command line
-        follow: bool = False,
-        idle: Callable[[], None] = lambda: None,
-    ) -> "Iterator[LogLine]":
-        """Iterate over the nodes' output, as `Run.logs` does, even after `close`."""
-        run = self._files.run()
-        return run.logs(*names, tail=tail, previous=previous, all=all, follow=follow, idle=idle)
 
     def story(self, node: str) -> list[str]:
         """Return the latest messages and events of one node as lines of text, oldest first."""
@@ -634,11 +415,12 @@ class Cluster(Orders):
             if left := self.possibly_left():
                 raise DrainIncomplete(left) from None
         finally:
-            self._end()
+            self.end()
         if drain and self._assembly.delivery is not None:
             self._assembly.delivery.finish()
 
-    def _end(self, *, close_providers: bool = True) -> None:
+    def end(self, *, close_providers: bool = True) -> None:
+        """Shut the cluster down without a drain.  A second call waits for the first."""
         with self._ending:
             if self._news.closed:
                 return
@@ -648,8 +430,8 @@ class Cluster(Orders):
                 self._calls.answer_all(ClusterClosed)
                 if self._driver.draining or not self._snapshots.are_stored:
                     self._snapshots.remove()
-                self.after_close()
-                self._files.close()
+                for hook in reversed(self.internals.hooks.after_close):
+                    hook()
 
 
 def deadline_after(timeout: float | timedelta | None) -> float:

@@ -1,17 +1,35 @@
-"""Exposes the internals of a `Cluster` that the service and the metrics need."""
+"""Exposes the internals of a running cluster that the rest of the package needs."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from time import monotonic
 
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.money import spend_of
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.assembly import Assembly
+from cluster_reconciler.actors.runtime.draining import Draining
+from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
+from cluster_reconciler.actors.runtime.errors import ClusterClosed
+from cluster_reconciler.actors.runtime.orders import refuse_if_spent
 from cluster_reconciler.actors.runtime.snapshots import Edit
 from cluster_reconciler.decider import JobResult, ManagedNode, RetryPolicy
 from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 from cluster_reconciler.messages.money import Spend
+
+
+@dataclass(frozen=True)
+class Hooks:
+    """The functions that a cluster calls on behalf of the parts above it."""
+
+    before_update: list[Callable[[ClusterShape], None]] = field(default_factory=list)
+    """These get each new shape with jobs or a budget, before the driver does."""
+    before_drain: list[Callable[[], None]] = field(default_factory=list)
+    after_close: list[Callable[[], None]] = field(default_factory=list)
+    """These are called in reverse order, so that what was attached last ends first."""
 
 
 class ClusterInternals:
@@ -24,10 +42,13 @@ class ClusterInternals:
         self,
         assembly: Assembly,
         providers: Sequence[Provider],
+        *,
+        calls: DriverCalls,
+        draining: Draining,
+        has_jobs: Callable[[], bool],
         edits: Callable[..., dict[NodeGroupId, Edit]],
         run_again: Callable[..., None],
         update_with_code: Callable[..., None],
-        ask: Callable[[object], object],
     ) -> None:
         self.assembly = assembly
         """The cluster's driver, executors and monitors, exposed only for the metrics collector."""
@@ -37,7 +58,13 @@ class ClusterInternals:
         self.usage, self.notices = assembly.usage, assembly.notices
         self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
         self.recorder = assembly.recorder
-        self.ask = ask
+        self.calls = calls
+        self.draining = draining
+        self._has_jobs = has_jobs
+        self.hooks = Hooks()
+        self.last_jobs: BeforeDrain | None = None
+        """The state and the status of a cluster with jobs, just before its drain removed them."""
+        self.ask = calls.ask
         """A function that sends a request to the driver, and returns the answer."""
         self.edits = edits
         """A function that finds the groups with outdated code, because their `copy` folder was
@@ -116,6 +143,26 @@ class ClusterInternals:
         desired, seen = self._driver.desired, status()
         now = BeforeDrain(desired, self.state().nodes, seen.at, seen)
         return self.before_drain or now
+
+    def may_wait_for_jobs(self, deadline: float) -> bool:
+        """Return whether to keep waiting for the jobs to finish.
+
+        The wait ends at `deadline`, when the jobs may all have finished, or if there are no jobs.
+        """
+        self.calls.refuse_if_over()
+        is_news = self.assembly.host.news.may_have_finished.is_set() or not self._has_jobs()
+        return not is_news and monotonic() < deadline
+
+    @contextmanager
+    def budget_first(self) -> Iterator[None]:
+        """Turn ClusterClosed from the `with` block into BudgetSpent, if the cluster was closed
+        because it had reached its spending limit.
+        """
+        try:
+            yield
+        except ClusterClosed:
+            refuse_if_spent(self._driver.status(self._driver.now))
+            raise
 
     def succeeded(self) -> set[LogicalNodeId]:
         """Return the jobs that have succeeded, including those still being cleaned up."""

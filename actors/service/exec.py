@@ -15,7 +15,7 @@ from cluster_reconciler.actors.control.errors import NodeError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.reports.status import NodeStatus
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
 from cluster_reconciler.executors.foreign_code import kind_of
 from cluster_reconciler.executors.inside import OpensNodes, Request, Sync
@@ -39,7 +39,7 @@ class ExecRouter:
     Its methods may raise ControlError or ClusterError.
     """
 
-    def __init__(self, cluster: Cluster, folder: RunFolder) -> None:
+    def __init__(self, cluster: RunningCluster, folder: RunFolder) -> None:
         self._cluster, self._folder = cluster, folder
 
     def answer(self, request: protocol.Resolve | protocol.Open) -> protocol.Members | socket.socket:

@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.client.selection import current_project
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.run_identity import as_started
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
@@ -25,7 +25,7 @@ from cluster_reconciler.messages import RunId
 HostRequest = protocol.Hosts | protocol.MarkHosts
 
 
-def answer(request: HostRequest, cluster: Cluster) -> HostList:
+def answer(request: HostRequest, cluster: RunningCluster) -> HostList:
     """List a running cluster's hosts, or drain them, resume them or declare them gone.
 
     This also works during shutdown, which may be waiting for an unreachable host.  Raises
@@ -45,7 +45,7 @@ def answer(request: HostRequest, cluster: Cluster) -> HostList:
     return _listed(fleets, run_id, marked, drain.staying)
 
 
-def _resume(request: protocol.MarkHosts, cluster: Cluster) -> HostList:
+def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
     """Carry out `hosts resume`: let nodes run on the requested hosts again.  Return the hosts' new
     state.
 

@@ -10,10 +10,8 @@ import threading
 import weakref
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -22,11 +20,9 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import Journal
-from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.resume.returning_rows import returning_to
-from cluster_reconciler.actors.runtime.cluster import Cluster
-from cluster_reconciler.actors.runtime.errors import ClusterError
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.subscriptions import Reader
 from cluster_reconciler.actors.service.scalars import ScalarsFollower
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -35,9 +31,6 @@ from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import AttemptIdentity, ClusterShape
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.start_mode import Mode
-
-if TYPE_CHECKING:
-    from cluster_reconciler.actors.service.own_run import OwnRun
 
 FLUSH_S = 0.2
 LEAVE_S, END_S = 0.3, 20.0
@@ -88,22 +81,19 @@ def _remove(path: Path, owner: int) -> None:
 class OwnFiles:
     """Follows a cluster to its end, so that its results and logs can be read at any time."""
 
-    def __init__(self, cluster: Cluster, loaded: LoadedShape, folder: RunFolder) -> None:
+    def __init__(self, cluster: RunningCluster, loaded: LoadedShape, folder: RunFolder) -> None:
         self.cluster, self.loaded, self.folder = cluster, loaded, folder
-        self.last: BeforeDrain | None = None
-        """The state of a cluster with jobs just before its drain."""
         self.has_ended = False
         self.mode: Mode = Mode.PLAIN
         """The command-line option that the cluster's `resume` argument stands for."""
         self._writer = _LogWriter(cluster, folder) if isinstance(folder, PrivateFolder) else None
+        cluster.internals.hooks.before_update.append(self.keep_earlier_results)
+        cluster.internals.hooks.after_close.append(self.close)
 
-    def run(self) -> "OwnRun":
-        """Return a `Run` that reads this cluster's results and logs."""
-        from cluster_reconciler.actors.service.own_run import OwnRun  # noqa: PLC0415  # slow
-
+    def flush(self) -> None:
+        """Write the lines that are still in memory, so that a reader finds them."""
         if not self.has_ended:
             self.cluster.internals.recorder.flush_logs()
-        return OwnRun(self)
 
     def keep_earlier_results(self, shape: ClusterShape) -> None:
         """Give a resumed cluster the recorded successes of the matrix rows that `shape` adds."""
@@ -112,13 +102,6 @@ class OwnFiles:
             mode = self.mode if self.mode is Mode.STALE else Mode.PLAIN  # Else as `apply` does.
             if returning := returning_to(self.cluster.shape, new, self.folder, mode):
                 returning.hand_to(self.cluster)
-
-    def before_drain(self) -> None:
-        """Remember the jobs, which the drain is about to remove from the status."""
-        cluster = self.cluster
-        if not cluster.is_draining and cluster.internals.assembly.driver.desired.lives:
-            with suppress(ClusterError):  # The drain meets the same error, and reports it.
-                self.last = cluster.internals.moment(partial(cluster.status, details=False))
 
     def readable(self) -> RunFolder:
         """Return the run's folder, which moves to the archive at the end."""
@@ -138,7 +121,7 @@ class OwnFiles:
 class _LogWriter:
     """Writes the output of an unserved cluster.  It costs nothing until a node prints a line."""
 
-    def __init__(self, cluster: Cluster, folder: PrivateFolder) -> None:
+    def __init__(self, cluster: RunningCluster, folder: PrivateFolder) -> None:
         self._cluster, self._folder, self._internals = cluster, folder, cluster.internals
         self._journal = Journal(folder.path, self._catch_up, self._is_job)
         self._events: Reader | None = None

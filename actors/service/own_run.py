@@ -16,7 +16,7 @@ from cluster_reconciler.actors.control.run_dir.scalars import Printed
 from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
 from cluster_reconciler.actors.records.summary import summary_of
 from cluster_reconciler.actors.reports.status import ClusterStatus
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, DriverDied
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.own_files import OwnFiles
@@ -60,7 +60,7 @@ class _Folder(RunFolder):
     def last_status(self) -> RunStatus:
         files, cluster = self._files, self._files.cluster
         internals, desired = cluster.internals, DesiredShape(cluster, RunPhase(), files.loaded)
-        before = files.last or internals.moment(partial(_status_of, cluster))
+        before = internals.last_jobs or internals.moment(partial(_status_of, cluster))
         seen = before.status or _status_of(cluster)
         status = view_of_run(self.info(), desired, before.desired.shape, seen)
         if not cluster.is_draining:
@@ -78,7 +78,7 @@ class _Folder(RunFolder):
         return outcome.status or status
 
 
-def _status_of(cluster: Cluster) -> ClusterStatus:
+def _status_of(cluster: RunningCluster) -> ClusterStatus:
     try:
         return cluster.status(details=False)
     except (ClusterClosed, DriverDied):  # The driver's state no longer changes.

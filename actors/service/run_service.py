@@ -20,7 +20,7 @@ from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.actors.resume.carry_over import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_edits import old_code_warnings
@@ -100,7 +100,7 @@ class RunSettings(Struct, frozen=True, kw_only=True):
         return self.pass_of is not None and not self.is_detached
 
 
-Start = Callable[[LoadedShape, RunFolder | None], Cluster]
+Start = Callable[[LoadedShape, RunFolder | None], RunningCluster]
 """A function that starts the cluster for a shape file, saving its state in the given run folder
 unless that is None.
 """
@@ -225,7 +225,7 @@ class RunService:
         self._note_leftovers(cluster, handler)
         return self.desired
 
-    def _note_leftovers(self, cluster: Cluster, handler: ControlHandler) -> None:
+    def _note_leftovers(self, cluster: RunningCluster, handler: ControlHandler) -> None:
         """Record which nodes had ended before this start, and whose last output is unread."""
         for leftover in cluster.leftovers:
             is_read = (
@@ -242,7 +242,7 @@ class RunService:
                 )
                 handler.note(f"{leftover.identity.node} had ended: {why}")
 
-    def start_unstored(self, cluster: Cluster, loaded: LoadedShape) -> DesiredShape:
+    def start_unstored(self, cluster: RunningCluster, loaded: LoadedShape) -> DesiredShape:
         """Attach this service to a cluster that is already running and has no run folder on disk.
 
         Call this method instead of `start`.
@@ -317,7 +317,7 @@ class RunService:
         shape = with_earlier_work(run.folder, start, mode, history, self._report, FLAGS)
         return file, replace(start, shape=shape)
 
-    def start_unfiled(self, run: StoredRun, start: Callable[[], Cluster]) -> DesiredShape:
+    def start_unfiled(self, run: StoredRun, start: Callable[[], RunningCluster]) -> DesiredShape:
         """Start and serve a cluster whose shape comes from a Python program, not from a file."""
         self._hold(run).listen(self._report)
         cluster = start()
@@ -462,7 +462,7 @@ class RunService:
             if status.finished and not (self._settings.in_program or self._settings.background):
                 self._run.folder.mark_unreported()
 
-    def settle(self, cluster: Cluster, left: Collection[str]) -> RunStatus | None:
+    def settle(self, cluster: RunningCluster, left: Collection[str]) -> RunStatus | None:
         """Complete the run's results after its shutdown, save them and return them.  Return None if
         the run has no results.
 
@@ -520,7 +520,7 @@ class RunService:
         if why or not (self._run and self._run.folder.has_passes()):
             self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
-    def remains(self, cluster: Cluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
+    def remains(self, cluster: RunningCluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
         """Report the loose ends of a run that has shut down, as a pair.
 
         The first item lists the hosts and providers that could not be checked, and so may still

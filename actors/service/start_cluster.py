@@ -3,18 +3,20 @@
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
-from typing import TypeVar
+from functools import partial
+from typing import Any
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
+from cluster_reconciler.actors.runtime.launch import checked_launch
+from cluster_reconciler.actors.service.id_conflicts import guarded
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import Provider, ProviderError
-
-C = TypeVar("C", bound=Cluster)
+from cluster_reconciler.messages import ClusterShape
 
 
 def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
@@ -36,16 +38,28 @@ def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
     )
 
 
+def start_guarded(
+    shape: ClusterShape,
+    *,
+    store: RunStore | None,
+    **options: Any,  # noqa: ANN401 - those of `checked_launch`
+) -> RunningCluster:
+    """Start the cluster of a run whose service has prepared the store, and writes the logs."""
+    launch = checked_launch(shape, **options)
+    path = store.path if store else None
+    return guarded(partial(launch.begin, store), shape.run_id, launch.providers, path)
+
+
 def start_cluster(
     loaded: LoadedShape,
-    start: Callable[..., C],
+    start: Callable[..., RunningCluster],
     check: Callable[[Sequence[Provider]], None] = lambda _: None,
     folder: RunFolder | None = None,
-) -> C:
+) -> RunningCluster:
     """Create the shape file's providers and the listener for node heartbeats, and start the
     cluster.
 
-    `start` is `Cluster.start` with its other arguments bound.  `check` is called with the providers
+    `start` takes the arguments of `checked_launch`.  `check` is called with the providers
     beforehand, and may raise to cancel the start.  Raises ProviderError, SwarmListenError, and
     whatever `start` raises.
 

@@ -6,7 +6,7 @@ from time import monotonic
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.status_view import awaited_nodes
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
@@ -74,7 +74,7 @@ class TimeLimit:
         """Return the seconds left for nodes to start or jobs to finish, or 0 if time is up."""
         return max(0.0, self._deadline - monotonic())
 
-    def has_just_passed(self, cluster: Cluster) -> bool:
+    def has_just_passed(self, cluster: RunningCluster) -> bool:
         """Return True once, on the first call after the deadline.  Call this regularly."""
         now = monotonic()
         if self.is_default and self._deadline < inf and now >= min(self._next_poll, self._deadline):

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.driver.interfaces import StatusQuery
 from cluster_reconciler.actors.reports.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.reports.reasons import with_lease_id
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.changes.desired_shape import (
     DesiredShape,
     counts_of,
@@ -108,7 +108,7 @@ def view_of_run(
     )
 
 
-def job_views(cluster: Cluster, names: tuple[str, ...]) -> tuple[NodeView, ...]:
+def job_views(cluster: RunningCluster, names: tuple[str, ...]) -> tuple[NodeView, ...]:
     """Return the status of the named jobs.  Raises ShapeError for any other name."""
     nodes = cluster.internals.ask(StatusQuery(tuple(map(LogicalNodeId, names))))
     assert isinstance(nodes, tuple), f"the driver answered {type(nodes)}"

@@ -26,7 +26,7 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime import errors
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_watcher import FileWatcher
@@ -35,7 +35,7 @@ from cluster_reconciler.actors.service.phase import Phase
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings
-from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
+from cluster_reconciler.actors.service.start_cluster import start_cluster, start_guarded, store_of
 from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.service.verdicts import judged
@@ -161,12 +161,12 @@ class Supervisor:
         return self.service.desired
 
     @property
-    def _cluster(self) -> Cluster:
+    def _cluster(self) -> RunningCluster:
         return self._desired.cluster
 
     # -- in a program, which decides itself when the run ends -------------------------------------
 
-    def serve(self, start: Callable[[RunService], DesiredShape]) -> Cluster:
+    def serve(self, start: Callable[[RunService], DesiredShape]) -> RunningCluster:
         """Start a cluster inside a Python program, and return it.
 
         The run ends when the program closes the cluster, or when the user runs `down`.
@@ -177,8 +177,8 @@ class Supervisor:
             self.service.end(None, None)
             raise
         cluster = desired.cluster
-        cluster.before_drain = partial(self.service.seal, desired)
-        cluster.after_close = self._end_served
+        cluster.internals.hooks.before_drain.append(partial(self.service.seal, desired))
+        cluster.internals.hooks.after_close.append(self._end_served)
         try:
             self.service.begin(desired)
         except BaseException:
@@ -386,7 +386,7 @@ class Supervisor:
 
     def _start_cluster(
         self, caller: Caller, loaded: LoadedShape, folder: RunFolder | None
-    ) -> Cluster:
+    ) -> RunningCluster:
         def is_over() -> bool:
             return self.reporter.signal is not None or self.service.is_ending
 
@@ -408,7 +408,7 @@ class Supervisor:
             if not self.service.is_ending:
                 passes.begin(self.service.stored, loaded, is_over)
         start = partial(
-            Cluster.start,
+            start_guarded,
             trace=self._settings.trace,
             drain_timeout=self._settings.drain_timeout,
             store=store_of(loaded, folder),

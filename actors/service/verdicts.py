@@ -11,7 +11,7 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outp
 from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider.freshness import Assessment, assess, wanted_in
 from cluster_reconciler.executors import origins
@@ -22,7 +22,7 @@ from cluster_reconciler.messages.verdicts import Stale
 
 
 def judged(
-    status: RunStatus, cluster: Cluster, fingerprinter: Fingerprinter, file: LoadedShape
+    status: RunStatus, cluster: RunningCluster, fingerprinter: Fingerprinter, file: LoadedShape
 ) -> RunStatus:
     """Return the status with each successful job marked as up to date or out of date.
 
@@ -60,7 +60,9 @@ def with_assessment(status: RunStatus, assessment: Assessment) -> RunStatus:
     return replace(status, nodes=tuple(nodes))
 
 
-def stale_steps(cluster: Cluster, shape: ClusterShape, repeated: Collection[str]) -> list[str]:
+def stale_steps(
+    cluster: RunningCluster, shape: ClusterShape, repeated: Collection[str]
+) -> list[str]:
     """Return the jobs whose results would be outdated by rerunning the jobs in `repeated`."""
     wanted, records = wanted_in(shape), cluster.internals.recorder.latest()
     kept = {task: job for task, job in records.items() if job.node not in repeated}

@@ -3,19 +3,17 @@ program.
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import LogLine
-from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client.selection import current_directory, hint, id_taken
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.archiving import archive
@@ -25,12 +23,13 @@ from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.resume.progress import ProgramShape
 from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
+from cluster_reconciler.actors.runtime.launch import Launch, checked_launch
 from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
-from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
 from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
+from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
 from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFolder, output_event
 from cluster_reconciler.actors.service.run_identity import folder_of, is_of_another_project
 from cluster_reconciler.actors.service.scalars import ScalarsFollower
@@ -43,9 +42,7 @@ from cluster_reconciler.actors.start.earlier_run import complete_ending
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTooNew
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.operations.checked_provider import checked_listing
-from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
-from cluster_reconciler.executors.providers.run_lock import RunHeld
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape, RunId
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -53,28 +50,23 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
     from cluster_reconciler.actors.service.run_service import RunService
 
-__all__ = ["LogLine", "OwnFiles", "ResultTable", "from_file", "started"]
-
-C = TypeVar("C", bound=Cluster)
-
-OWN_ID = "give this cluster a `run_id` or a name of its own"
-
 
 def from_file(
-    start: Callable[..., C],
     path: str | PathLike[str],
     options: FileOptions,
     *,
     serve: object,
     provider: str | None,
-) -> C:
-    """Start a cluster from a shape file, for `Cluster.from_file`.  `start` is `Cluster.start`."""
+) -> OwnFiles:
+    """Start a cluster from a shape file, for `Cluster.from_file`."""
     if unknown := sorted(options.keys() - FileOptions.__optional_keys__):
         known = ", ".join(("serve", "provider", *sorted(FileOptions.__optional_keys__)))
         raise TypeError(f"from_file has no argument {unknown[0]}; beside the file it takes {known}")
     if not isinstance(serve, bool):
         raise ValueError("serve: expected True or False; the run has the name in its file")
-    has_store, start = options.get("store") is not None, partial(start, **options)
+    has_store = options.get("store") is not None
+    file_start = _FileStart()
+    start = partial(file_start, **options)
     mode = program_run.mode_of(options.get("resume", False))
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
@@ -86,22 +78,42 @@ def from_file(
     for warning in loaded.warnings:
         logger.warning("{}", warning)
     if serve or (mode.resumes and not has_store):
-        cluster = _serve_file(partial(start, resume=False), loaded, mode)
-        cluster._files.mode = mode
+        _serve_file(partial(start, resume=False), loaded, mode)
+        file_start.files.mode = mode
     else:
         _refuse_stored_run(loaded)
         # Without a store nobody could take the nodes over.
         alone = loaded if has_store else replace(loaded, unattended=None, finishes_jobs=False)
         begin = partial(start_cluster, alone, partial(start, serve=loaded))
         if loaded.notify:
-            cluster = _serve(lambda service: service.start_unstored(begin(), loaded))
+            _serve(lambda service: service.start_unstored(begin(), loaded))
         else:
-            cluster = begin()
-    return _with_own_id(cast("C", cluster))
+            begin()
+    return _with_own_id(file_start.files)
 
 
-def _serve_file(start: Callable[..., Cluster], loaded: LoadedShape, mode: Mode) -> Cluster:
-    def start_in(file: LoadedShape, folder: RunFolder | None) -> Cluster:
+class _FileStart:
+    """Starts the cluster of a shape file when it is called, and keeps that cluster's files."""
+
+    files: OwnFiles
+
+    def __call__(
+        self,
+        shape: ClusterShape,
+        *,
+        serve: LoadedShape,
+        store: RunStore | Path | None = None,
+        resume: object = False,
+        **options: Any,  # noqa: ANN401 - those of `checked_launch`
+    ) -> RunningCluster:
+        self.files = started(checked_launch(shape, **options), store, serve, resume)
+        return self.files.cluster
+
+
+def _serve_file(
+    start: Callable[..., RunningCluster], loaded: LoadedShape, mode: Mode
+) -> RunningCluster:
+    def start_in(file: LoadedShape, folder: RunFolder | None) -> RunningCluster:
         if not mode.resumes and folder and not folder.store.exists():
             program_run.warn_of_repeats(file)
         stored = partial(start, store=store_of(file, folder), serve=file)
@@ -116,13 +128,13 @@ def _serve_file(start: Callable[..., Cluster], loaded: LoadedShape, mode: Mode) 
     return _serve(begin, mode)
 
 
-def _with_own_id(cluster: C) -> C:
-    """Return `cluster`, set to fill in its run id on any later shape that lacks one.
+def _with_own_id(files: OwnFiles) -> OwnFiles:
+    """Set the cluster to fill in its run id on any later shape that lacks one.
 
     The user's program cannot supply an id that was derived from a run name or a shape file.
     """
-    cluster.internals.keeps_run_id = True
-    return cluster
+    files.cluster.internals.keeps_run_id = True
+    return files
 
 
 def _refuse_stored_run(loaded: LoadedShape) -> None:
@@ -140,14 +152,9 @@ def _refuse_stored_run(loaded: LoadedShape) -> None:
 
 
 def started(
-    begin: Callable[..., C],
-    shape: ClusterShape,
-    providers: Sequence[Provider],
-    store: RunStore | Path | None,
-    serve: object,
-    resume: object,
-) -> C:
-    """Start a cluster by calling `begin`, and implement `serve` and `resume` of `Cluster.start`.
+    launch: Launch, store: RunStore | Path | None, serve: object, resume: object
+) -> OwnFiles:
+    """Start a cluster, and implement `store`, `serve` and `resume` of `Cluster.start`.
 
     If `serve` is True, commands such as `status` can reach the cluster by its run id.  If it is a
     string, they can reach it by that name.  `from_file`, which does its own serving, passes the
@@ -162,23 +169,19 @@ def started(
             "resume: nothing tells this run from others; "
             'name it with serve="NAME", or pass store=Path("FILE")'
         )
+    shape = launch.shape
     takes_id = bool(name) and shape.run_id == DEFAULT_RUN
     shape = in_run(shape, run_id_of(name, create=True)) if takes_id else shape
     if store and isinstance(serve, bool) and shape.run_id == DEFAULT_RUN:
         shape = in_run(shape, _id_for(store.path, resumes=mode.resumes))
         takes_id = shape.run_id != DEFAULT_RUN
     loaded = serve if isinstance(serve, LoadedShape) else _described(shape, name, store)
-    start = _Start(begin, loaded, providers, store, mode)
+    start = _Start(launch, loaded, store, mode)
     if name or serve is True:
-        cluster = cast("C", _serve(partial(start.served, name)))
+        _serve(partial(start.served, name))
     else:
-        try:
-            cluster = _guarded(
-                start.unserved, shape.run_id, providers, store.path if store else None
-            )
-        except ControlError as error:
-            raise StartFailed(str(error)) from None
-    return _with_own_id(cluster) if takes_id else cluster
+        guarded(start.unserved, shape.run_id, launch.providers, store.path if store else None)
+    return _with_own_id(start.files) if takes_id else start.files
 
 
 def _id_for(store: Path, *, resumes: bool) -> RunId:
@@ -216,29 +219,32 @@ def _described(shape: ClusterShape, name: str, store: RunStore | None) -> Loaded
     )
 
 
-class _Start(Generic[C]):
+class _Start:
     """Gives a program's cluster its folder and its earlier results, and starts it."""
+
+    files: OwnFiles
+    """The files of the cluster that was started last."""
 
     def __init__(
         self,
-        begin: Callable[..., C],
+        launch: Launch,
         loaded: LoadedShape,
-        providers: Sequence[Provider],
         store: RunStore | None,
         mode: Mode,
     ) -> None:
-        self._begin, self._loaded, self._providers = begin, loaded, providers
+        providers = launch.providers
+        self._begin, self._loaded, self._providers = launch.begin, loaded, providers
         self._store, self._mode = store, mode
         self._is_recorded = bool(loaded.name or loaded.file)
         self._unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
         self._finishes = any(map(finishes_jobs, providers))
 
-    def unserved(self) -> C:
-        """Start the cluster without serving it here.  `up` and `from_file` do their own serving."""
+    def unserved(self) -> RunningCluster:
+        """Start the cluster without serving it here.  `from_file` does its own serving."""
         store = self._store
         if store and store.project:  # The service has prepared this run, and writes its logs.
             cluster = self._begin(store, self._loaded.shape)
-            cluster._files = OwnFiles(cluster, self._loaded, RunFolder(store.path.parent))
+            self.files = OwnFiles(cluster, self._loaded, RunFolder(store.path.parent))
             return cluster
         folder = PrivateFolder(store.path if store else None)
         if self._is_recorded:
@@ -271,7 +277,7 @@ class _Start(Generic[C]):
         run.of_program(name, run_id, self._unattended, program, finishes_jobs=self._finishes)
         start = partial(self._start, folder, shape)
         return service.start_unfiled(
-            run, partial(_guarded, start, run_id, self._providers, path, folder)
+            run, partial(guarded, start, run_id, self._providers, path, folder)
         )
 
     def _prepared(self, folder: RunFolder, renew: Callable[[], None]) -> ClusterShape:
@@ -282,14 +288,16 @@ class _Start(Generic[C]):
             program_run.prepare_plain(self._loaded, folder, renew)
         return self._loaded.shape
 
-    def _cluster(self, folder: RunFolder, shape: ClusterShape, *, only_drains: bool = False) -> C:
+    def _cluster(
+        self, folder: RunFolder, shape: ClusterShape, *, only_drains: bool = False
+    ) -> RunningCluster:
         records = program_run.records_in(folder, self._loaded) if self._is_recorded else None
         cluster = self._begin(self._store, shape, records=records, only_drains=only_drains)
-        cluster._files = OwnFiles(cluster, self._loaded, folder)
-        cluster._files.mode = self._mode
+        self.files = OwnFiles(cluster, self._loaded, folder)
+        self.files.mode = self._mode
         return cluster
 
-    def _start(self, folder: RunFolder, shape: ClusterShape) -> C:
+    def _start(self, folder: RunFolder, shape: ClusterShape) -> RunningCluster:
         cluster = self._cluster(folder, shape)
         try:
             if self._store:
@@ -298,7 +306,7 @@ class _Start(Generic[C]):
             if self._mode.resumes:
                 cluster.rerun_failed()  # Those of a stored run that was taken over.
         except BaseException:
-            cluster._end(close_providers=False)  # The run stays stored, as after a kill.
+            cluster.end(close_providers=False)  # The run stays stored, as after a kill.
             raise
         return cluster
 
@@ -316,7 +324,7 @@ class _Start(Generic[C]):
             cluster.internals.subscriptions.tap_output(journal.add_output)
             cluster.drain()
         finally:
-            cluster._end(close_providers=False)
+            cluster.end(close_providers=False)
             journal.flush()
             ScalarsFollower(folder.path, recorder, journal.flush).settle()
             with suppress(OSError):  # The archive has the logs too.
@@ -350,7 +358,9 @@ def _renewed(folder: RunFolder) -> StoredRun:
     return StoredRun(folder)
 
 
-def _serve(start: Callable[["RunService"], "DesiredShape"], mode: Mode = Mode.PLAIN) -> Cluster:
+def _serve(
+    start: Callable[["RunService"], "DesiredShape"], mode: Mode = Mode.PLAIN
+) -> RunningCluster:
     from cluster_reconciler.actors.service import report, run_service, supervisor  # noqa: PLC0415 - slow
 
     class Listener(report.RunListener):
@@ -362,59 +372,3 @@ def _serve(start: Callable[["RunService"], "DesiredShape"], mode: Mode = Mode.PL
         return supervisor.Supervisor(settings, Listener()).serve(start)
     except ControlError as error:
         raise (RunLocked if isinstance(error, RunKept) else StartFailed)(str(error)) from None
-
-
-def _guarded(
-    start: Callable[[], C],
-    run_id: RunId,
-    providers: Sequence[Provider],
-    store: Path | None,
-    own_folder: RunFolder | None = None,
-) -> C:
-    """Start a cluster by calling `start`, unless it would conflict with another run.
-
-    Raise RunLocked if a saved run has the same `run_id` and still has machines at these providers.
-    Runs at different providers may share an id, because they cannot see each other's machines.
-    """
-    stored = folders_with_id(run_id)
-    # A start that uses a run's state file continues that run, whose service has already checked for
-    # conflicts.
-    path = os.path.realpath(store) if store else None
-    own_folder = own_folder or next((f for f in stored if os.path.realpath(f.store) == path), None)
-    others = [folder for folder in stored if own_folder is None or folder.path != own_folder.path]
-    for folder in others if own_folder is None else ():
-        if folder.pid() is None and _has_machines_of(folder, run_id, providers):
-            raise RunLocked(id_taken(folder, OWN_ID))
-    try:
-        return start()
-    except RunLocked as locked:
-        cause = locked.__cause__
-        if not isinstance(cause, RunHeld) or cause.pid is None:
-            raise
-        if holder := next((folder for folder in others if folder.pid() == cause.pid), None):
-            raise RunLocked(id_taken(holder, OWN_ID)) from cause
-        if cause.pid == os.getpid():
-            raise
-        raise RunLocked(
-            f"process {cause.pid} keeps this run already (run id {run_id}) and does not serve it, "
-            f"so `ps` and `down` do not see it; end that process, or {OWN_ID}"
-        ) from cause
-
-
-def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provider]) -> bool:
-    """Return whether any of the providers has a live machine of the run in this folder.
-
-    Machines are matched by node name instead of machine id, because the saved ids may be out of
-    date.
-    """
-    nodes = {(node.provider, node.node) for node in folder.last_status().nodes}
-    for provider in providers:
-        listing = partial(checked_listing, provider, run_id)
-        who = f"provider {provider.kind}"
-        if nodes and not any(kind == provider.kind for kind, _ in nodes):
-            continue
-        for lease in begin_call(LISTING_TIMEOUT, who, "list its machines", listing)():
-            is_of_run = not nodes or (provider.kind, lease.identity.node) in nodes
-            if is_of_run and lease.state is LeaseState.LIVE:
-                return True
-    return False

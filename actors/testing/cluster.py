@@ -616,9 +616,8 @@ class SteppingCluster(Orders):
         return self._actor.story(LogicalNodeId(node_id))
 
 
-if TYPE_CHECKING:  # The type checker proves that both classes satisfy the protocol.
-    from cluster_reconciler.actors.runtime.cluster import Cluster
+if TYPE_CHECKING:  # The type checker proves that the class satisfies the protocol.
     from cluster_reconciler.actors.runtime.cluster_like import ClusterLike
 
-    def _as_protocol(cluster: Cluster | SteppingCluster) -> ClusterLike:
+    def _as_protocol(cluster: SteppingCluster) -> ClusterLike:
         return cluster

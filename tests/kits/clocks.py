@@ -86,7 +86,10 @@ class SteppedClock(remote_clock.Clock):
         """Let more than an endpoint or join timeout pass, while the nodes keep renewing it."""
 
         def is_renewed():
-            nodes, now = [*cluster._driver.state.nodes.values()], cluster.status().at
+            nodes, now = (
+                [*cluster.internals.assembly.driver.state.nodes.values()],
+                cluster.status().at,
+            )
             deadlines = [node.progress.deadline for node in nodes if node.progress]
             return all(deadline - now > 0.9 * timeout for deadline in deadlines)
 

@@ -99,7 +99,7 @@ def hours_of(nodes, hours):
             stack.enter_context(patch.object(owner, name, stepped))
         cluster = Cluster.start(wanted, providers=[provider], store=file)
         stack.callback(cluster.close, drain=False)
-        parts = cluster._assembly
+        parts = cluster.internals.assembly
         for _ in range(hours):
             _live_an_hour(parts, provider)
             parts.flush()

@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.resume.returning_rows import Returning, returning_to
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.runtime.snapshots import Edit
 from cluster_reconciler.actors.service.changes import live_settings, no_restart
@@ -110,7 +110,7 @@ class DesiredShape:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: RunningCluster,
         phase: RunPhase,
         file: LoadedShape,
         start: LoadedShape | None = None,

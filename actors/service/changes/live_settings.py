@@ -7,7 +7,7 @@ from datetime import timedelta
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.plans import NodePlan, PlanReport, PlanWithMoves
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
@@ -37,7 +37,7 @@ def following(started: LoadedShape, new: LoadedShape) -> LoadedShape:
 
 
 def update_finishing(
-    cluster: Cluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
+    cluster: RunningCluster, start: LoadedShape, old: LoadedShape, new: LoadedShape
 ) -> LoadedShape:
     """Tell the providers whether jobs may finish without a reconciler, after a shape file edit.
 
@@ -127,7 +127,7 @@ def _variables(file: LoadedShape) -> set[str]:
     return {name for kind, _, name in references if kind != "file"}
 
 
-def update_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> None:
+def update_providers(cluster: RunningCluster, old: LoadedShape, new: LoadedShape) -> None:
     """Pass changed settings to the running providers.  Both files must have the same providers."""
     providers = by_kind(cluster.internals.providers, lambda can: can.live_settings)
     for kind, provider in providers.items():
@@ -136,7 +136,7 @@ def update_providers(cluster: Cluster, old: LoadedShape, new: LoadedShape) -> No
             provider.change_settings(after.live_settings())
 
 
-def displaced(cluster: Cluster, started: LoadedShape, new: LoadedShape) -> Displaced:
+def displaced(cluster: RunningCluster, started: LoadedShape, new: LoadedShape) -> Displaced:
     """Return, by host, the nodes running on hosts that the edited shape file `new` drops."""
     before = _hosts(started)
     after = _hosts(following(started, new))

@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.system.text import listed, one_line
 from cluster_reconciler.messages import NodeGroupId, NodeIntent, NodeStage, Step, WaitKind
 
@@ -43,7 +43,7 @@ class ProvisioningErrors:
         self._reported: set[str] = set()
         self._next_look = 0.0
 
-    def hear(self, event: ClusterEvent, cluster: Cluster) -> None:
+    def hear(self, event: ClusterEvent, cluster: RunningCluster) -> None:
         """Record whether the event shows a node failing to get a machine, or a node working.
 
         Call this for every cluster event.
@@ -66,7 +66,7 @@ class ProvisioningErrors:
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
 
-    def look(self, cluster: Cluster, warn: Callable[[str], None]) -> None:
+    def look(self, cluster: RunningCluster, warn: Callable[[str], None]) -> None:
         """Check on the nodes that cannot get a machine.  Call this regularly.
 
         If the run cannot start because of them, store the reason in `refusal`.  If it continues

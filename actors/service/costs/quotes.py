@@ -12,7 +12,7 @@ from cluster_reconciler.actors.checks.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.control.api.costs import about, disks_text
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.runtime.cluster import Cluster
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.monitors.spend import ends_after
 from cluster_reconciler.actors.runtime.takeover.leases import begin_call
@@ -161,7 +161,7 @@ def _left_alone(group: RunNodeGroupSpec, providers: Sequence[Provider]) -> Alone
     return timers.left_alone(first_node(group)) if timers else None
 
 
-def quote_change(cluster: Cluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
+def quote_change(cluster: RunningCluster, loaded: LoadedShape, shape: ClusterShape) -> Quote | None:
     """Return the price quote for changing the running cluster to this shape.
 
     Return None if the change neither rents priced machines nor alters the budget.  Raises

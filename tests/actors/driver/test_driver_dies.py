@@ -46,7 +46,7 @@ def test_the_reconcile_loop_survives_an_exception_while_handling_a_message():
         assert hang.wait_until_reached()
 
         # when a message makes the handler raise
-        cluster._actor.tell(Poison())
+        cluster.internals.assembly.actor.tell(Poison())
         hang.release()
 
         # then the cluster converges, with its state kept
@@ -71,7 +71,7 @@ def test_all_waiting_callers_get_an_error_when_the_reconcile_loop_dies():
         next(e for e in cluster.events(past=True) if e.kind is EventKind.RETRY)  # None in flight.
 
         # when the driver dies
-        cluster._actor.tell(Poison())
+        cluster.internals.assembly.actor.tell(Poison())
 
         # then the waits end with an error that names possible leftovers, and the events end
         for one in waiting:

@@ -33,10 +33,10 @@ def test_updating_the_retry_policy_keeps_the_random_seed_unless_a_new_seed_is_gi
     first = RetryPolicy(seed=5)
     with Cluster.start(shape(), providers=[MemoryProvider()], retry=first) as running:
         running.update_retry(RetryPolicy(jitter=0.25))
-        kept = running._driver._retry
+        kept = running.internals.assembly.driver._retry
         running.update_retry(RetryPolicy(seed=6))
         running.update_retry(RetryPolicy(jitter=0.0))
-        given = running._driver._retry
+        given = running.internals.assembly.driver._retry
         with pytest.raises(ValueError, match="policy: expected a RetryPolicy, found 5"):
             running.update_retry(5)
     assert [kept, given] == [RetryPolicy(jitter=0.25, seed=5), RetryPolicy(jitter=0.0, seed=6)]

@@ -105,7 +105,9 @@ def test_metrics_count_jobs_as_queued_and_then_by_result():
 
 def test_metrics_do_not_count_an_unreachable_node_as_running():
     with started() as cluster:
-        cluster._assembly.notices.waits(identity("g-0", 1), Wait("its host", unreachable=True))
+        cluster.internals.assembly.notices.waits(
+            identity("g-0", 1), Wait("its host", unreachable=True)
+        )
 
         page = collected(cluster)
 
@@ -212,11 +214,11 @@ def test_metrics_are_collected_without_messaging_or_waiting_for_a_busy_driver(mo
 
     monkeypatch.setattr(Driver, "handle", slow)
     with started(count=2) as cluster:
-        cluster._actor.tell(Trigger())
+        cluster.internals.assembly.actor.tell(Trigger())
         is_busy.wait(DEADLINE_S)
-        waiting = cluster._actor.depth
+        waiting = cluster.internals.assembly.actor.depth
         for _ in range(3):
-            cluster._actor.tell(Trigger())
+            cluster.internals.assembly.actor.tell(Trigger())
 
         pages = [collected(cluster), collected(cluster)]
 

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 import cluster_reconciler.messages as m
+from cluster_reconciler.actors.embedding.cluster import Cluster
 from cluster_reconciler.actors.reports.details import UNANSWERED_MAX, described
 from cluster_reconciler.actors.reports.events import EventKind, cause_of
-from cluster_reconciler.actors.runtime.cluster import Cluster
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 from tests.kits.driver.driver_kit import World
@@ -161,7 +161,7 @@ def test_an_unresponsive_provider_does_not_block_the_cluster_status():
     providers = [Silent("silent"), Talking("talking")]
     groups = [replace(group(p.kind[0]), provider=p.kind) for p in providers]
     with Cluster.start(shape(*groups), providers=providers) as cluster:
-        cluster._calls.wait_converged(1, DEADLINE_S)
+        cluster.internals.calls.wait_converged(1, DEADLINE_S)
         quick = cluster.status(details=False)
         spans = [timedelta(milliseconds=100)] + [timedelta(milliseconds=10)] * 10
         told = [[node.details for node in described(quick, providers, span)] for span in spans]

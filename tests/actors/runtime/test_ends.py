@@ -154,16 +154,16 @@ def test_a_call_pending_during_close_raises_cluster_closed_and_has_no_effect(
         assert reached.wait(DEADLINE_S)
         if not began:
             asking.append(pool.submit(cluster.update_desired, nodes(2, generation=2)))
-            until(lambda: cluster._actor.depth > 0, "the update is queued")
+            until(lambda: cluster.internals.assembly.actor.depth > 0, "the update is queued")
 
         # When the cluster is closed, and the driver goes on later
         cluster.close(drain=False)
         errors = [type(one.exception(timeout=DEADLINE_S)) for one in asking]
         release.set()
-        assert cluster._actor.ended.wait(DEADLINE_S)
+        assert cluster.internals.assembly.actor.ended.wait(DEADLINE_S)
 
     assert errors == [ClusterClosed] * len(asking)
-    assert cluster._driver.desired.shape.generation == 1
+    assert cluster.internals.assembly.driver.desired.shape.generation == 1
     assert (log, caplog.messages) == ([], [])
 
 
@@ -253,7 +253,7 @@ def test_each_cluster_seeds_its_retry_jitter_randomly_unless_given_a_seed():
     seeds = []
     for retry in (QUICK, QUICK, RetryPolicy(seed=5)):
         with start(retry=retry) as cluster:
-            seeds.append(cluster._driver._retry.seed)
+            seeds.append(cluster.internals.assembly.driver._retry.seed)
     assert (0 not in seeds, len(set(seeds)), seeds[-1]) == (True, 3, 5)
 
 
@@ -273,7 +273,7 @@ def test_a_garbage_collected_event_reader_is_unsubscribed():
             cluster.events(past=True)
         kept = cluster.events()
         gc.collect()
-        assert len(cluster._assembly.subscriptions._live_readers()) == 1
+        assert len(cluster.internals.assembly.subscriptions._live_readers()) == 1
     assert next(kept) is not None
 
 

@@ -162,7 +162,9 @@ def test_a_cluster_method_raises_the_driver_died_error_if_the_driver_exits_while
     monkeypatch,
 ):
     cluster = started()
-    monkeypatch.setattr(cluster._driver, "handle", lambda _message, _now: sys.exit("killed"))
+    monkeypatch.setattr(
+        cluster.internals.assembly.driver, "handle", lambda _message, _now: sys.exit("killed")
+    )
     with pytest.raises(DriverDied, match="killed") as raised:
         cluster.update_desired(nodes(2, generation=2))
     assert [left.node for left in raised.value.left] == ["g-0"]

@@ -149,7 +149,7 @@ def test_the_timeline_shows_setup_and_run_phases_on_a_rented_machine(site, user,
 def test_the_timeline_separates_queue_time_from_boot_time(site, wait):
     provider = MemoryProvider(auto_join=False)
     with start(provider, serve="sim") as cluster:
-        line, notices = Timeline(site, "sim"), cluster._assembly.notices
+        line, notices = Timeline(site, "sim"), cluster.internals.assembly.notices
         site.until(site.run("sim"), lambda status: "connect" in str(status["nodes"]))
 
         for _ in range(3):

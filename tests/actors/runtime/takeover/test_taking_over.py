@@ -41,7 +41,7 @@ class Run:
 
     def leave(self):
         self.cluster.close(drain=False)
-        assert self.cluster._actor.broken is None
+        assert self.cluster.internals.assembly.actor.broken is None
 
     def left_with(self, wanted, **options):
         self.start(wanted, **options).wait_converged(DEADLINE_S)

@@ -81,7 +81,7 @@ def test_usage_sampling_continues_without_calling_a_hung_nvidia_smi_again(
         machine.set(fault="hang")
 
         node = seen(cluster, "w-0", lambda one: one.usage.gpu is None)
-        sampler, calls = cluster._assembly.usage.samplers["process"], machine.calls()
+        sampler, calls = cluster.internals.assembly.usage.samplers["process"], machine.calls()
         for _ in range(2):
             before = sampler._asked_at
             seen(cluster, "w-0", lambda _one, before=before: sampler._asked_at > before)

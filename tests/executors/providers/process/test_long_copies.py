@@ -38,7 +38,7 @@ def test_copying_code_to_a_local_node_times_out_only_when_stalled(tmp_path, monk
             return cluster.status().nodes[0]
 
         def time_left():
-            [state] = cluster._driver.state.nodes.values()
+            [state] = cluster.internals.assembly.driver.state.nodes.values()
             return state.pending.deadline - cluster.status().at
 
         try:

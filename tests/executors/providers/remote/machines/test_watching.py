@@ -620,7 +620,7 @@ def test_shutdown_aborts_a_stalled_fetch_of_a_jobs_leftover_files_and_keeps_thos
     with running(cloud := Cloud(), job) as cluster:
         until(is_stalled.is_set, "a rescue")
 
-        cluster._drain.begin(None if abandons else 1)
+        cluster.internals.draining.begin(None if abandons else 1)
         if abandons:
             cluster.abandon_outputs()
         until(lambda: not cloud.machines, "the machine's end")

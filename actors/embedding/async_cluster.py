@@ -25,10 +25,11 @@ from os import PathLike
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
+from cluster_reconciler.actors.embedding.cluster import Cluster
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import FileOptions, StartOptions
-from cluster_reconciler.actors.runtime.cluster import Cluster, deadline_after
+from cluster_reconciler.actors.runtime.cluster import deadline_after
 from cluster_reconciler.actors.runtime.errors import (
     DrainIncomplete,
     DriverDied,
@@ -44,7 +45,8 @@ from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.start.embedded import LogLine, ResultTable
+    from cluster_reconciler.actors.control.api.reports import LogLine
+    from cluster_reconciler.actors.control.api.result_table import ResultTable
 
 LINES_AT_ONCE = 1000
 LOGS_POLL_S = 0.1
@@ -72,7 +74,9 @@ class AsyncCluster:
         """
         self.sync = cluster
         """The underlying blocking `Cluster`, for use from threads."""
-        self.found, self.leftovers = cluster.found, cluster.leftovers
+        self.found = cluster.found
+        self.leftovers = cluster.leftovers
+        self._internals = cluster.internals
 
     @classmethod
     def start(
@@ -148,7 +152,7 @@ class AsyncCluster:
         It starts with the next event, or with earlier events if `past` is true.  Waiting for an
         event can be cancelled without losing it.
         """
-        return _Events(self.sync._assembly.subscriptions.reader(past=past))
+        return _Events(self._internals.subscriptions.reader(past=past))
 
     async def status(self, *, details: bool = True) -> ClusterStatus:
         """Return the current status of the cluster and its nodes."""
@@ -179,7 +183,7 @@ class AsyncCluster:
         idle: Callable[[], None] = lambda: None,
     ) -> "AsyncIterator[LogLine]":
         """Iterate over the nodes' output with `async for`, even after `close`."""
-        run = await _in_thread(self.sync._files.run)
+        run = await _in_thread(self.sync.own_run)
         lines = await _in_thread(
             lambda: run.polled_logs(*names, tail=tail, previous=previous, all=all, follow=follow)
         )
@@ -276,15 +280,15 @@ class AsyncCluster:
             except NotFinished:
                 if monotonic() >= deadline:
                     raise
-            with self.sync._budget_first():
-                while self.sync._may_wait_for_jobs(deadline):  # noqa: ASYNC110
+            with self._internals.budget_first():
+                while self._internals.may_wait_for_jobs(deadline):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
 
     async def wait_converged(self, timeout: float | timedelta | None = None) -> ClusterStatus:
         """Wait until the nodes match the desired shape.  The wait can safely be cancelled."""
         deadline = deadline_after(timeout)
         while True:
-            with self.sync._budget_first():
+            with self._internals.budget_first():
                 await self._converged_or(deadline)
             try:
                 return await _in_thread(lambda: self.sync.wait_converged(0))
@@ -294,10 +298,10 @@ class AsyncCluster:
 
     async def drain(self, timeout: timedelta | float | None = None) -> None:
         """Delete all nodes.  If the call is cancelled, the deletion continues."""
-        generation, deadline = await _in_thread(lambda: self.sync._drain.begin(timeout))
-        while not self.sync._calls.wait_converged(generation, 0) and deadline.left() > 0:  # noqa: ASYNC110
+        generation, deadline = await _in_thread(lambda: self._internals.draining.begin(timeout))
+        while not self._internals.calls.wait_converged(generation, 0) and deadline.left() > 0:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
-        await _in_thread(lambda: self.sync._drain.finish(generation, deadline))
+        await _in_thread(lambda: self._internals.draining.finish(generation, deadline))
 
     async def close(self, drain: bool = True) -> None:
         """Delete all nodes, unless `drain` is false, and shut the cluster down.
@@ -308,8 +312,8 @@ class AsyncCluster:
         await _in_thread(lambda: self.sync.close(drain))
 
     async def _converged_or(self, deadline: float) -> None:
-        generation = self.sync._driver.desired.shape.generation
-        while not self.sync._calls.wait_converged(generation, 0) and monotonic() < deadline:  # noqa: ASYNC110
+        generation = self._internals.generation
+        while not self._internals.calls.wait_converged(generation, 0) and monotonic() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
 
 

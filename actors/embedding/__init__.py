@@ -1,0 +1,1 @@
+"""The clusters that programs embed: `Cluster` and `AsyncCluster`."""
