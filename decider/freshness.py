@@ -111,6 +111,8 @@ _ALTERED: dict[Condition, Reason] = {
     "edited": OutputsEdited(),
 }
 _NEVER_RUN = NotDone()
+_OF_THE_PRESENT = frozenset({"not_done", "stale"})
+"""The reasons that describe an earlier step as it is now, and not what a job has got from it."""
 
 
 def wanted_in(shape: ClusterShape) -> dict[str, Wanted]:
@@ -156,7 +158,7 @@ def assess(
     for name, group in groups.items():
         before = {step: steps[step] for step in group.after}
         now = _Present(current.get(name, Fingerprints()), before, files, group.input_paths, mixed)
-        now = now._replace(elsewhere=(elsewhere or {}).get(name, {}))
+        now = now._replace(elsewhere=(elsewhere or {}).get(name, {}), after=wanted[name].after)
         own = dict(_verdicts(group.tasks, records, outputs or {}, now))
         if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
             own = dict.fromkeys(own, cancelled[0])
@@ -213,13 +215,15 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
 
 
 def changes_since_checkpoint(made: MadeFrom) -> list[Change]:
-    """Return how a job's code, settings and data differ from those that saved its checkpoint."""
+    """Return how a job's code, settings, data and earlier steps differ from its checkpoint's."""
     hashed = {name: data for name, data in (made.inputs or {}).items() if STAMPED not in str(data)}
     now = replace(made, inputs=hashed)
     # The command's digest includes the provider's defaults, so after a move it proves nothing.
     others = {old.provider for old in made.checkpoint} - {made.provider, ""}
     elsewhere = dict.fromkeys(others, replace(now, command=None))
-    return _Present(now, {}, {}, {}, {}, elsewhere).changes_since(made.checkpoint)
+    after = made.after or {}
+    steps = {name: _Step(got, is_stale=False) for name, got in after.items() if got.results}
+    return _Present(now, steps, {}, {}, {}, elsewhere, (*after,)).changes_since(made.checkpoint)
 
 
 def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
@@ -237,7 +241,7 @@ def _is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
         return isinstance(verdict, NotDone)
     return mode is Mode.STALE or any(
         type(reason) is AfterStep
-        and reason.why not in {"altered", "stale"}
+        and reason.why not in {"altered", "stale", "dropped"}
         and groups[reason.group].is_matrix
         for reason in verdict.reasons
     )
@@ -265,6 +269,8 @@ class _Present(NamedTuple):
     Each key is the data's hash after the change.  Its value is the entry in the job's record.
     """
     elsewhere: Mapping[str, Fingerprints] = {}
+    after: tuple[str, ...] = ()
+    """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
 
     def _now_for(self, old: Fingerprints) -> Fingerprints:
         """Return what a job would get now on the provider of `old`, so that a move is no change."""
@@ -273,13 +279,14 @@ class _Present(NamedTuple):
     def compare(self, made: MadeFrom) -> Done | Stale:
         """Compare a job's recorded code, data and earlier steps (`made`) with the present ones."""
         reasons: list[Reason] = [*self._changes(made)]
+        of_steps = [*self._changed_steps(made)]
         unknown = [*self._unknown(made)]
         older = self.changes_since(made.checkpoint)
-        if changes := tuple(change for change in older if change not in reasons):
+        if changes := tuple(change for change in older if change not in (*reasons, *of_steps)):
             reasons.append(OldCheckpoint(changes))
         if any(part not in unknown for old in made.checkpoint for part in self._unknown(old)):
             unknown.append("checkpoint")
-        reasons += self._changed_steps(made.after)
+        reasons += of_steps
         if reasons:
             return Stale(tuple(reasons))
         if any(made.after is None or made.after[name].results is None for name in self.steps):
@@ -289,7 +296,12 @@ class _Present(NamedTuple):
 
     def changes_since(self, tries: Iterable[Fingerprints]) -> list[Change]:
         """Return what has changed since any of these earlier tries of a job, without duplicates."""
-        return [*dict.fromkeys(change for old in tries for change in self._changes(old))]
+        changes: list[Change] = []
+        for old in tries:
+            changes += self._changes(old)
+            of_steps = self._changed_steps(old)
+            changes += (change for change in of_steps if change.why not in _OF_THE_PRESENT)
+        return [*dict.fromkeys(changes)]
 
     def _rewritten(self, made: Fingerprints) -> Iterator[InputChanged]:
         for name, data in (made.inputs or {}).items():
@@ -364,7 +376,8 @@ class _Present(NamedTuple):
         ):
             yield "inputs"
 
-    def _changed_steps(self, after: Mapping[str, EarlierStep] | None) -> Iterator[AfterStep]:
+    def _changed_steps(self, old: Fingerprints) -> Iterator[AfterStep]:
+        after = old.after
         for name, step in self.steps.items():
             got = EarlierStep(step.gives.tasks) if after is None else after.get(name)
             if got is None or got.tasks != step.gives.tasks:
@@ -377,6 +390,11 @@ class _Present(NamedTuple):
                 yield AfterStep(name, "altered")
             elif step.is_stale:
                 yield AfterStep(name, "stale")
+        if old.settings is None:
+            return  # The record was rebuilt from a status, and names all groups of its run.
+        for name in after or ():
+            if name not in self.after:
+                yield AfterStep(name, "dropped")
 
 
 def _is_reproducible(

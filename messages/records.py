@@ -56,8 +56,22 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     has_mounts: bool = False
 
 
+class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):
+    """Hashes of the tasks and results of a group that a job depends on.
+
+    Using hashes keeps this object small, even for a large group.
+    """
+
+    tasks: str
+    """A digest of which tasks the group had."""
+    results: str | None = None
+    """A digest of those tasks' results, or None if any was unknown."""
+    was_altered: bool = False
+    """Whether some of those results' files had been edited or removed when the job got them."""
+
+
 class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Hashes of a job's code, command, variables and input files, used to detect changes.
+    """Hashes of a job's code, command, variables, input files and earlier steps.
 
     A field is empty if the job does not use that setting.  None means unknown, which never counts
     as unchanged.
@@ -74,29 +88,13 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     settings: Settings | None = None
     provider: str = ""
     """The provider whose defaults for `setup`, `env` and `image` went into these hashes."""
-
-
-class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):
-    """Hashes of the tasks and results of a group that a job depends on.
-
-    Using hashes keeps this object small, even for a large group.
-    """
-
-    tasks: str
-    """A digest of which tasks the group had."""
-    results: str | None = None
-    """A digest of those tasks' results, or None if any was unknown."""
-    was_altered: bool = False
-    """Whether some of those results' files had been edited or removed when the job got them."""
+    after: dict[str, EarlierStep] | None = None
+    """What the job got from each group of jobs in its `after`, or None if that is unknown."""
 
 
 class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """Hashes of everything that a job started with, including earlier jobs' results and any
-    checkpoint.
-    """
+    """Hashes of everything that a job started with, including any checkpoint."""
 
-    after: dict[str, EarlierStep] | None = None
-    """What the job got from each group of jobs in its `after`, or None if that is unknown."""
     checkpoint: tuple[Fingerprints, ...] = ()
     """The distinct fingerprints of all earlier tries whose work the job continued, oldest first.
     It is empty if the job started from scratch.

@@ -49,7 +49,22 @@ class OutputAdded(Struct, frozen=True, gc=False, tag=True):
     path: str
 
 
-Change = CodeChanged | CommandChanged | EnvFileChanged | InputChanged | SettingChanged | OutputAdded
+class AfterStep(Struct, frozen=True, gc=False, tag=True):
+    """A job's result is out of date because of `group`, a group of jobs that it depends on."""
+
+    group: str
+    why: Literal["not_done", "other_tasks", "other_results", "altered", "stale", "dropped"]
+
+
+Change = (
+    AfterStep
+    | CodeChanged
+    | CommandChanged
+    | EnvFileChanged
+    | InputChanged
+    | SettingChanged
+    | OutputAdded
+)
 
 
 class OldCheckpoint(Struct, frozen=True, gc=False, tag=True):
@@ -58,13 +73,6 @@ class OldCheckpoint(Struct, frozen=True, gc=False, tag=True):
     """
 
     changes: tuple[Change, ...]
-
-
-class AfterStep(Struct, frozen=True, gc=False, tag=True):
-    """A job's result is out of date because of `group`, a group of jobs that it depends on."""
-
-    group: str
-    why: Literal["not_done", "other_tasks", "other_results", "altered", "stale"]
 
 
 class OutputsGone(Struct, frozen=True, gc=False, tag=True):
@@ -77,7 +85,7 @@ class OutputsEdited(Struct, frozen=True, gc=False, tag=True):
     """A file in the job's fetched outputs differs from what the job produced."""
 
 
-Reason = Change | OldCheckpoint | AfterStep | OutputsGone | OutputsEdited
+Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited
 
 Part = Literal[
     "code", "command", "env", "env_file", "mounts", "inputs", "after", "checkpoint", "outputs"

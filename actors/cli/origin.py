@@ -20,6 +20,7 @@ from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.records import MadeFrom
 from cluster_reconciler.messages.verdicts import (
+    AfterStep,
     CodeChanged,
     CommandChanged,
     EnvFileChanged,
@@ -29,6 +30,7 @@ from cluster_reconciler.messages.verdicts import (
 )
 
 _PARTS: dict[type, str] = {
+    AfterStep: "after",
     CodeChanged: "code",
     CommandChanged: "command",
     EnvFileChanged: "env_file",

@@ -93,7 +93,7 @@ class JobRecords:
             inputs=given.inputs,
             provider=node.record.desired.provider,
             settings=_settings_at_start(node, life),
-            after=self._earlier_steps(node),
+            after=self._steps_on_machine(node, before),
             checkpoint=_continued_from(before, node, life),
         )
         job = replace(self._new(node, life, made_from), patch=patch)
@@ -345,6 +345,24 @@ class JobRecords:
                 steps[name] = self._steps[name]
         return steps
 
+    def _steps_on_machine(
+        self, node: ManagedNode, before: JobRecord | None
+    ) -> dict[str, EarlierStep] | None:
+        """Return the results of earlier steps that a try finds on its machine.
+
+        A machine gets each step's files only once, so a later try finds those of the try `before`.
+        """
+        steps = self._earlier_steps(node)
+        if steps is None or before is None or node.record.desired.shape.options.get("workdir"):
+            return steps
+        if (before.start, before.attempt) != (self._start.id, node.attempt):
+            return steps
+        for name, step in (before.made_from.after or {}).items():
+            group = self.desired.lives.get(NodeGroupId(name))
+            if group and group.boot.lifecycle and group.boot.lifecycle.outputs:
+                steps[name] = step
+        return steps
+
     def _known_of(self, node: ManagedNode, life: Life) -> MadeFrom:
         """Reconstruct the code and command hashes of a job for which they were not saved at launch.
 
@@ -416,6 +434,7 @@ def _continued_from(
         inputs=made.inputs,
         provider=made.provider,
         settings=made.settings and replace(made.settings, outputs=None),
+        after=made.after,
     )
     return made.checkpoint if last in made.checkpoint else (*made.checkpoint, last)
 

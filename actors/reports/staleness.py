@@ -10,6 +10,7 @@ from cluster_reconciler.messages.verdicts import (
     AfterStep,
     Along,
     Cancelled,
+    Change,
     CodeChanged,
     CommandChanged,
     Difference,
@@ -38,6 +39,7 @@ _STEPS = {
     "other_results": "has newer results",
     "altered": "had edited or missing files",
     "stale": "is stale",
+    "dropped": "it no longer follows",
 }
 _ALONG = {
     "after": "after {}, which runs",
@@ -65,7 +67,8 @@ def reason_text(reason: Reason | Along) -> str:
         case OutputAdded(path):
             return f"{path} was added to outputs"
         case OldCheckpoint(changes):
-            return f"continued from a checkpoint, since which {reasons_text(changes)}"
+            texts = some([*dict.fromkeys(map(_change_text, changes))], NAMED_MAX, "; ")
+            return f"continued from a checkpoint, since which {texts}"
         case AfterStep(group, why):
             return f"after {group}, which {_STEPS[why]}"
         case OutputsGone(is_partial):
@@ -128,6 +131,15 @@ def verdicts_text(verdicts: Iterable[tuple[Verdict, Outcome | None]]) -> str:
         if count
     )
     return ", ".join(texts) or "no tasks"
+
+
+def _change_text(change: Change) -> str:
+    """Describe a change as a clause that can follow "since which"."""
+    if not isinstance(change, AfterStep):
+        return reason_text(change)
+    if change.why == "dropped":
+        return f"{change.group} was taken out of `after`"
+    return f"{change.group} {_STEPS[change.why]}"
 
 
 def _paths(files: Difference) -> list[str]:

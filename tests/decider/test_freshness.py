@@ -215,6 +215,43 @@ def test_adding_a_dependency_to_a_job_makes_its_result_stale():
     assert run.verdict(BEST) == stale(AfterStep("prep", "other_tasks"))
 
 
+def test_dropping_a_dependency_makes_a_job_stale_but_repeats_it_only_on_request():
+    run = Pipeline()
+    run.amend(BEST, made_from=replace(run.records[BEST].made_from, settings=Settings()))
+    run.wanted["best"] = Wanted((BEST,))
+    assert run.verdict(BEST) == stale(AfterStep("trial", "dropped"))
+    assert (run.runs(), run.runs(Mode.STALE)) == (set(), {BEST})
+
+
+def test_a_dependency_that_is_not_assessed_does_not_count_as_dropped():
+    run = Pipeline()
+    run.amend(BEST, made_from=replace(run.records[BEST].made_from, settings=Settings()))
+    del run.wanted["trial"]
+    assert run.verdict(BEST) == Done()
+
+
+def test_a_rebuilt_record_that_names_groups_outside_its_after_is_not_stale():
+    run = Pipeline()
+    run.wanted["best"] = Wanted((BEST,))
+    assert run.verdict(BEST) == Done()
+
+
+@pytest.mark.parametrize(
+    ("results", "changes"),
+    [("older", [AfterStep("prep", "other_results")]), ("same", []), ("not recorded", [])],
+)
+def test_a_checkpoint_is_compared_with_the_results_of_the_earlier_steps(results, changes):
+    run = Pipeline()
+    last = run.records[ONE].made_from
+    older = {"prep": replace(last.after["prep"], results="older")}
+    after = {"older": older, "same": last.after, "not recorded": None}[results]
+
+    run.amend(ONE, made_from=replace(last, checkpoint=(replace(NOW, after=after),)))
+
+    assert run.verdict(ONE) == (stale(OldCheckpoint((*changes,))) if changes else Done())
+    assert changes_since_checkpoint(run.records[ONE].made_from) == changes
+
+
 @pytest.mark.parametrize("got", [None, {"prep": EarlierStep(earlier_step([PREP], {}).tasks)}])
 def test_dependencies_are_reported_as_unchecked_if_a_job_did_not_record_their_results(got):
     run = Pipeline()

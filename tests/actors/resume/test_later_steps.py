@@ -1,0 +1,90 @@
+"""What becomes of a step's result when the steps before it change, on real local nodes."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.kits.waiting import until
+
+pytestmark = pytest.mark.process
+
+
+def write_steps(user, **steps):
+    """Write a shape file with a job for each `name=(after, command)`."""
+    groups = (
+        f"[groups.{name}]\nrestart = 'never'\noutputs = ['out']\nafter = {after}\n"
+        f"command = 'echo {name} >> {user.folder}/ran; {command}'\n"
+        for name, (after, command) in steps.items()
+    )
+    Path("cluster.toml").write_text("name = 'job'\n" + "".join(groups))
+
+
+def ran(user):
+    """Return the jobs that have started since the last call, in their order."""
+    witness = user.folder / "ran"
+    names = witness.read_text().split()
+    witness.write_text("")
+    return names
+
+
+def out(step):
+    return Path(f"outputs/{step}-0/out").read_text().split()
+
+
+def test_a_job_that_continues_from_work_on_an_older_result_of_its_earlier_step_is_stale(user):
+    # given a training that has saved its work on the old data, and has failed
+    data = user.folder / "data"
+    data.write_text("old\n")
+    train = "cat outputs/prep-0/out >> out; grep -q new out"
+    write_steps(user, prep=([], f"cat {data} > out"), train=(["prep"], train))
+    user("up -d --keep")
+    user("wait", code=5)
+
+    # when it goes on after the data was prepared anew
+    data.write_text("new\n")
+    user("restart prep")
+    user("wait", code=5)
+    user("restart --failed")
+    said = user("wait")
+
+    # then its result is stale, and a repeat sees only the new data
+    assert out("train") == ["old", "new"]
+    assert "continued from a checkpoint, since which prep has newer results" in said
+    user("down")
+    user("up --stale")
+    assert out("train") == ["new"]
+
+
+def test_a_job_that_restarts_on_a_machine_with_the_old_files_of_its_earlier_step_is_stale(user):
+    # given a training that has got the old data
+    data, go, on = (user.folder / name for name in ("data", "go", "on"))
+    data.write_text("old\n")
+    train = f"touch {on}; until test -e {go}; do sleep 0.1; done; cat outputs/prep-0/out > out"
+    write_steps(user, prep=([], f"cat {data} > out"), train=(["prep"], train))
+    user("up -d --keep")
+    until(on.exists)
+
+    # when it restarts on its machine after the data was prepared anew
+    data.write_text("new\n")
+    user("restart prep")
+    until(lambda: Path("outputs/earlier").exists())
+    on.unlink()
+    user("restart train")
+    until(on.exists)
+    go.touch()
+    said = user("wait")
+
+    assert out("train") == ["old"]
+    assert "after prep, which has newer results" in said
+
+
+def test_a_job_is_stale_once_a_step_is_taken_out_of_its_after(user):
+    steps = {"a": ([], "echo a > out"), "b": ([], "echo b > out")}
+    write_steps(user, **steps, both=(["a", "b"], "cat outputs/*/out > out"))
+    user("up")
+
+    write_steps(user, **steps, both=(["a"], "cat outputs/*/out > out"))
+
+    assert "runs 0 of 3 jobs" in user("up --resume")
+    assert "after b, which it no longer follows" in user("up --stale")
+    assert out("both") == ["a"]
