@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import HAS_CHANGES, INVALID
 from cluster_reconciler.actors.cli.output import Output, as_json
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.shapes import plans, shape_file
 from cluster_reconciler.actors.shapes.comparison import change_words, node_lines, plan_report
 from cluster_reconciler.actors.shapes.faults import format_faults
@@ -80,7 +81,9 @@ def _hint_if_up(loaded: shape_file.LoadedShape, output: Output) -> None:
     for folder in folders_with_id(loaded.shape.run_id):
         if folder.is_up() and Path(full_name(loaded.file)) in folder.origin().files:
             compare = hint(folder, "apply --dry-run", loaded.file)
-            cause = f"run {folder.info().name} is up, but this plan starts from nothing"
+            cause = (
+                f"run {StoredSource(folder).info().name} is up, but this plan starts from nothing"
+            )
             output.inform_escaped(f"{cause}; {compare} compares the file with the run")
 
 

@@ -29,6 +29,7 @@ from cluster_reconciler.actors.control.errors import ControlError, RequestRefuse
 from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
 from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, locked
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource
 from cluster_reconciler.actors.controller import requests
 from cluster_reconciler.actors.controller.link import Broken, Link, Stream, in_background
 from cluster_reconciler.actors.controller.requests import Reply, send
@@ -62,7 +63,7 @@ class _Host:
     def __init__(self, begin: requests.Begin) -> None:
         self._folder = os.path.realpath(default_state_dir() / "controller")
         self.mirror = mirror = Mirror(begin.host, f"{self._folder}/mirror", begin.directory)
-        self._chosen: dict[str | None, RunFolder] = {}
+        self._chosen: dict[str | None, RunFiles] = {}
         self._dashboard = 0
         with suppress(OSError):  # With a full disk, `status` and `down` must still work.
             os.makedirs(mirror.root, 0o700, exist_ok=True)
@@ -215,7 +216,7 @@ class _Host:
             results.append(requests.Result(folder[len(self.mirror.root) :], key, record))
         ends = []
         for run in filter(is_meant, ended_runs()):
-            status = run.results()
+            status = StoredSource(run).results()
             if status and status.run.succeeded:
                 ends.append(ended_at(run))
         return requests.Found(is_up, results, time.time() - max(ends, default=0))

@@ -5,27 +5,28 @@ import asyncio
 import shlex
 import socket
 from contextlib import suppress
+from typing import TypeVar
 
 import msgspec
 
 from cluster_reconciler.actors.control.api import protocol
-from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.errors import NoAnswer
 from cluster_reconciler.actors.controller import requests
 from cluster_reconciler.actors.controller.link import Broken, Link, in_background
 
+T = TypeVar("T")
 
-class HostedRun(Connection):
-    """Lets subcommands such as `exec` reach a run whose reconciler is on a controller host.
 
-    Only the methods that `ExecSessions` calls are implemented.
-    """
+class ControllerChannel:
+    """Carries the requests of subcommands such as `exec` to a reconciler on a controller host."""
 
     def __init__(self, link: Link, host: str, name: str | None) -> None:
         """Look up the run called `name` on the remote `host` that manages it.  Raises
         ControlError.
         """
-        self._link, self._host, self._given = link, host, name
+        self._link = link
+        self._host = host
+        self._given = name
         self.name = requests.ask(link, requests.Ask(name), requests.Chosen).name
 
     def hint(self, verb: str, *words: str) -> str:
@@ -36,11 +37,13 @@ class HostedRun(Connection):
         """Ask the controller whether the run has ended.  Raises Broken."""
         return requests.ask(self._link, requests.Ask(self._given), requests.Chosen).has_ended
 
-    def answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
-        """Send a request to the run's reconciler on the remote host, and return the answer.
+    def ask(self, request: protocol.Request, kind: type[T]) -> T:
+        """Send a request, and return its answer, which must be a `kind`.  Raises ControlError."""
+        answer = self._answer_to(request)
+        assert isinstance(answer, kind), f"the reconciler answered {type(answer)}"
+        return answer
 
-        Raises ControlError.
-        """
+    def _answer_to(self, request: protocol.Request) -> protocol.Answer | socket.socket:
         ask = requests.Ask(self._given, msgspec.json.encode(request))
         try:
             if not isinstance(request, protocol.Open):

@@ -30,8 +30,8 @@ from cluster_reconciler.messages import (
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.api.reports import LogLine
     from cluster_reconciler.actors.control.api.result_table import ResultTable
+    from cluster_reconciler.actors.control.client.reader import Reader
     from cluster_reconciler.actors.service.own_files import OwnFiles
-    from cluster_reconciler.actors.service.own_run import OwnRun
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -211,11 +211,11 @@ class Cluster:
     drain = _forwarded(RunningCluster.drain)
     close = _forwarded(RunningCluster.close)
 
-    def _own_run(self) -> "OwnRun":
-        from cluster_reconciler.actors.service.own_run import OwnRun  # noqa: PLC0415 - slow
+    def _own_run(self) -> "Reader":
+        from cluster_reconciler.actors.control.client.reader import Reader  # noqa: PLC0415 - slow
+        from cluster_reconciler.actors.service.own_run import ClusterSource  # noqa: PLC0415 - slow
 
-        self._files.flush()
-        return OwnRun(self._files)
+        return Reader(ClusterSource(self._files))
 
     def results(
         self,

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.carry_over import (
@@ -96,7 +97,7 @@ def restore_results(folder: RunFolder, last: LoadedShape, inform: Inform) -> Non
         rows = {name: rows[name] for name in rows.keys() - base.shape.added_rows().keys()}
         base = replace(base, shape=base.shape.with_rows(rows))
     elif loss and last.shape.rows:
-        base = replace(base, shape=with_rows_of(folder.last_status(), base.shape))
+        base = replace(base, shape=with_rows_of(StoredSource(folder).last_status(), base.shape))
     history = history_of(last, start.id) if start else None
     if loss and history and history.starts:
         base = replace(base, shape=with_lost_rows(base.shape, history.starts[-1]))

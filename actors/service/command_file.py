@@ -18,6 +18,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     run_folders,
 )
 from cluster_reconciler.actors.control.run_dir.projects import declared_name, full_name
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ShapeError
@@ -117,7 +118,7 @@ def _refuse_taken(name: str, file: Path, content: str) -> None:
     is_same = file.exists() and file.read_bytes() == content.encode(errors="replace")
 
     def is_own(folder: RunFolder) -> bool:
-        is_free = is_same or not folder.is_up() or folder.last_status().is_warm
+        is_free = is_same or not folder.is_up() or StoredSource(folder).last_status().is_warm
         return is_free and folder.origin().own_file == str(file)
 
     _refuse_name(name, "--name", is_own)

@@ -20,6 +20,7 @@ from cluster_reconciler.actors.control.api.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.journal import UNREAD, Journal
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import Server
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, queued_text
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
@@ -321,7 +322,7 @@ class ControlHandler:
             return False
         if record is not None and record.keeps_trying:
             return True
-        spend = self._run.folder.stored_spend()
+        spend = StoredSource(self._run.folder).spend()
         is_rented = spend is not None and bool(spend.machines + spend.unpriced)
         return is_rented and any(event.kind is EventKind.RETRY for event in latest)
 
@@ -339,8 +340,8 @@ class ControlHandler:
     def _status(self, *, details: bool) -> RunStatus:
         folder, desired = self._run.folder, self._desired
         if desired is None:
-            return folder.last_status()
-        run = replace(folder.info(), pid=os.getpid())
+            return StoredSource(folder).last_status()
+        run = replace(StoredSource(folder).info(), pid=os.getpid())
         is_ending = self._phase.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
         status = run_status(run, desired, details=details)
@@ -488,7 +489,7 @@ class ControlHandler:
             if status.converged or status.started:
                 self._store_status()
             return status
-        return self._run.folder.last_status()
+        return StoredSource(self._run.folder).last_status()
 
     def _order(self, request: _Order, desired: DesiredShape) -> None:
         with desired.lock:

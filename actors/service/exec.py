@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from cluster_reconciler.actors.control.api import protocol
-from cluster_reconciler.actors.control.client.run import unknown_name
+from cluster_reconciler.actors.control.client.reader import unknown_name
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import NodeError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder

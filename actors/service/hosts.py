@@ -12,6 +12,7 @@ from cluster_reconciler.actors.control.client.selection import current_project
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.run_identity import as_started
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
@@ -74,7 +75,7 @@ def _resume(request: protocol.MarkHosts, cluster: RunningCluster) -> HostList:
     return replace(listing, hosts=(*listing.hosts, *unlisted))
 
 
-def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
+def answer_alone(request: HostRequest, folder: RunFiles | None) -> HostList:
     """List hosts or change their state when no reconciler runs, by creating the providers
     temporarily.
 
@@ -83,7 +84,7 @@ def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
     file = folder.origin().file if folder else str(current_project())
     if not file:
         raise RequestRefused("only the run's Python program knows its hosts; start that again")
-    if folder is not None and not is_archived(folder):
+    if isinstance(folder, RunFolder) and not is_archived(folder):
         record = folder.record()
         loaded = as_started(record) if record else None
         if loaded is None:
@@ -97,7 +98,7 @@ def answer_alone(request: HostRequest, folder: RunFolder | None) -> HostList:
 
 def _with_stored_nodes(listing: HostList, folder: RunFolder) -> HostList:
     """Fill in the nodes of unreachable hosts from the run's last stored status."""
-    nodes = folder.last_status().nodes
+    nodes = StoredSource(folder).last_status().nodes
 
     def completed(host: HostView) -> HostView:
         names = tuple(n.node for n in nodes if (n.machine or "").rpartition("/")[0] == host.name)

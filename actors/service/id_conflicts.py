@@ -8,6 +8,7 @@ from pathlib import Path
 from cluster_reconciler.actors.control.client.selection import id_taken
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
@@ -82,7 +83,7 @@ def _has_machines_of(folder: RunFolder, run_id: RunId, providers: Sequence[Provi
     Machines are matched by node name instead of machine id, because the saved ids may be out of
     date.
     """
-    nodes = {(node.provider, node.node) for node in folder.last_status().nodes}
+    nodes = {(node.provider, node.node) for node in StoredSource(folder).last_status().nodes}
     for provider in providers:
         listing = partial(checked_listing, provider, run_id)
         who = f"provider {provider.kind}"

@@ -1,19 +1,15 @@
-"""Lets `Run` read the results and logs of a cluster in this process, without a socket."""
+"""Reads the results and logs of a cluster in this process, without a socket."""
 
-from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import LogLine, NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.control.run_dir.scalars import Printed
-from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
+from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.records.summary import summary_of
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
@@ -27,42 +23,44 @@ from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.executors.made_from import Fingerprinter
 
 
-class OwnRun(Run):
-    """A `Run` of which only `results` and `logs` may be used."""
+class ClusterSource:
+    """Reads a run from the cluster itself, even after `close`."""
 
     def __init__(self, files: OwnFiles) -> None:
-        self._run = _Direct(files)
-        self.name, self._summaries = self._run.name, Summaries()
-        self._waits = True
-
-    def polled_logs(self, *names: str, **options: Any) -> Iterator[LogLine | None]:  # noqa: ANN401
-        """Iterate like `logs`, but yield None instead of waiting for new lines."""
-        self._waits = False
-        return self.logs(*names, **options)
-
-    def _pause(self, idle: Callable[[], None]) -> Iterable[Any]:
-        return super()._pause(idle) if self._waits else [None]
-
-
-class _Folder(RunFolder):
-    """The cluster's folder, with the cluster's own status in place of a stored one."""
-
-    def __init__(self, files: OwnFiles) -> None:
-        super().__init__(files.readable().path)
         self._files = files
 
-    def info(self) -> RunInfo:
-        loaded = self._files.loaded
-        name = loaded.name or str(loaded.shape.run_id)
-        run = RunInfo(name, name, str(self.path), "running", None, loaded.shape.run_id)
-        return replace(run, state="ended") if self._files.has_ended else run
+    def files(self) -> RunFolder:
+        """Return the folder with the nodes' output."""
+        return self._files.readable()
+
+    def has_ended(self) -> bool:
+        """Return whether the cluster is closed."""
+        return self._files.has_ended
+
+    def collect_logs(self, *, follows: bool) -> None:  # noqa: ARG002 - it is always quick
+        """Write the lines that are still in memory."""
+        self._files.flush()
+
+    def status(self, *, details: bool) -> RunStatus:  # noqa: ARG002 - no table shows details
+        """Return the cluster's status, with the present paths of the outputs."""
+        status = with_moves(self.last_status())
+        self._files.flush()  # A job that has just ended needs its last lines.
+        return status
+
+    def _info(self) -> RunInfo:
+        run_id = self._files.loaded.shape.run_id
+        name = self._files.loaded.name or str(run_id)
+        run = RunInfo(name, name, str(self.files().path), "running", None, run_id)
+        return replace(run, state="ended") if self.has_ended() else run
 
     def last_status(self) -> RunStatus:
-        files, cluster = self._files, self._files.cluster
-        internals, desired = cluster.internals, DesiredShape(cluster, RunPhase(), files.loaded)
+        """Return the cluster's status.  From the drain on, it lists the nodes from before."""
+        cluster = self._files.cluster
+        internals = cluster.internals
+        desired = DesiredShape(cluster, RunPhase(), self._files.loaded)
         before = internals.last_jobs or internals.moment(partial(_status_of, cluster))
         seen = before.status or _status_of(cluster)
-        status = view_of_run(self.info(), desired, before.desired.shape, seen)
+        status = view_of_run(self._info(), desired, before.desired.shape, seen)
         if not cluster.is_draining:
             return status
         if before.status is None:  # There were only services, whose logs need only their names.
@@ -77,35 +75,8 @@ class _Folder(RunFolder):
         outcome.settle(left, internals.last_nodes(), internals.before_drain)
         return outcome.status or status
 
-
-def _status_of(cluster: RunningCluster) -> ClusterStatus:
-    try:
-        return cluster.status(details=False)
-    except (ClusterClosed, DriverDied):  # The driver's state no longer changes.
-        driver = cluster.internals.assembly.driver
-        return driver.status(driver.now)
-
-
-class _Direct(Connection):
-    """Answers the questions of a `Run` from the cluster itself."""
-
-    def __init__(self, files: OwnFiles) -> None:
-        self._files, self.folder = files, _Folder(files)
-        self.name = self.folder.info().name
-
-    def has_ended(self) -> bool:
-        return self._files.has_ended
-
-    def readable(self) -> RunFolder:
-        return _Folder(self._files)
-
-    def status(self, *, details: bool = False, verdicts: bool = False) -> RunStatus:  # noqa: ARG002
-        status = with_moves(self.folder.last_status())
-        if not self.has_ended():  # A job that has just ended needs its last lines.
-            self._files.cluster.internals.recorder.flush_logs()
-        return status
-
     def judged(self, status: RunStatus) -> Judged:
+        """Add the verdicts and numbers from the records that the cluster has in memory."""
         cluster = self._files.cluster
         with closing(Fingerprinter()) as spare:
             internals = cluster.internals
@@ -119,3 +90,11 @@ class _Direct(Connection):
             {job.node: replace(summary_of(job), fault="") for job in jobs if job.numbers},
             printed={job.node: Printed.from_record(job) for job in jobs if job.printed},
         )
+
+
+def _status_of(cluster: RunningCluster) -> ClusterStatus:
+    try:
+        return cluster.status(details=False)
+    except (ClusterClosed, DriverDied):  # The driver's state no longer changes.
+        driver = cluster.internals.assembly.driver
+        return driver.status(driver.now)

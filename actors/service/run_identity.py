@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     runs_dir,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name, project_of
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.kinds import DEFAULT, built_in
@@ -74,7 +75,7 @@ def may_be_up_here() -> bool:
 def run_to_apply(file: str) -> RunFolder:
     """Return the run that `apply FILE` changes when no run is named.  Raises RequestRefused."""
     file_run = _stored_run_of(file)
-    folder = file_run or selection.find_run(None)
+    folder = file_run or as_folder(selection.find_run(None))
     if not is_of_another_project(file, folder, applies=True):
         return folder
     if file_run is not None:
@@ -133,7 +134,7 @@ def earlier_names(loaded: LoadedShape) -> list[str]:
         f"`owner` makes another run; {selection.hint(folder, 'down', anywhere=True)} ends the "
         "earlier one"
         for folder in file_runs
-        if (run := folder.info()).run_id != loaded.shape.run_id
+        if (run := StoredSource(folder).info()).run_id != loaded.shape.run_id
     ]
 
 

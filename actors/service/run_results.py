@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.control.run_dir.results import with_result
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.life_events import lost_outputs
@@ -197,8 +198,8 @@ class RunResults:
 
     def recover(self, folder: RunFolder) -> RunStatus | None:
         """Rebuild the results of a run whose reconciler was killed, from the run's folder."""
-        saved_results = folder.results()
-        status = folder.last_status()
+        saved_results = StoredSource(folder).results()
+        status = StoredSource(folder).last_status()
         stored = stored_in(folder)
         now = datetime.now(UTC)
         spend = view_of(stored.spend(now)) if stored else None

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.selection import hint, start_hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.actors.resume.carry_over import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
@@ -347,7 +348,7 @@ class RunService:
             if not settings.background:
                 earlier_run.finish_down(run_identity.folder_of(loaded), self._warn)
             folder = run_identity.folder_of(loaded)
-            if folder.has_passes() and folder.info().state == "running":
+            if folder.has_passes() and StoredSource(folder).info().state == "running":
                 ways = f"{hint(folder, 'wait')} gives its results, {hint(folder, 'down')} ends it"
                 raise RequestRefused(f"the run is up already, in Slurm's hands; {ways}")
             return StoredRun(folder, create=not settings.only_takes_over)
@@ -438,7 +439,7 @@ class RunService:
     def _info(self, desired: DesiredShape) -> RunInfo:
         run = self._run
         name = desired.file.name or str(desired.file.shape.run_id)
-        info = run.folder.info() if run else RunInfo(name, name, "", "running", None)
+        info = StoredSource(run.folder).info() if run else RunInfo(name, name, "", "running", None)
         return replace(info, state="running")
 
     def seal(self, desired: DesiredShape) -> None:

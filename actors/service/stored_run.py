@@ -28,6 +28,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     RunRecord,
     is_command,
 )
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.resume.stored_jobs import follow_move, restore_results
 from cluster_reconciler.actors.service import run_identity
@@ -73,8 +74,9 @@ class StoredRun:
             end = hint(folder, "down", anywhere=True)
             host = folder.other_host()
             where = f" on {host}" if host else ""
+            name = StoredSource(folder).info().name
             raise RunKept(
-                f"process {holder}{where} keeps this run already ({folder.info().name}): "
+                f"process {holder}{where} keeps this run already ({name}): "
                 f"end it with {end}, or give this cluster a `run_id` or a name of its own"
             )
         self.folder = folder
@@ -134,7 +136,7 @@ class StoredRun:
         with suppress(OSError):  # The cluster reports disk errors.
             with suppress(FileNotFoundError):
                 store.move_to(store.backup_path())
-            store.write(Stored(_as_shown(last.shape, self.folder.last_status())))
+            store.write(Stored(_as_shown(last.shape, StoredSource(self.folder).last_status())))
 
     def to_start(
         self,
@@ -223,7 +225,9 @@ class StoredRun:
                 f"run {record.run_id} was last started from {record.file}; its rest is cleaned up"
             )
         elif not self._is_new and not (stored and stored.draining):
-            file, start = _resumed(given, record, stored or self.folder.last_status(), inform)
+            file, start = _resumed(
+                given, record, stored or StoredSource(self.folder).last_status(), inform
+            )
             if stored is not None and (record is None or record.leaves_nodes):
                 _refuse_without_secrets(start, stored)
             last = run_identity.stored_file(record) if record else None

@@ -6,7 +6,7 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import folders_with_id
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.resume.advice import summary_lines
@@ -49,7 +49,7 @@ def results_if_done(loaded: LoadedShape, mode: Mode, inform: Inform) -> RunStatu
         return None
     for line in summary_lines(progress, mode, FLAGS):
         inform(printable(line))
-    status = with_assessment(RecordedRun(history.found, last).results(), progress.assessment)
+    status = with_assessment(RecordedSource(history.found, last).results(), progress.assessment)
     run = status.run
     for past in (past for past in ended_runs() if past.origin().name == loaded.name):
         noted = noted_start(past.store)

@@ -28,7 +28,8 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.projects import full_name
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.resume.progress import history_of
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
@@ -101,11 +102,12 @@ def up(
         except ProviderError as error:
             raise RequestRefused(str(error)) from None
         news = Run(folder).news()
+        files: RunFiles = folder
         if not _attach(loaded, folder, caller, apply=apply, restart=restart, keep=keep):
-            folder = _start(loaded, caller, limit, mode, keep=keep)
+            files = _start(loaded, caller, limit, mode, keep=keep)
         elif mode is Mode.STALE:
             inform("the run is still up, and --stale repeats jobs only after its end")
-    run = Run(folder, progress)
+    run = Run(files, progress)
     if wait and not run.has_ended():
         try:
             run.wait_after(news, limit, once_timeout(loaded.shape))
@@ -265,7 +267,7 @@ def _start(
     mode: Mode,
     *,
     keep: bool,
-) -> RunFolder:
+) -> RunFiles:
     """Start the run, and return its folder, or that of the ended run if nothing is left to do."""
     ended, _ = settle_last_run(
         loaded, caller.agree, inform, mode=mode, timeout=timeout, needs_cluster=keep
@@ -293,10 +295,10 @@ def _start(
     return start.folder
 
 
-def _folder_of_ended(loaded: LoadedShape, status: RunStatus) -> RunFolder:
+def _folder_of_ended(loaded: LoadedShape, status: RunStatus) -> RunFiles:
     """Return an ended run's folder in the archive, or else a view of its records."""
     archived = {past.path: past for past in ended_runs() if id_of(past) == status.run.id}
     if archived:
         return archived.get(Path(status.run.folder)) or next(iter(archived.values()))
     history = history_of(loaded)
-    return RecordedRun(history.found, history.starts[-1])
+    return RecordedSource(history.found, history.starts[-1])

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.api.jobs import is_spent
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import ANSWER_S, Connection
+from cluster_reconciler.actors.control.client.reader import judged_by_records
 from cluster_reconciler.actors.control.client.selection import hint, way_to_continue
 from cluster_reconciler.actors.control.client.teardown import complete_teardown, down, way_out
 from cluster_reconciler.actors.control.errors import (
@@ -36,6 +37,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     runs_dir,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder
 from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume.advice import plain_start_warnings
 from cluster_reconciler.actors.resume.history import tasks_of
@@ -79,7 +81,7 @@ def complete_ending(
         folder = run_identity.folder_of(loaded)
     except ProviderError:
         return None  # Without a state directory no run is stored.
-    results = folder.results()
+    results = StoredSource(folder).results()
     record = folder.record()
     is_own = record is not None and not run_identity.is_foreign(loaded, record)
     was_spent = is_own and _end_if_spent(folder)
@@ -94,7 +96,7 @@ def complete_ending(
     is_cut_off = has_died and mode in {Mode.RESUME, Mode.STALE} and _has_jobs_here(loaded, folder)
     if record is None and not mode.resumes:
         last = next(_ended_runs(loaded, folder), None)
-        results = last.results() if last and last.is_unreported() else None
+        results = StoredSource(last).results() if last and last.is_unreported() else None
         if folder.store.exists():
             return None
         if results is None or not results.finished:
@@ -116,7 +118,11 @@ def complete_ending(
         return None
     if not mode.resumes and not is_spent(results):
         inform("its jobs had ended, so nothing runs now; the next start runs them anew")
-    return None if mode.resumes else Connection(folder, None).judged(results).status
+    return (
+        None
+        if mode.resumes
+        else judged_by_records(Connection(folder, None).readable(), results).status
+    )
 
 
 def refuse_other_provider(loaded: LoadedShape, folder: RunFolder) -> None:
@@ -147,7 +153,7 @@ def progress_to_plan(loaded: LoadedShape, mode: Mode, inform: Inform) -> Progres
         record, start = folder.record(), start_id(folder.store)
         own = next((past for past in history.starts if past.record.id == start), None)
         has_nodes = record and (record.leaves_nodes or record.background)
-        if own and has_nodes and not (folder.is_ending() or folder.results()):
+        if own and has_nodes and not (folder.is_ending() or StoredSource(folder).results()):
             tasks = tasks_of(own)
             older = (
                 replace(
@@ -178,7 +184,7 @@ def _has_jobs_here(loaded: LoadedShape, folder: RunFolder) -> bool:
 
 
 def _warn_of_repeated_work(last: RunFolder, inform: Callable[[str], None]) -> None:
-    results = last.results()
+    results = StoredSource(last).results()
     if results and (way := way_to_continue(last, background=results.run.background)):
         inform(printable(f"warning: this start runs all jobs anew; {way}"))
 
@@ -226,7 +232,7 @@ def finish_down(
     for text in report.unchecked:
         inform(printable(f"not checked: {text}"))
     if run.has_ended():
-        _warn_of_repeated_work(run.readable(), inform)
+        _warn_of_repeated_work(as_folder(run.readable()), inform)
         return
     if is_spent:
         raise ControlError(f"{report.error}\n{way_out(folder)}")
@@ -234,7 +240,7 @@ def finish_down(
         _stop_retrying(folder, pid)
     elif timeout is not None and time.monotonic() >= began + timeout.total_seconds():
         late = "the time is up, and the earlier `down` has not ended, so nothing was started"
-        raise NotReady(late, folder.last_status())
+        raise NotReady(late, StoredSource(folder).last_status())
     if folder.pid() is None:
         # The file may have the correction that is needed to reach the machines.
         inform(printable(f"{report.error}; this start takes over what is left"))

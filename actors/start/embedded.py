@@ -21,6 +21,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
 from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.resume.progress import ProgramShape
 from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
@@ -145,7 +146,7 @@ def _refuse_stored_run(loaded: LoadedShape) -> None:
         if (folder := folder_of(loaded)).store.exists():
             if is_of_another_project(loaded.file, folder):
                 raise RunLocked(id_taken(folder, "give this file a `name` of its own"))
-            run = folder.info()
+            run = StoredSource(folder).info()
             takes_over = "" if run.pid else ", or take it over with serve=True"
             end = hint(folder, "down", anywhere=True)
             raise RunLocked(f"run {run.name} of {run.file} is up; end it with {end}{takes_over}")

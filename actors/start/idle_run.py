@@ -10,6 +10,7 @@ from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.teardown import complete_teardown
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource, saved_source
 from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume.advice import summary_lines
 from cluster_reconciler.actors.resume.progress import progress_of
@@ -37,7 +38,7 @@ def idle_run(loaded: LoadedShape, named: str | None) -> Connection | None:
             run_identity.refuse_other_run(loaded, folder, named)
             run = Connection(folder, None)
             with suppress(RequestRefused):  # It has just ended.
-                status = run.status() if folder.pid() else folder.last_status()
+                status = run.status() if folder.pid() else StoredSource(folder).last_status()
                 return run if status.is_warm else None
     return None
 
@@ -102,4 +103,8 @@ def end(run: Connection, why: str, inform: Callable[[str], None]) -> None:
             if not run.has_ended():
                 raise
     inform(printable(f"the last run ends first, with its idle machines: {why}"))
-    mark_reported(complete_teardown(run) if not run.has_ended() else run.readable().last_status())
+    mark_reported(
+        complete_teardown(run)
+        if not run.has_ended()
+        else saved_source(run.readable()).last_status()
+    )

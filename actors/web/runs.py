@@ -17,14 +17,16 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import DownReport, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import unchecked, with_verdicts_of
 from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.client.reader import judged_by_records
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import find_run, is_exactly, past_runs
 from cluster_reconciler.actors.control.client.waiting import kept_lines
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.run_dir.experiments import experiments_table
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun, kept_logs
+from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, kept_logs
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
 from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.actors.web.access import Refusal
 from cluster_reconciler.actors.web.curves import curves_of
@@ -140,7 +142,7 @@ class Watched:
     the event loop's thread.
     """
 
-    def __init__(self, folder: RunFolder) -> None:
+    def __init__(self, folder: RunFiles) -> None:
         self._folder = folder
         self._seen, self._detailed = Shared(self._look), Shared(self._look_closely)
         self._shape: object = None
@@ -155,7 +157,7 @@ class Watched:
         # Curves need whole files, whose first reading must not hold up the table.
         self._series, self._for_curves = Summaries(), Lane()
 
-    def moved(self, folder: RunFolder) -> None:
+    def moved(self, folder: RunFiles) -> None:
         """Update the run's folder, which moves when the run is archived."""
         if folder.path != self._folder.path:
             self._folder = folder
@@ -187,7 +189,7 @@ class Watched:
             await self._seen.refresh(LIST_TIMEOUT_S)
         if self._seen.value:
             return self._seen.value.status.run, self._seen.value.trouble
-        return await self._for_files.run(self._folder.info), Trouble()
+        return await self._for_files.run(saved_source(self._folder).info), Trouble()
 
     def _is_fresh(self, seconds: float) -> bool:
         return monotonic() < self._seen.due + seconds
@@ -220,14 +222,14 @@ class Watched:
         Return the run's status with the findings, and how many seconds to cache it.
         """
         began, status = monotonic(), replace(self._known(), warnings=())
-        return self._connection().judged(status).status, _pause_since(began)
+        return judged_by_records(self._connection().readable(), status).status, _pause_since(began)
 
     def _connection(self) -> Connection:
         return Connection(self._folder, None, polls=True)
 
     def _stored(self, why: str) -> RunStatus:
         folder = self._connection().readable()
-        status = folder.last_status()
+        status = saved_source(folder).last_status()
         if is_archived(folder):
             return status
         if status.run.pid is None:
@@ -272,8 +274,9 @@ class Watched:
             if of_all:
                 table = experiments_table(Path(self._folder.origin().project), wanted=wanted)
             else:
-                run = self._connection()
-                table = self._summaries.table(run.judged(self._known()), (), run.readable(), wanted)
+                files = self._connection().readable()
+                judged = judged_by_records(files, self._known())
+                table = self._summaries.table(judged, (), files, wanted)
             return _encoded(table.sorted_by(sort, descending=descending).without_nan())
 
         return await self._for_results.run(encoded)
@@ -282,11 +285,12 @@ class Watched:
         """Return these jobs' curves of `number` as JSON, both plain and gzipped."""
 
         def encoded() -> tuple[bytes, bytes]:
-            run, asked = self._connection(), set(nodes)
-            judged = run.judged(self._known())
+            files = self._connection().readable()
+            judged = judged_by_records(files, self._known())
+            asked = set(nodes)
             # A group's name, or no name, would select any number of jobs.
             names = [view.node for view in judged.status.nodes if view.node in asked]
-            jobs = self._series.series(judged, names, run.readable()) if names else ()
+            jobs = self._series.series(judged, names, files) if names else ()
             return _encoded(curves_of(jobs, number))
 
         return await self._for_curves.run(encoded)
@@ -430,22 +434,22 @@ class Runs:
             self._watched[key] = inode, known
 
 
-def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
+def _recorded(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     """Find this project's past runs that have job records but no state folder any more.
 
     Return `({run id: (0, folder)}, seconds to cache the result)`.  If runs share a name and shape
     file, the latest wins, unless `name` is the id of an older one.
     """
     began, past = monotonic(), past_runs()
-    latest: dict[tuple[str, str], RunFolder] = {}
+    latest: dict[tuple[str, str], RunFiles] = {}
     for folder in (*(run for run in past if is_exactly(run, name)), *run_folders(), *past):
         run = folder.origin()
         latest.setdefault((run.name, run.directory if run.is_command else run.own_file), folder)
-    recorded = (folder for folder in latest.values() if isinstance(folder, RecordedRun))
+    recorded = (folder for folder in latest.values() if isinstance(folder, RecordedSource))
     return {id_of(folder): (0, folder) for folder in recorded}, INTERVAL_S + _pause_since(began)
 
 
-def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]:
+def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFiles]], float]:
     """Find the state folder of every run, whether active or ended.
 
     Return `({run id: (inode, folder)}, 0.0)`.  The inode identifies a run even after its folder has
@@ -453,7 +457,7 @@ def _folders(name: str | None) -> tuple[dict[str, tuple[int, RunFolder]], float]
 
     If runs share an id, the active run wins, unless an ended run is called exactly `name`.
     """
-    by_id: dict[str, tuple[int, RunFolder]] = {}
+    by_id: dict[str, tuple[int, RunFiles]] = {}
     ended = ended_runs()
     for folder in (
         *(archived for archived in ended if is_exactly(archived, name)),

@@ -29,6 +29,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     why_not_at,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.controller import requests
 from cluster_reconciler.actors.controller.dial import connected
 from cluster_reconciler.actors.controller.link import Link
@@ -59,13 +60,13 @@ def of_results(words: list[str], runs: list[Controlled], options: Options, outpu
     """
     from cluster_reconciler.actors.cli.running import command
     from cluster_reconciler.actors.control.client.selection import find_run
-    from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun
+    from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
 
     name = options.run or next(filter(runs[0].is_called, options.names[:1]), None)
     fetched = None
     with suppress(RequestRefused):
         fetched = find_run(name or runs[0].name or None, ended=True)
-    if not isinstance(fetched, RecordedRun):
+    if not isinstance(fetched, RecordedSource):
         return of_runs(words, runs, options, output)
     try:
         with _link_to(runs[0], output) as link:
@@ -225,7 +226,7 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
     The subcommand runs in this process, and its connections are tunnelled through that host.
     """
     from cluster_reconciler.actors.cli.exec.common import CONNECT_TO_RUN
-    from cluster_reconciler.actors.controller.sessions import HostedDashboard, HostedRun
+    from cluster_reconciler.actors.controller.sessions import ControllerChannel, HostedDashboard
 
     verb = str(options.verb)
     if verb == "exec" and not options.run and options.names[1:] and options.names[0] in run.names:
@@ -235,7 +236,7 @@ def _with_sessions(run: Controlled, options: Options, output: Output) -> int:
             from cluster_reconciler.actors.cli.dashboard import serve_with
 
             return serve_with(partial(HostedDashboard, link), options, output)
-        CONNECT_TO_RUN.set(partial(HostedRun, link, run.host))
+        CONNECT_TO_RUN.set(partial(ControllerChannel, link, run.host))
         module = import_module(f"cluster_reconciler.actors.cli.exec.{_SESSIONS[verb]}")
         return int(getattr(module, verb.replace("-", "_"))(options, output))
 
@@ -382,8 +383,9 @@ def _project(file: str, earlier: Controlled | None, provider: str, *, starts: bo
     for folder in run_folders() if starts else ():
         origin = folder.origin()
         if Path(path) in origin.files or (loaded.name and loaded.name == origin.name):
+            name = StoredSource(folder).info().name
             raise RequestRefused(
-                f"run {folder.info().name} is up on this machine, and a run cannot move; end it "
+                f"run {name} is up on this machine, and a run cannot move; end it "
                 f"with {hint(folder, 'down', anywhere=True)}, or remove `controller` from {file}"
             )
     new = earlier or Controlled(loaded.controller, file=path, directory=os.getcwd())

@@ -192,6 +192,6 @@ def _follow(run: "Run", options: Options, output: Output) -> int:
         command.print_lines(run, [], lines, options, output)
     final = follower.outcome.result()
     if not final.run.jobs and run.has_ended():
-        final = run._run.readable().last_status()
+        final = run._reader.source.last_status()
     report = reporting.print_success if final.run.jobs else reporting.print_summary
     return report(final, options, output)

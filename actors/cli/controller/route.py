@@ -23,6 +23,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     why_not_at,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
@@ -211,7 +212,9 @@ def _is_of_local_group(word: str, options: Options) -> bool:
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
 
     nodes = (
-        node for folder in candidates(run_folders(), None) for node in folder.last_status().nodes
+        node
+        for folder in candidates(run_folders(), None)
+        for node in StoredSource(folder).last_status().nodes
     )
     return any(word in {node.node, node.group} for node in nodes)
 

@@ -12,11 +12,11 @@ from cluster_reconciler.actors.cli.exit_codes import after_signal
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.signals import handling
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.exec import ExecSessions
+from cluster_reconciler.actors.control.client.exec import Channel, ExecSessions
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.system.text import counted
 
-CONNECT_TO_RUN: ContextVar[Callable[[str | None], Connection]] = ContextVar("way")
+CONNECT_TO_RUN: ContextVar[Callable[[str | None], Channel]] = ContextVar("way")
 """The function with which `exec`, `cp` and `port-forward` connect to a run, given its name.  It is
 set only when the run is on a controller host.
 """

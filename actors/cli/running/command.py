@@ -23,7 +23,7 @@ from cluster_reconciler.actors.cli.running.reporting import (
     progress,
     reported,
 )
-from cluster_reconciler.actors.cli.running.uncollected import RunWithEnds
+from cluster_reconciler.actors.cli.running.uncollected import with_uncollected
 from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
 from cluster_reconciler.actors.control.api.costs import cost_line, is_priced, spent_text
 from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, short_path
@@ -35,12 +35,19 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
 )
 from cluster_reconciler.actors.control.client import selection
+from cluster_reconciler.actors.control.client.live import LookUp
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.tables import all_results
 from cluster_reconciler.actors.control.client.teardown import keeps_trying
 from cluster_reconciler.actors.control.client.waiting import kept_lines, why_held
 from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.stored import (
+    RunFiles,
+    StoredSource,
+    as_folder,
+    saved_source,
+)
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ShapeError, Step
@@ -100,7 +107,7 @@ def ps(options: Options, output: Output) -> int:
 @reported
 def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
-    run, words = _run_and_words(options, output, most=1, results=True, kind=RunWithEnds)
+    run, words = _run_and_words(options, output, most=1, results=True, look_up=with_uncollected)
     redraws = options.watch and output.stdout_is_terminal and not options.json
     current = run.status(*words)
     shown = None
@@ -135,7 +142,7 @@ def status(options: Options, output: Output) -> int:
             output.data(as_json(current) if options.json else text + gap)
         if current.run.state == "ended":
             if current.warnings and not options.json:  # Those from the run's own time are over.
-                over = run._run.readable().last_status().warnings
+                over = run._reader.source.last_status().warnings
                 output.inform_escaped(*(text for text in current.warnings if text not in over))
             way = selection.way_to_continue(run._run.readable(), background=current.run.background)
             if way and not options.json:
@@ -164,7 +171,7 @@ def logs(options: Options, output: Output) -> int:
         follow=options.follow,
         idle=partial(_check_reader, output),
     )
-    output.inform_escaped(*tables.behind_lines(run._run.readable().info(), "log"))
+    output.inform_escaped(*tables.behind_lines(saved_source(run._run.readable()).info(), "log"))
     has_lines = print_lines(run, names, lines, options, output)
     # A run without a folder is known only from its records.
     if not has_lines and options.tail != 0 and not run._run.readable().path.exists():
@@ -203,7 +210,7 @@ def results(options: Options, output: Output) -> int:
     if options.all:
         table_of, names = all_results, [*filter(None, [options.run]), *options.names]
     else:
-        run, names = _run_and_words(options, output, results=True, kind=RunWithEnds)
+        run, names = _run_and_words(options, output, results=True, look_up=with_uncollected)
         table_of = run.results
     columns, over = (
         [name for text in given or () for name in text.split(",")]
@@ -359,9 +366,9 @@ def wait(options: Options, output: Output) -> int:
     """Wait until the run's jobs have ended or, if it has no jobs, until all nodes are running."""
     run, _ = _run_and_words(options, output, most=0, results=True)
     folder = run._run.folder
-    info = folder.info()
+    info = StoredSource(folder).info()
     is_alone = info.state == "unattended" and not (run._run.has_ended() or folder.is_ending())
-    if is_alone and info.finishes_jobs and folder.results() is None:
+    if is_alone and info.finishes_jobs and StoredSource(folder).results() is None:
         from cluster_reconciler.actors.cli.up.detached import take_over_to_wait
 
         take_over_to_wait(folder, options, output)
@@ -379,8 +386,8 @@ def fetch(options: Options, output: Output) -> int:
 
     Nothing needs downloading, because the reconciler fetches outputs automatically.
     """
-    run, _ = _run_and_words(options, output, most=0, ended=True, kind=RunWithEnds)
-    current = run._run.readable().last_status() if run.has_ended() else run.status(details=False)
+    run, _ = _run_and_words(options, output, most=0, ended=True, look_up=with_uncollected)
+    current = run._reader.source.last_status() if run.has_ended() else run.status(details=False)
     is_alone = current.run.pid is None and current.run.state not in {"ended", "running"}
     errors = [*current.unfetched, *(current.warnings if is_alone else ())]
     if not (options.quiet or is_alone):
@@ -412,7 +419,7 @@ def _print_rate(run: Run, output: Output) -> None:
     If the run has warned that another run uses the same name, repeat that warning.  This reads only
     the run's files, so it does not hang on an unresponsive reconciler.
     """
-    spend = run._run.folder.stored_spend()
+    spend = StoredSource(run._run.folder).spend()
     if spend and spend.machines:
         output.inform(cost_line(spend))
     with suppress(ControlError):
@@ -453,7 +460,8 @@ def _down_without_run(not_up: NotUp, options: Options, output: Output) -> DownRe
     )
     name = options.run or "".join(options.names[:1])
     with suppress(RequestRefused):
-        output.inform_escaped(*check_given_up(selection.find_run(name or None, ended=True)))
+        last = selection.find_run(name or None, ended=True)
+        output.inform_escaped(*check_given_up(as_folder(last)))
     return DownReport(name, drained=True)
 
 
@@ -492,7 +500,7 @@ def _run_and_words(
     most: int = sys.maxsize,
     ended: bool = False,
     results: bool = False,
-    kind: type[Run] = Run,
+    look_up: LookUp | None = None,
 ) -> tuple[Run, list[str]]:
     """Split a subcommand's positional arguments into (the run, the other arguments).
 
@@ -515,6 +523,7 @@ def _run_and_words(
     if not least <= len(words) <= most:
         cause = f"{words[most]} is one word too many" if words else "a node or group is missing"
         raise RequestRefused(f"{cause}; `{options.verb} --help` has an example")
+    folder: RunFiles
     if name is None and words and options.verb == "apply":
         from cluster_reconciler.actors.service.run_identity import run_to_apply
 
@@ -522,15 +531,19 @@ def _run_and_words(
     else:
         moved = options.verb == "results"  # Its table does not claim that the run has ended.
         folder = selection.find_run(name, ended=ended, results=results, moved=moved)
-    return kind(folder, progress(options, output)), words
+    return Run(folder, progress(options, output), look_up), words
 
 
 def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
     first, *others = options.names
-    folders = run_folders()
+    folders: list[RunFiles] = [*run_folders()]
     if ended:
         # Reading the records is slow, and needless for a node or group of a run that is up.
-        nodes = (n for run in selection.candidates(folders, None) for n in run.last_status().nodes)
+        nodes = (
+            n
+            for run in selection.candidates(folders, None)
+            for n in saved_source(run).last_status().nodes
+        )
         if not any(first in {node.node, node.group} for node in nodes):
             folders += selection.past_runs()
     if not any(selection.is_called(folder, first) for folder in folders):
@@ -539,7 +552,7 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
     with suppress(RequestRefused):
         project_run = selection.find_run(None, ended=ended)
     groups = (
-        {group.group for group in project_run.last_status().groups}
+        {group.group for group in saved_source(project_run).last_status().groups}
         if project_run
         else _declared_groups()
     )

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.control.client.hosts import waiting_for_capacity
 from cluster_reconciler.actors.control.client.selection import current_project, find_run, hint
 from cluster_reconciler.actors.control.errors import NoAnswer, NotUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, as_folder
 from cluster_reconciler.actors.service.given_up import check_given_up
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.executors.fleet import HostGpu
@@ -41,7 +41,7 @@ def hosts(options: Options, output: Output) -> int:
     folder = _folder(name)
     listing = HostList(())
     try:
-        if folder is None or folder.pid() is None:
+        if folder is None or as_folder(folder).pid() is None:
             listing = _alone(request, folder, options, output)
         else:
             listing = _of_reconciler(
@@ -57,7 +57,7 @@ def hosts(options: Options, output: Output) -> int:
             )
     finally:  # Also if the run has no hosts any more.
         if folder is not None and isinstance(request, protocol.Hosts):
-            output.inform_escaped(*check_given_up(folder, listing.hosts))
+            output.inform_escaped(*check_given_up(as_folder(folder), listing.hosts))
     if isinstance(request, protocol.MarkHosts) and not options.quiet and folder is not None:
         output.inform_escaped(*_what_is_left(folder, request))
     return DONE
@@ -86,7 +86,7 @@ def _parsed(options: Options) -> tuple[str | None, Request]:
     return name, protocol.MarkHosts(tuple(words[1:]), control.ACTIONS[action], options.force)
 
 
-def _folder(name: str | None) -> RunFolder | None:
+def _folder(name: str | None) -> RunFiles | None:
     """Return the run's folder, or None if the current project has no current or ended run."""
     try:
         return find_run(name, ended=True)
@@ -106,9 +106,7 @@ def _of_reconciler(request: Request, run: Connection, options: Options) -> HostL
         raise
 
 
-def _alone(
-    request: Request, folder: RunFolder | None, options: Options, output: Output
-) -> HostList:
+def _alone(request: Request, folder: RunFiles | None, options: Options, output: Output) -> HostList:
     # ruff: noqa: PLC0415  # these are slow to import, and a reconciler's answer needs none
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.service.hosts import answer_alone
@@ -119,14 +117,14 @@ def _alone(
     if folder is None or not is_up or isinstance(request, protocol.Hosts):
         return listing
     run = Connection(folder, progress(options, output))
-    if folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
+    if run.folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
         return _of_reconciler(request, run, options)
     if request.mark == "drained" and not options.no_wait and (left := control.not_empty(listing)):
         raise NoAnswer(f"{left}, which only a reconciler moves; {run.no_reconciler_message()}")
     return listing
 
 
-def _outcome(host: HostView, folder: RunFolder | None) -> str:
+def _outcome(host: HostView, folder: RunFiles | None) -> str:
     resume = hint(folder, "hosts resume", host.name) if folder else f"`hosts resume {host.name}`"
     if host.state == "gone":
         return f"{host.name} is declared gone; if it returns, its old nodes are ended"
@@ -144,7 +142,7 @@ def _outcome(host: HostView, folder: RunFolder | None) -> str:
     return f"{host.name} {empty}; {resume} takes it back into use"
 
 
-def _what_is_left(folder: RunFolder, request: protocol.MarkHosts) -> Iterator[str]:
+def _what_is_left(folder: RunFiles, request: protocol.MarkHosts) -> Iterator[str]:
     """Yield a warning if the run cannot fully act on a change made with the `hosts` subcommand.
 
     That happens if the run's reconciler is not running, or if some services now fit on no host.

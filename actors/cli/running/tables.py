@@ -28,7 +28,7 @@ from cluster_reconciler.actors.control.api.reports import (
     SpendView,
     UsageView,
 )
-from cluster_reconciler.actors.control.client.run import LAST_LINES
+from cluster_reconciler.actors.control.client.reader import LAST_LINES
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted, listed, printable, size_text
@@ -105,7 +105,7 @@ def record_notes() -> Iterator[str]:
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
     runs = recorded.past_runs(current_directory())
-    if count := sum(isinstance(run, recorded.RecordedRun) for run in runs):
+    if count := sum(isinstance(run, recorded.RecordedSource) for run in runs):
         yield f"this project's records have {counted(count, 'more run')}; see `results --all`"
 
 

@@ -3,57 +3,50 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
-from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.messages import WaitKind
 
 
-class RunWithEnds(Run):
-    """A `Run` that checks for finished jobs itself when asked for the status while the reconciler
-    is down.
+def with_uncollected(run: Connection, status: RunStatus, details: bool) -> RunStatus:
+    """Add what the jobs have done since the last reconciler exited.
 
-    A plain `Run` only reports the last saved status, because checking may require logging in to
-    remote hosts.
+    Only subcommands ask for this, because it may have to log in to other hosts.
     """
+    if status.run.next_pass and details:
+        from cluster_reconciler.actors.service.changes import file_edits  # noqa: PLC0415  # slow
 
-    def _status(self, *, details: bool) -> RunStatus:
-        status = super()._status(details=details)
-        if details and status.run.next_pass:
-            from cluster_reconciler.actors.service.changes import (  # noqa: PLC0415  # slow
-                file_edits,
-            )
+        status = file_edits.with_stored_edits(status, run.folder)
+    if status.run.next_pass and uncollected(status):
+        return _with_ends(run, status)
+    has_open_jobs = any(node.is_job and not node.result for node in status.nodes)
+    if status.run.state == "unattended" and (status.run.finishes_jobs or has_open_jobs):
+        return _with_advice(run, _with_ends(run, replace(status, warnings=())))
+    return status
 
-            status = file_edits.with_stored_edits(status, self._run.folder)
-        return self._with_ends(status) if status.run.next_pass and uncollected(status) else status
 
-    def _with_ends(self, status: RunStatus) -> RunStatus:
-        from cluster_reconciler.actors.start.waiting_results import (  # noqa: PLC0415  # slow
-            with_waiting_results,
+def _with_ends(run: Connection, status: RunStatus) -> RunStatus:
+    from cluster_reconciler.actors.start import waiting_results  # noqa: PLC0415  # slow
+
+    return waiting_results.with_waiting_results(run.folder, status)
+
+
+def _with_advice(run: Connection, status: RunStatus) -> RunStatus:
+    """Say of each uncollected job, and of the run, which command collects the results."""
+    command = run.hint("down" if run.folder.is_ending() else "wait")
+    reason = f"{command if status.run.file else 'a reconciler'} to collect its result"
+    # Outputs that are here already are those of an earlier try.
+    ended = {
+        node.node: replace(
+            node, waits_for=reason, wait_kind=WaitKind.OTHER, outputs=None, origin=None
         )
-
-        return with_waiting_results(self._run.folder, status)
-
-    def _status_alone(self) -> RunStatus:
-        folder = self._run.folder
-        status = folder.last_status()
-        has_open_jobs = any(node.is_job and not node.result for node in status.nodes)
-        if status.run.state != "unattended" or not (status.run.finishes_jobs or has_open_jobs):
-            return super()._status_alone()
-        status = self._with_ends(replace(status, warnings=()))
-        command = self.hint("down" if folder.is_ending() else "wait")
-        reason = f"{command if status.run.file else 'a reconciler'} to collect its result"
-        # Outputs that are here already are those of an earlier try.
-        ended = {
-            node.node: replace(
-                node, waits_for=reason, wait_kind=WaitKind.OTHER, outputs=None, origin=None
-            )
-            for node in uncollected(status)
-        }
-        running = (node.node for node in status.nodes if node.state == "running")
-        return replace(
-            status,
-            nodes=tuple(ended.get(node.node, node) for node in status.nodes),
-            warnings=(self._run.no_reconciler_message({*ended, *running}), *status.warnings),
-        )
+        for node in uncollected(status)
+    }
+    running = (node.node for node in status.nodes if node.state == "running")
+    return replace(
+        status,
+        nodes=tuple(ended.get(node.node, node) for node in status.nodes),
+        warnings=(run.no_reconciler_message({*ended, *running}), *status.warnings),
+    )
 
 
 def uncollected(status: RunStatus) -> list[NodeView]:

@@ -26,6 +26,7 @@ from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import ControlError, NotReady, RequestRefused
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.service.report import Reporter
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
@@ -121,7 +122,7 @@ class AttachedSession:
         else:
             return
         is_unasked = why != "Ctrl-C" and self._code != exit_codes.NOT_CONVERGED
-        if is_unasked and run.folder.info().finishes_jobs:
+        if is_unasked and StoredSource(run.folder).info().finishes_jobs:
             raise ControlError(f"{why}; the jobs go on, and {run.hint('wait')} gives their results")
         self._screen.warn(f"{why}: stopping, and fetching the outputs")
         # The wait reports any error, and the marker survives a dead reconciler.

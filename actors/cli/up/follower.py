@@ -47,7 +47,7 @@ class Follower:
         run, since = self._run._run, self._since
         events = EventReader(run.folder.path)
         past, read_more = (
-            self._run._log_reader(whole=bool(since)) if self._has_output else ((), None)
+            self._run._reader.log_reader((), whole=bool(since)) if self._has_output else ((), None)
         )
         nodes: set[str] = set()  # The stored status may not list a new node yet.
 

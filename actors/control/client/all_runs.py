@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 
 
 def list_runs(*, ended: bool = False) -> tuple[RunInfo, ...]:
@@ -29,7 +30,7 @@ def list_runs(*, ended: bool = False) -> tuple[RunInfo, ...]:
 
 
 def _ended_info(folder: RunFolder) -> RunInfo:
-    status = folder.results(finds_outputs=False) or folder.last_status()
+    status = StoredSource(folder).results(finds_outputs=False) or StoredSource(folder).last_status()
     first: dict[str, NodeView] = {}
     for node in (node for node in status.nodes if node.outputs):
         first.setdefault(node.group, node)
@@ -46,7 +47,7 @@ def _info(folder: RunFolder) -> RunInfo | None:
     try:
         return Run(folder).status(details=False).run
     except ControlError:
-        run = folder.info()
+        run = StoredSource(folder).info()
         if run.state == "needs upgrade":
             return run
         return replace(run, state="not answering") if folder.path.exists() else None

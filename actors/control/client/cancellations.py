@@ -9,7 +9,8 @@ from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.judging import with_cancellations
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedRun, records_of
+from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, records_of
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
 from cluster_reconciler.actors.records.homes import homes_for
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.writer import RecordFile
@@ -19,7 +20,7 @@ from cluster_reconciler.messages.chosen_jobs import chosen_jobs
 from cluster_reconciler.messages.records import JobRecord, task_key
 
 
-def cancel(folder: RunFolder, words: Sequence[str]) -> None:
+def cancel(folder: RunFiles, words: Sequence[str]) -> None:
     """Cancel the chosen jobs that have not succeeded.  Raises RequestRefused."""
     records, start = _last_start(folder)
     jobs = (job for job in _chosen(start, words) if not job.is_settled)
@@ -27,7 +28,7 @@ def cancel(folder: RunFolder, words: Sequence[str]) -> None:
     _update_status(folder)
 
 
-def undo(folder: RunFolder, words: Sequence[str]) -> None:
+def undo(folder: RunFiles, words: Sequence[str]) -> None:
     """Let a resumed run start the chosen cancelled jobs again.  Raises RequestRefused."""
     records, start = _last_start(folder)
     jobs = [job.uncancelled() for job in _chosen(start, words) if job.outcome == "cancelled"]
@@ -38,27 +39,29 @@ def undo(folder: RunFolder, words: Sequence[str]) -> None:
     _update_status(folder)
 
 
-def _update_status(folder: RunFolder) -> None:
+def _update_status(folder: RunFiles) -> None:
     """Bring the run's saved status, which `ps --all` reads, up to date with its records.
 
     Raises RequestRefused if the run was resumed meanwhile, and so may have missed the change.
     """
     _, start = _last_start(folder)
-    if results := folder.results(finds_outputs=False):
+    if isinstance(folder, RunFolder) and (
+        results := StoredSource(folder).results(finds_outputs=False)
+    ):
         with suppress(OSError):  # `status` and `--resume` go by the records.
             folder.write_results(with_cancellations(results, start.latest()))
 
 
-def _last_start(folder: RunFolder) -> tuple[Records, RecordedStart]:
+def _last_start(folder: RunFiles) -> tuple[Records, RecordedStart]:
     """Return all records beside the run's outputs, and the part that belongs to this run.
 
     Raises RequestRefused if the run did not end cleanly, or has been started again since.
     """
     take_in(folder.origin().project)
-    if isinstance(folder, RecordedRun):
+    if isinstance(folder, RecordedSource):
         folder.reload()
     records, start = records_of(folder)
-    name = folder.info().name
+    name = saved_source(folder).info().name
     if start is None:
         raise RequestRefused(f"run {name} has ended, and has no records of jobs to change")
     key = start.record.run, start.file

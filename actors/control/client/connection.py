@@ -17,14 +17,18 @@ from cluster_reconciler.actors.control.api.jobs import is_of_jobs
 from cluster_reconciler.actors.control.api.reports import RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import (
     unchecked,
-    with_verdicts_of,
 )
 from cluster_reconciler.actors.control.client.selection import end_hint, hint, start_hint
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
-from cluster_reconciler.actors.control.run_dir.summaries import Judged
+from cluster_reconciler.actors.control.run_dir.stored import (
+    RunFiles,
+    StoredSource,
+    as_folder,
+    saved_source,
+)
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import handed_over
@@ -63,9 +67,9 @@ class Connection:
     """The time until which a pass that this client has launched may still be reaching the nodes."""
 
     def __init__(
-        self, folder: RunFolder, progress: Callable[[RunEvent], None] | None, *, polls: bool = False
+        self, files: RunFiles, progress: Callable[[RunEvent], None] | None, *, polls: bool = False
     ) -> None:
-        """Prepare to send requests to the reconciler of the run in `folder`.
+        """Prepare to send requests to the reconciler of the run with these files.
 
         Creating a connection has two side effects.  The reconciler is given access to this
         process's ssh-agent.  On a controller host, it is also sent the secrets that came from the
@@ -74,8 +78,11 @@ class Connection:
         A client that connects again and again should pass `polls=True`.  Its ssh-agent is then not
         shared, so it does not displace the agent of the user's shell.
         """
-        self.folder, self._polls = folder, polls
-        self.name = self.readable().info().name
+        folder = as_folder(files)
+        self.folder = folder
+        self._files = files
+        self._polls = polls
+        self.name = saved_source(self.readable()).info().name
         self.progress = progress or (lambda _: None)
         if not (polls or self.has_ended()):
             ssh_agents.offer(folder.path)
@@ -91,54 +98,28 @@ class Connection:
         """Return whether the run has ended, leaving only its logs, events and results."""
         return is_archived(self.folder) or not self.folder.path.exists()
 
-    def readable(self) -> RunFolder:
-        """Return the folder from which the run's logs and events can be read now.
+    def readable(self) -> RunFiles:
+        """Return the files from which the run's logs and events can be read now.
 
         This is the run's usual folder until the run ends, and its folder in the archive afterwards.
         """
         if self.folder.path.exists():
             return self.folder
-        return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self.folder)
+        return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self._files)
 
     def status(self, *, details: bool = False, verdicts: bool = False) -> RunStatus:
         """Ask the reconciler for the run's status.  If the run had jobs and has ended, return its
         stored final status instead.
         """
         if is_archived(self.folder):
-            return self.folder.last_status()
+            return saved_source(self._files).last_status()
         try:
             return self.ask(protocol.Status(details, verdicts), RunStatus)
         except RequestRefused:
-            results = self.readable().results() if self.has_ended() else None
+            results = saved_source(self.readable()).results() if self.has_ended() else None
             if results and is_of_jobs(results):
                 return results
             raise
-
-    def with_verdicts(self, status: RunStatus) -> RunStatus:
-        """Ask the reconciler which results in a polled status are stale, and mark them.
-
-        Without an answer, the results are marked as not checked.
-        """
-        has_results = status.run.succeeded or status.run.cancelled
-        if not (has_results and status.run.pid) or status.run.state == "ended":
-            return status
-        status = unchecked(status)
-        try:
-            return with_verdicts_of(self.status(verdicts=True), status)
-        except ControlError:
-            return status
-
-    def judged(self, status: RunStatus) -> Judged:
-        """Mark the out-of-date results in an inactive run's `status`, and add the jobs' saved
-        metrics.
-
-        If the run's reconciler is alive, the status is unchanged; use `with_verdicts` instead.
-        """
-        if status.run.pid is not None or not status.run.jobs:
-            return Judged(status)
-        from cluster_reconciler.actors.control.run_dir import judging  # noqa: PLC0415  # slow
-
-        return judging.judged(self.readable(), status)
 
     def report_events(self, news: Cursor[RunEvent]) -> list[RunEvent]:
         """Read the new events, pass each to the progress callback, and return them.
@@ -216,7 +197,7 @@ class Connection:
         if not folder.has_passes():
             return None
         if isinstance(request, protocol.Status):
-            status = folder.status_of_passes()
+            status = StoredSource(folder).status_of_passes()
             return unchecked(status) if status and status.run.pid is not None else status
         if isinstance(request, protocol.Down | protocol.HandOver):
             # A pass sees the marker of `down`, and has inherited its secrets.
@@ -322,7 +303,7 @@ class Connection:
         cause = (
             f"{protocol.NOT_UNDERSTOOD}, because run {self.name} was started by an older version"
         )
-        run = self.folder.info()
+        run = StoredSource(self.folder).info()
         if not (run.background or run.unattended):
             return (
                 f"{cause}; its nodes cannot outlive that reconciler, "
@@ -345,7 +326,7 @@ class Connection:
         If the caller has checked which jobs finished in the meantime, it passes their names as
         `ended`.  Those jobs are then not described as queued.
         """
-        run = self.folder.info()
+        run = StoredSource(self.folder).info()
         queued = self._queued(ended or (), may_be_behind=ended is None and run.finishes_jobs)
         parts = (
             self._why_no_pass(),
@@ -363,7 +344,7 @@ class Connection:
         Some jobs start by themselves, and other nodes need the reconciler.  Nodes named in `ended`
         are not mentioned.  `may_be_behind` adds a caveat that the jobs may already have finished.
         """
-        stored = () if self.folder.is_ending() else self.folder.queued_nodes()
+        stored = () if self.folder.is_ending() else StoredSource(self.folder).queued_nodes()
         nodes = [node for node in stored if node.node not in ended]
         parts = []
         if alone := [node.node for node in nodes if node.starts_alone]:
@@ -396,7 +377,7 @@ class Connection:
             return damaged(self.folder)
         if self.folder.is_ending():
             return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
-        if self.folder.last_status().is_warm:
+        if StoredSource(self.folder).last_status().is_warm:
             return (
                 f"no reconciler keeps run {run.name}, whose jobs have ended; "
                 f"{self.hint('down')} ends its idle machines"
@@ -404,7 +385,9 @@ class Connection:
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
         if run.finishes_jobs and run.file:
-            has_services = any(node.is_service for node in self.folder.last_status().nodes)
+            has_services = any(
+                node.is_service for node in StoredSource(self.folder).last_status().nodes
+            )
             return (
                 f"no reconciler keeps run {run.name}: jobs that have started run to their end"
                 f"{f', and services {nodes}' * has_services}; "

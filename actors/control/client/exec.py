@@ -8,13 +8,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from datetime import timedelta
 from io import BytesIO
 from time import monotonic
-from typing import IO, TypeVar
+from typing import IO, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.reports import CopyResult, ExecResult
-from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.errors import (
     ControlError,
     NodeConnectionLost,
@@ -50,13 +49,28 @@ class TimeIsUp(NodeError):
     """Raised when a command or file copy on a node is stopped because it exceeded its timeout."""
 
 
+class Channel(Protocol):
+    """Carries requests to a run's reconciler, on this machine or on a controller."""
+
+    name: str
+
+    def hint(self, verb: str, *words: str) -> str:
+        """Format a subcommand for this run as the user would type it, in backticks."""
+
+    def has_ended(self) -> bool:
+        """Return whether the run has ended."""
+
+    def ask(self, request: protocol.Request, kind: type[T]) -> T:
+        """Send a request, and return its answer, which must be a `kind`.  Raises ControlError."""
+
+
 class ExecSessions:
     """Manages the sessions that one `exec`, copy or port forward opens on nodes.
 
     It is thread-safe.  Methods raise ControlError.
     """
 
-    def __init__(self, run: Connection, timeout: timedelta | None = None) -> None:
+    def __init__(self, run: Channel, timeout: timedelta | None = None) -> None:
         """Start with no sessions.  `timeout` applies to each session separately."""
         self.run, self._timeout = run, timeout
         self._sessions: set[Visit] = set()

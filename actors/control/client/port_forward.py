@@ -11,9 +11,9 @@ from functools import partial
 from typing import Self
 
 from cluster_reconciler.actors.control.api.protocol import disconnect
-from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import (
     PIECE_BYTES,
+    Channel,
     ExecSessions,
     feed,
     in_background,
@@ -39,7 +39,7 @@ class Forward:
 
     def __init__(
         self,
-        run: Connection,
+        run: Channel,
         node: str,
         port: int,
         local_port: int,

@@ -1,18 +1,13 @@
 """The Python API for a run that `up` manages in another process: `connect` and `Run`."""
 
 import os
-import sys
-import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from io import BytesIO
 from pathlib import Path
-from typing import IO, Any, TypeVar
-
-from msgspec.structs import replace
+from typing import IO
 
 from cluster_reconciler.actors.control import PARALLEL
 from cluster_reconciler.actors.control.api import protocol
@@ -31,7 +26,7 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client import hosts, teardown, waiting
-from cluster_reconciler.actors.control.client.connection import POLL_S, Connection
+from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import (
     PIECE_BYTES,
     ExecSessions,
@@ -40,9 +35,9 @@ from cluster_reconciler.actors.control.client.exec import (
     refuse_missing,
     why_failed,
 )
+from cluster_reconciler.actors.control.client.live import LookUp, reader_of
 from cluster_reconciler.actors.control.client.port_forward import Forward
 from cluster_reconciler.actors.control.client.selection import current_project, find_run, rerun_of
-from cluster_reconciler.actors.control.client.tables import arranged, names_in
 from cluster_reconciler.actors.control.errors import (
     CommandFailed,
     ControlError,
@@ -52,20 +47,13 @@ from cluster_reconciler.actors.control.errors import (
 )
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, controlled_runs
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
-from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.matrix import rows_from
 from cluster_reconciler.messages.uncoded import is_not_understood
 
-LAST_LINES = 10
-_STEPS = {"stage", "destroyed", "diverged", "result"}
-
-T = TypeVar("T")
 Span = timedelta | float
 Location = str | os.PathLike[str]
 
@@ -104,12 +92,15 @@ class Run:
     """
 
     def __init__(
-        self, folder: RunFolder, progress: Callable[[RunEvent], None] | None = None
+        self,
+        files: RunFiles,
+        progress: Callable[[RunEvent], None] | None = None,
+        look_up: LookUp | None = None,
     ) -> None:
-        """Attach to the run in this folder.  Use `connect` instead of calling this directly."""
-        self._run = Connection(folder, progress)
+        """Attach to the run with these files.  Use `connect` instead of calling this directly."""
+        self._run = Connection(files, progress)
+        self._reader = reader_of(self._run, look_up)
         self.name = self._run.name
-        self._summaries = Summaries()
 
     def hint(self, verb: str, *words: str) -> str:
         """Format a subcommand for this run as the user would type it in the current directory."""
@@ -127,39 +118,7 @@ class Run:
         If the reconciler is not running, return the last saved status, with a warning that says
         what to do.
         """
-        status = self._run.judged(self._status(details=details)).status
-        if node is None:
-            return status
-        if not (nodes := _named(status, [node])):
-            raise unknown_name(node, [group.group for group in status.groups])
-        lines = self._output().stream(node)
-        return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
-
-    def _status(self, *, details: bool) -> RunStatus:
-        try:
-            status = self._run.status(details=details)
-        except NoAnswer:
-            if self._run.folder.pid() is not None:
-                raise
-            status = self._status_alone()
-        return status
-
-    def _output(self) -> OutputReader:
-        """Return a reader of the nodes' logs, which also finds logs saved with an ended run's
-        outputs.
-        """
-        folder = self._run.readable()
-        reader = OutputReader(folder.path, lambda: self._run.readable().path)
-        if self.has_ended():
-            from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
-
-            reader.elsewhere = recorded.kept_logs(folder)
-        return reader
-
-    def _status_alone(self) -> RunStatus:
-        return replace(
-            self._run.folder.last_status(), warnings=(self._run.no_reconciler_message(),)
-        )
+        return self._reader.status(node, details=details)
 
     def results(
         self,
@@ -175,34 +134,13 @@ class Run:
         none, it lists all jobs.  `sort`, `columns` and `mean_over` each take one column name
         or several; see `ResultTable`.  Naming `loss.min` or `loss.max` adds that column.
         """
-        judged = self._judged(names)
-        status = judged.status
-        table = self._summaries.table(judged, names, self._run.readable(), names_in(sort, columns))
-        if not table.rows:
-            raise RequestRefused(
-                f"there is no job {'among these' if names else f'in run {self.name}'}; "
-                'a job is a group with restart = "on-failure" or "never"'
-            )
-        # Until a job has ended with its numbers, nobody knows all their names.
-        done = (row for row in table.rows if row["state"] == "succeeded")
-        is_known = any(row[name] is not None for row in done for name in table.numbers)
-        is_open = not (status.finished or (table.numbers and status.run.state == "ended"))
-        is_early = is_open and not is_known and any(g.has_numbers for g in status.groups)
-        return arranged(table, sort, columns, mean_over, descending=descending, is_early=is_early)
+        return self._reader.results(
+            *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over
+        )
 
     def series(self, *names: str) -> tuple[JobSeries, ...]:
         """Return the curves of the jobs that `results` lists, whether they run or have ended."""
-        return self._summaries.series(self._judged(names), names, self._run.readable())
-
-    def _judged(self, names: Sequence[str]) -> Judged:
-        """Return the status with stale results marked.  Refuse names of no node or group."""
-        judged = self._run.judged(self._run.with_verdicts(self._status(details=False)))
-        status = judged.status
-        groups = [group.group for group in status.groups]
-        for name in names:
-            if not (name in groups or _named(status, [name])):
-                raise unknown_name(name, groups)
-        return judged
+        return self._reader.series(names)
 
     def logs(
         self,
@@ -219,70 +157,9 @@ class Run:
         from before that restart, and `all` everything stored.  `tail` limits the lines for each
         node.  `follow` continues until the run ends, and calls `idle` between polls.
         """
-        if previous and all:
-            raise RequestRefused("--all includes the previous output; give one of them, not both")
-        self._run.collect_logs(follows=follow)
-        lines, read_more = self._log_reader(*names, tail=tail, previous=previous, whole=all)
-
-        def read() -> Iterator[LogLine]:
-            self._run.collect_logs(follows=True)
-            return read_more(())
-
-        return self._follow(lines, read, idle) if follow and not previous else lines
-
-    def _log_reader(
-        self, *names: str, tail: int | None = None, previous: bool = False, whole: bool = False
-    ) -> tuple[Iterator[LogLine], Callable[[Iterable[str]], Iterator[LogLine]]]:
-        """Return the lines so far, and a function that reads newer lines once those are consumed.
-
-        The function takes the names of further nodes to read.
-        """
-        folder = self._run.readable()
-        status = folder.last_status()
-        reader = self._output()
-        groups = [group.group for group in status.groups]
-        for name in names:
-            if not (name in groups or _named(status, [name]) or reader.attempts(name)):
-                raise unknown_name(name, groups)
-
-        def nodes() -> list[str]:
-            return sorted({*names, *self.node_names(*names)})
-
-        def past(node: str, start: tuple[int, int]) -> Iterable[LogLine]:
-            reader.begin_at(node, start[0])
-            # Also show the output of starts that happened after `start` was selected.
-            shown = (
-                line
-                for line in reader.stream(node)
-                if (line_start := (line.attempt, line.life)) == start
-                or (not previous and line_start > start)
-            )
-            return _last(shown, tail)
-
-        # A job that waits to run anew has printed nothing yet.
-        waiting = {n.node for n in status.nodes if n.is_job and n.attempt is None}
-
-        def starts(node: str) -> list[tuple[int, int]]:
-            newest_first = reader.starts(node)[::-1]
-            return (
-                [(newest_first[0][0] + 1, 0), *newest_first]
-                if newest_first and node in waiting
-                else newest_first
-            )
-
-        chosen = {node: starts(node)[previous:][:1] for node in nodes()}
-        if previous and not any(chosen.values()):
-            raise RequestRefused("there was no restart, so there is no previous output")
-        lines = by_time(
-            past(node, (0, 0) if whole or not start else start[0])
-            for node, start in chosen.items()
-            if start or not previous
+        return self._reader.logs(
+            *names, tail=tail, previous=previous, all=all, follow=follow, idle=idle
         )
-
-        def read(further: Iterable[str]) -> Iterator[LogLine]:
-            return by_time(map(reader.stream, {*chosen, *nodes(), *further}))
-
-        return lines, read
 
     def node_names(self, *names: str) -> list[str]:
         """Return the names of the nodes in these groups, or of all nodes.
@@ -296,7 +173,7 @@ class Run:
 
         `names` selects the groups to include.  By default, all nodes are included.
         """
-        return {n.node: n.values for n in _named(self._run.readable().last_status(), names)}
+        return self._reader.node_values(names)
 
     def events(
         self,
@@ -312,35 +189,7 @@ class Run:
         events are shown.  `steps` adds the minor events of each start and stop, and "result".
         `follow` keeps waiting for new events until the run ends, and calls `idle()` between polls.
         """
-        folder = self._run.readable()
-        reader = EventReader(folder.path)
-        status = folder.last_status()
-
-        def read() -> list[RunEvent]:
-            reader.folder = self._run.readable().path
-            return [x for x in reader.read() if (steps or not is_step(x)) and is_about(x, names)]
-
-        past = read()
-        for name in names:
-            if not _named(status, [name]) and not any(name in _names_of(event) for event in past):
-                raise unknown_name(name, [group.group for group in status.groups])
-        shown = _last(past, tail)
-        return self._follow(shown, read, idle) if follow else iter(shown)
-
-    def _follow(
-        self, past: Iterable[T], read: Callable[[], Iterable[T]], idle: Callable[[], None]
-    ) -> Iterator[T]:
-        yield from past
-        while not self.has_ended():
-            yield from self._pause(idle)
-            yield from read()
-        yield from read()  # A slow reader finds the rest in the folder of the ended run.
-
-    def _pause(self, idle: Callable[[], None]) -> Iterable[Any]:
-        """Wait between two polls.  A subclass may instead return a marker for its reader."""
-        idle()
-        time.sleep(POLL_S)
-        return ()
+        return self._reader.events(names, tail=tail, steps=steps, follow=follow, idle=idle)
 
     def has_ended(self) -> bool:
         """Return whether the run has ended, leaving only its logs, events and results."""
@@ -404,7 +253,7 @@ class Run:
         self, *names: str, wait: bool = True, timeout: Span | None = None
     ) -> RunStatus:
         """Run the jobs again that have failed: all, or those among these nodes or groups."""
-        results = self._run.readable().results() if self.has_ended() else None
+        results = saved_source(self._run.readable()).results() if self.has_ended() else None
         if results and results.run.jobs:
             run = results.run
             if run.file and not is_superseded(self._run.readable()):
@@ -671,7 +520,7 @@ class Run:
         """
         MIRROR_LOCKS.close()
         status = waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
-        return self._run.with_verdicts(status)
+        return self._reader.judged(status).status
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:
         """Stop all nodes and end the run, and wait for that to finish.
@@ -685,39 +534,6 @@ class Run:
         """
         self._run.folder.mark_reported()
         return teardown.down(self._run, timeout, abandon_outputs=abandon_outputs)
-
-
-def unknown_name(name: str, groups: Sequence[str]) -> RequestRefused:
-    """Return the error for a name that is neither a node nor a group."""
-    known = ", ".join(groups) or "none"
-    return RequestRefused(f"there is no node or group {name}; the groups are: {known}")
-
-
-def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:
-    return tuple(n for n in status.nodes if not names or n.node in names or n.group in names)
-
-
-def is_step(event: RunEvent) -> bool:
-    """Return whether the event is too minor to be shown by `events` without `-v`.
-
-    That includes "converged" (all nodes are as desired) in a run with jobs, where it would appear
-    after every job.
-    """
-    return event.kind in _STEPS or event.step == Step.CONVERGED_WITH_JOBS
-
-
-def is_about(event: RunEvent, names: Sequence[str]) -> bool:
-    """Return whether the event concerns one of these nodes or groups, or `names` is empty."""
-    return not names or event.kind == "dropped" or not _names_of(event).isdisjoint(names)
-
-
-def _names_of(event: RunEvent) -> set[str]:
-    nodes = (event.node,) if event.node else event.nodes
-    return {*nodes, *(node.rpartition("-")[0] for node in nodes)}
-
-
-def _last(items: Iterable[T], count: int | None) -> Iterable[T]:
-    return items if count is None else deque(items, max(0, min(count, sys.maxsize)))
 
 
 def _all_copied(

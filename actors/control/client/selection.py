@@ -13,6 +13,7 @@ import os
 import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TypeVar
 
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.jobs import is_of_jobs, jobs_of, rerun_command
@@ -32,7 +33,10 @@ from cluster_reconciler.actors.control.run_dir.projects import (
     project_file,
     project_of,
 )
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
+
+F = TypeVar("F", bound=RunFiles)
 
 
 def current_directory() -> Path | None:
@@ -50,7 +54,7 @@ def current_project() -> Path | None:
     return project_file(current_directory())
 
 
-def is_called(folder: RunFolder, name: str) -> bool:
+def is_called(folder: RunFiles, name: str) -> bool:
     """Return whether `name` refers to the run in `folder`.
 
     The accepted forms are NAME, NUMBER, NUMBER-HASH (the run's id), and NAME@HASH from `ps --all`.
@@ -62,34 +66,34 @@ def is_called(folder: RunFolder, name: str) -> bool:
     return bool(name) and (name in names or is_exactly(folder, name))
 
 
-def is_exactly(folder: RunFolder, name: str | None) -> bool:
+def is_exactly(folder: RunFiles, name: str | None) -> bool:
     """Return whether the run has ended and `name` is its id from `ps --all` or `results --all`."""
     if name is None or "@" not in name or not is_archived(folder):
         return False
     return name == ended_id(folder) or name == _label_of(folder)
 
 
-def ended_name(folder: RunFolder) -> str:
+def ended_name(folder: RunFiles) -> str:
     """Return an ended run's NAME@HASH id, preferring the id that `results --all` shows."""
     label = _label_of(folder)
     return label if label and label.isprintable() else ended_id(folder)
 
 
-def _label_of(folder: RunFolder) -> str | None:
+def _label_of(folder: RunFiles) -> str | None:
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
     start = recorded.start_of(folder)
     return recorded.start_label(start) if start else None
 
 
-def past_runs() -> list[RunFolder]:
+def past_runs() -> list[RunFiles]:
     """Return the ended runs in the archive and in this project's records, latest first."""
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
     return recorded.past_runs(current_directory())
 
 
-def local_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
+def local_runs(folders: Sequence[F]) -> list[F]:
     """Return the runs in `folders` that belong to the current directory.
 
     If there are none, return those of the enclosing project.  If several shape files in one
@@ -136,7 +140,7 @@ def _was_started_elsewhere(run: Origin, project: Path) -> bool:
     return not is_own and bool(run.directory) and project_of(Path(run.directory)) != project
 
 
-def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder]:
+def candidates(folders: Sequence[F], name: str | None) -> list[F]:
     """Return the runs that match the name, or that match the current directory if it is None."""
     if name is not None:
         return [folder for folder in folders if is_called(folder, name)]
@@ -146,7 +150,7 @@ def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder
     # A run that was up beside the directory's own does not take its place when that one ends: a
     # `wait` or a second `down` still means the one that has ended.
     ended = ended_runs()
-    own_ended = own_runs or _own_runs(ended)
+    own_ended: Sequence[RunFiles] = own_runs or _own_runs(ended)
     if guests := [folder for folder in _guests(folders) if _began_after(folder, own_ended)]:
         here = str(current_directory())
         return [folder for folder in guests if folder.origin().directory == here] or guests
@@ -157,14 +161,16 @@ def candidates(folders: Sequence[RunFolder], name: str | None) -> list[RunFolder
     return others if any(_began_after(folder, guests_ended) for folder in others) else []
 
 
-def _own_runs(folders: Sequence[RunFolder]) -> list[RunFolder]:
+def _own_runs(folders: Sequence[F]) -> list[F]:
     local = local_runs(folders)
-    if local or current_project() or local_runs(ended_runs()):
+    if local or current_project():
         return local
+    if local_runs(ended_runs()):
+        return []
     return _commands_here(folders)
 
 
-def _guests(folders: Sequence[RunFolder]) -> list[RunFolder]:
+def _guests(folders: Sequence[F]) -> list[F]:
     """Return the runs that were started from the current directory or project with a shape file
     from somewhere else, as in `up ../other/shape.yaml`.
     """
@@ -185,10 +191,10 @@ def _was_started_here(run: Origin) -> bool:
     return project_of(start) == project.parent if project else start == current_directory()
 
 
-def _began_after(folder: RunFolder, ended: Sequence[RunFolder]) -> bool:
+def _began_after(folder: RunFiles, ended: Sequence[RunFiles]) -> bool:
     if not ended:
         return True
-    record = folder.record()
+    record = folder.record() if isinstance(folder, RunFolder) else None
     return record is not None and record.started_at.timestamp() > max(map(ended_at, ended))
 
 
@@ -230,7 +236,7 @@ def _has_unknown_directory(run: Origin) -> bool:
     return not run.directory and run.own_file == run.first_file
 
 
-def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
+def _commands_here(folders: Sequence[F]) -> list[F]:
     """Return the runs that the `run` subcommand has started in the current directory."""
     here = str(current_directory())
     origins = ((folder, folder.origin()) for folder in folders)
@@ -239,8 +245,8 @@ def _commands_here(folders: Sequence[RunFolder]) -> list[RunFolder]:
 
 def find_run(
     name: str | None, *, ended: bool = False, results: bool = False, moved: bool = False
-) -> RunFolder:
-    """Return the folder of the run called `name`, or of the current directory's run if `name` is
+) -> RunFiles:
+    """Return the files of the run called `name`, or of the current directory's run if `name` is
     None.
 
     If no active run matches, either flag lets this fall back to the latest matching run that has
@@ -267,7 +273,7 @@ def find_run(
         if ended or results:
             return last
         raise RequestRefused(f"run {name} has ended; {hint(last, 'status')} shows how")
-    status = last.results() if last and results and not ended else None
+    status = saved_source(last).results() if last and results and not ended else None
     if last and (ended or (status and is_of_jobs(status))):
         return last
     if name is not None:
@@ -288,7 +294,7 @@ def find_run(
     raise (NotUp if name is None or not folders else RequestRefused)(cause)
 
 
-def _last_ended(name: str | None) -> RunFolder | None:
+def _last_ended(name: str | None) -> RunFiles | None:
     """Return the latest ended run called `name`, or that of the current directory if `name` is
     None.
 
@@ -307,12 +313,12 @@ def _last_ended(name: str | None) -> RunFolder | None:
     return last
 
 
-def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
+def way_to_continue(ended: RunFiles, *, background: bool = True) -> str:
     """Return a hint on resuming this ended run with `up --resume`.
 
     Return "" if no jobs remain, or if there are no results or checkpoints to resume from.
     """
-    results = ended.results()
+    results = saved_source(ended).results()
     if results is None or not results.run.file or is_superseded(ended):
         return ""
     rest = [job for job in jobs_of(results) if job.state not in {"succeeded", "cancelled"}]
@@ -325,7 +331,7 @@ def way_to_continue(ended: RunFolder, *, background: bool = True) -> str:
     return ""
 
 
-def rerun_of(ended: RunFolder, file: str, *, background: bool) -> str:
+def rerun_of(ended: RunFiles, file: str, *, background: bool) -> str:
     """Describe the command that reruns the unsuccessful jobs of this ended run."""
     origin = ended.origin()
     if origin.is_command:
@@ -360,7 +366,7 @@ def belongs_elsewhere(folder: RunFolder, file: str) -> str:
     """Return the error message saying that the shape file `file` cannot use the existing run in
     `folder`, because that run belongs to a different shape file.
     """
-    run = folder.info()
+    run = saved_source(folder).info()
     origin = folder.origin()
     move = hint(folder, "up -d" if run.pid is None else "apply", file, anywhere=True)
     is_gone = origin.is_displaced or not os.path.exists(origin.own_file)
@@ -380,7 +386,7 @@ def id_taken(folder: RunFolder, remedy: str) -> str:
 
     The message offers two ways out: the advice in `remedy`, or ending the existing run.
     """
-    run = folder.info()
+    run = saved_source(folder).info()
     origin = folder.origin()
     owner = origin.own_file or f"a Python program in {origin.directory or 'another directory'}"
     kept = f" and is kept by process {run.pid}" if run.pid else ""
@@ -403,13 +409,13 @@ def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
     return f"{down} and then `gc --yes`" if needs_gc else down
 
 
-def hint(folder: RunFolder, verb: str, *words: str, anywhere: bool = False) -> str:
+def hint(folder: RunFiles, verb: str, *words: str, anywhere: bool = False) -> str:
     """Format a subcommand for this run in backticks, for use in a message.
 
     `-r NAME` is added unless the current directory already selects the run.  Set `anywhere` to
     always add it, for a message that may be read in another directory.
     """
-    chosen = [] if anywhere else candidates(run_folders(), None)
+    chosen: Sequence[RunFiles] = [] if anywhere else candidates(run_folders(), None)
     if not anywhere and not chosen and is_archived(folder):
         ended = ended_runs() if folder.path.exists() else past_runs()
         chosen = candidates(ended, None)[:1]
@@ -427,11 +433,11 @@ def start_hint(folder: RunFolder) -> str:
     return f"`up -d {shlex.quote(origin.own_file or 'FILE')}`"
 
 
-def unique_name(folder: RunFolder) -> str:
+def unique_name(folder: RunFiles) -> str:
     """Return the run's name, or its id if another run has the same name."""
     if is_archived(folder) and not folder.path.exists():  # Only the records know its name.
         folder = next((run for run in past_runs() if run.path == folder.path), folder)
-    name = folder.info().name
+    name = saved_source(folder).info().name
     if is_archived(folder):
         meant = [f.path for f in (*run_folders(), *ended_runs()) if is_called(f, name)]
         if meant == [folder.path] and name.isprintable():

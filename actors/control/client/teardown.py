@@ -17,6 +17,7 @@ from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder, saved_source
 from cluster_reconciler.executors.durations import duration, format_duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import Step
@@ -48,7 +49,7 @@ def down(
     default = (record.drain_seconds if record else 0) + ANSWER_S
     limit = duration("timeout", default if timeout is None else timeout)
     if run.has_ended():
-        return _report_of_end(run, run.readable())
+        return _report_of_end(run, as_folder(run.readable()))
     if why := folder.why_too_new():
         raise RequestRefused(why)
     if record and not record.file and folder.pid() is None and not abandon_outputs:
@@ -137,7 +138,7 @@ def _awaited_hosts(run: Connection) -> list[str]:
 
 def _incomplete(run: Connection, error: str) -> DownReport:
     record = run.folder.record()
-    spend = run.folder.stored_spend()
+    spend = StoredSource(run.folder).spend()
     return DownReport(run.name, False, record.left if record else (), error, spend=spend)
 
 
@@ -157,7 +158,7 @@ def _ended(run: Connection, news: Cursor[RunEvent]) -> DownReport:
 
         passes.await_last_pass(record.pass_name, record.environment)
     report = _report_of_end(run, ended)
-    if results := ended.results():
+    if results := StoredSource(ended).results():
         return replace(report, unfetched=results.unfetched, spend=results.run.spend)
     return report
 
@@ -179,7 +180,7 @@ def _refuse_to_forget_outputs(run: Connection) -> None:
     This check is for a run that was started by a Python program which has since exited.  Once such
     a run has ended, `gc` removes its machines without fetching anything.
     """
-    status = run.folder.last_status()
+    status = StoredSource(run.folder).last_status()
     groups = {group.group for group in status.groups if group.outputs_to}
     if owing := [n.node for n in status.nodes if n.group in groups and n.machine]:
         raise RequestRefused(
@@ -196,7 +197,7 @@ def _forget(run: Connection) -> DownReport:
     archives the run's folder, and lists the remaining machines in the report.
     """
     folder = run.folder
-    nodes = (node for node in folder.last_status().nodes if node.state != "stopped")
+    nodes = (node for node in StoredSource(folder).last_status().nodes if node.state != "stopped")
     left = tuple(f"{n.node} at provider {n.provider}: {n.machine or 'unknown'}" for n in nodes)
     if not folder.acquire(create=False):
         raise RequestRefused(f"run {run.name} has just been started again; try again")
@@ -238,7 +239,7 @@ def complete_teardown(run: Connection, timeout: timedelta | None = None) -> RunS
     run.folder.mark_unreported()
     report = down(run, timeout, abandon_outputs=False)
     is_complete = not report.left and run.has_ended()
-    results = run.readable().results() if is_complete else None
+    results = saved_source(run.readable()).results() if is_complete else None
     if results is None:
         lines = report.error or "the results are lost", *(f"  {machine}" for machine in report.left)
         raise ControlError("\n".join([*lines, way_out(run.folder)]))

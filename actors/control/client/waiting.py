@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.api.jobs import (
 )
 from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.client.connection import POLL_S, Connection
+from cluster_reconciler.actors.control.client.live import reader_of
 from cluster_reconciler.actors.control.client.teardown import complete_teardown, way_out
 from cluster_reconciler.actors.control.errors import (
     ControlError,
@@ -31,6 +32,7 @@ from cluster_reconciler.actors.control.errors import (
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.segments import Cursor
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
@@ -61,7 +63,7 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
         if status := _wait_for_jobs(run, news, left):
             if status.run.state == "ended":
                 RunFolder(Path(status.run.folder)).mark_reported()
-            return successful(run.judged(run.with_verdicts(status)).status)
+            return successful(reader_of(run).judged(status).status)
         status = wait_after(run, news, left)
         if not status.run.jobs:
             return status
@@ -151,9 +153,11 @@ def _wait_for_jobs(
         try:
             status = run.status()
         except NoAnswer:
-            results = run.folder.results()
+            results = StoredSource(run.folder).results()
             is_over = results and (results.run.jobs or is_cut_short(results))
-            if run.folder.pid() is not None or not (is_over or run.folder.last_status().is_warm):
+            if run.folder.pid() is not None or not (
+                is_over or StoredSource(run.folder).last_status().is_warm
+            ):
                 raise
             return complete_teardown(run)
         has_jobs = status.run.jobs or open_lines(status)

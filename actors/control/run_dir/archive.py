@@ -6,10 +6,12 @@ import time
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Protocol
 from zlib import crc32
 
 from cluster_reconciler.actors.control.run_dir.folder import (
     ENDED_RUNS,
+    Origin,
     RunFolder,
     run_folders,
     runs_dir,
@@ -17,6 +19,15 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 from cluster_reconciler.executors.provider import ProviderError
 
 KEPT_FOR = timedelta(days=7)
+
+
+class NamedRun(Protocol):
+    """A run that can be told from others, by its folder or by its records."""
+
+    path: Path
+
+    def origin(self) -> Origin:
+        """Return the run's name, shape file and project folder."""
 
 
 def ended_runs(beside: RunFolder | None = None) -> list[RunFolder]:
@@ -31,22 +42,22 @@ def ended_runs(beside: RunFolder | None = None) -> list[RunFolder]:
         return []
 
 
-def is_archived(folder: RunFolder) -> bool:
+def is_archived(folder: NamedRun) -> bool:
     """Return whether the folder is in the archive of ended runs."""
     return folder.path.parent.name == ENDED_RUNS
 
 
-def ended_at(folder: RunFolder) -> float:
+def ended_at(folder: NamedRun) -> float:
     """Return when an archived run ended, in seconds since the epoch."""
     return int(folder.path.name.partition(".")[0]) / 1e9
 
 
-def id_of(folder: RunFolder) -> str:
+def id_of(folder: NamedRun) -> str:
     """Return the run's id, without the timestamp that archiving adds to the folder's name."""
     return folder.path.name.rpartition(".")[2]
 
 
-def ended_id(folder: RunFolder) -> str:
+def ended_id(folder: NamedRun) -> str:
     """Return an id of the form NAME@HASH that distinguishes this ended run from all others."""
     number = id_of(folder).rpartition("-")[0]
     name = folder.origin().name
@@ -55,7 +66,7 @@ def ended_id(folder: RunFolder) -> str:
     return f"{name or number}@{crc32(folder.path.name.encode()) % 16**6:06x}"
 
 
-def is_superseded(folder: RunFolder) -> bool:
+def is_superseded(folder: NamedRun) -> bool:
     """Return whether the run has ended and a later run has used the same id."""
     same = (run for run in (*run_folders(), *ended_runs()) if id_of(run) == id_of(folder))
     return is_archived(folder) and next(same, folder).path != folder.path

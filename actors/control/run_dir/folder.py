@@ -14,25 +14,16 @@ import struct
 import time
 from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.costs import stored_spend
-from cluster_reconciler.actors.control.api.jobs import awaited_at_start, with_counts
-from cluster_reconciler.actors.control.api.leaving import kept_by
 from cluster_reconciler.actors.control.api.reports import (
-    NodeView,
-    RunInfo,
-    RunState,
     RunStatus,
-    SpendView,
 )
-from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.control.run_dir.projects import (
     declared_name,
     full_name,
@@ -45,7 +36,6 @@ from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.synced import sync_folder
-from cluster_reconciler.messages.codes import WaitKind
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.control.run_dir.passes import Queue
@@ -388,11 +378,6 @@ class RunFolder:
         except (OSError, ValueError, RecursionError, msgspec.DecodeError):
             return None
 
-    def _status_in(self, name: str) -> RunStatus | None:
-        with suppress(OSError, ValueError, msgspec.DecodeError):
-            return msgspec.json.decode((self.path / name).read_bytes(), type=RunStatus)
-        return None
-
     def _touch(self, name: str) -> None:
         with suppress(OSError):
             (self.path / name).touch(0o600)
@@ -456,12 +441,6 @@ class RunFolder:
 
         queue = passes.queue_of(self.path, record.pass_name, record.environment)
         return queue if queue.next_pass else None
-
-    def _obstacle(self, queue: "Queue | None") -> str:
-        """Return why Slurm's passes do not keep the run going at present, or ""."""
-        from cluster_reconciler.actors.control.run_dir import passes  # noqa: PLC0415  # slow
-
-        return passes.obstacle(self.path, queue)
 
     def is_up(self) -> bool:
         """Return whether a reconciler runs, or Slurm has one queued."""
@@ -544,166 +523,6 @@ class RunFolder:
         that.
         """
         return os.path.exists(self.path / "continuation")
-
-    def info(self) -> RunInfo:
-        """Build the run's summary from its files, without asking the reconciler."""
-        run = self._stored_info()
-        if self.path.parent.name != ENDED_RUNS:
-            return run
-        key = run.id.rpartition(".")[2]
-        return replace(run, id=key, state="ended", pid=None, unattended_left=None, left=0)
-
-    def _stored_info(self) -> RunInfo:
-        record = self.record()
-        pid = self.pid()
-        key = self.path.name
-        is_newer = pid is None and self.why_too_new() is not None
-        if record is None or is_newer:
-            state: RunState = "damaged" if pid is None else "starting"
-            origin = self.origin()
-            number = key.rpartition("-")[0]
-            return RunInfo(
-                origin.name or number,
-                key,
-                str(self.path),
-                "needs upgrade" if is_newer else state,
-                pid,
-                int(number) if number.isdecimal() else None,
-                origin.file,
-            )
-        left, alone = None, 0.0
-        with suppress(OSError):
-            alone = max(0.0, time.time() - self.lock.stat().st_mtime)
-            left = max(0.0, record.unattended - alone) if pid is None else None
-        spend = stored_spend(self.store, record.machines_last, alone) if pid is None else None
-        if (
-            left
-            and spend
-            and spend.ends_in is not None
-            and len(record.providers.keys() - record.unused) == 1
-        ):
-            left = min(left, spend.ends_in)  # All nodes end with their rented machines.
-        queue = self.queue() if record.pass_name and pid is None else None
-        if queue and not self.is_ending():
-            state, left = "running", None
-        elif pid is None:
-            state = "unattended"
-        elif self.is_ending():
-            state = "stopping"
-        else:
-            state = "starting"
-        return RunInfo(
-            record.name or str(record.run_id),
-            key,
-            str(self.path),
-            state,
-            pid,
-            record.run_id,
-            record.file,
-            record.background,
-            record.started_at,
-            record.unattended,
-            left,
-            spend=spend,
-            left=len(record.left),
-            other_host=self.other_host(),
-            finishes_jobs=record.finishes_jobs,
-            commands=record.commands,
-            scheduled=record.scheduled and state != "unattended",
-            next_pass=queue.next_pass if queue else "",
-        )
-
-    def stored_spend(self) -> SpendView | None:
-        """Return the run's estimated spending from its state file, without asking the
-        reconciler.
-        """
-        return self.info().spend or stored_spend(self.store, None, 0.0)
-
-    def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
-        """Read the final status that the run saved when it began to shut down, or return None if it
-        saved none.
-
-        Only runs with jobs or outputs save one.  A later run may have moved the output folders, so
-        their current paths are looked up.  Pass `finds_outputs=False` to skip that slow step.
-        """
-        if (status := self._status_in("results.json")) is None:
-            return None
-        run = self.info()
-        if run.state == "ended" and finds_outputs:
-            status = with_moves(status)
-        run = replace(run, wanted=status.run.wanted, spend=run.spend or status.run.spend)
-        return replace(status, run=with_counts(run, status.nodes))
-
-    def queued_nodes(self) -> list[NodeView]:
-        """Return the nodes that were in a scheduler's queue, according to the last stored
-        status.
-        """
-        last = self._status_in("status.json")
-        nodes = last.nodes if last else ()
-        return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
-
-    def status_of_passes(self) -> RunStatus | None:
-        """Return the status that the latest pass stored, updated with what Slurm says now.
-
-        Return None if no pass runs and none will follow.
-        """
-        last, info = self._status_in("status.json"), self.info()
-        if info.state not in {"starting", "running", "stopping"}:
-            return None
-        if last is None or info.state == "stopping":
-            return self.last_status()
-        queue = self.queue() if info.pid is None else None
-        nodes = tuple(map(queue.updated, last.nodes)) if queue else last.nodes
-        running = [node.group for node in nodes if node.state == "running"]
-        info = replace(info, state="running", wanted=last.run.wanted, running=len(running))
-        leaving = kept_by("Slurm", nodes, self._obstacle(queue)) if info.scheduled else last.leaving
-        return replace(
-            last,
-            run=with_counts(info, nodes),
-            at=datetime.now(UTC),
-            nodes=nodes,
-            groups=tuple(replace(g, running=running.count(g.group)) for g in last.groups),
-            started=last.started or not awaited_at_start(nodes),
-            found=None,
-            leaving=None if queue and queue.jobs is None else leaving,  # Slurm does not answer.
-        )
-
-    def last_status(self) -> RunStatus:
-        """Return the run's status as it was last saved to disk.
-
-        Nodes that were active then may be gone by now.  They are shown as "unknown", or as
-        "stopped" if the run has ended.
-        """
-        if results := self.results():
-            return results
-        if (last := self._status_in("status.json")) is None:
-            return RunStatus(self.info(), datetime.now(UTC))
-        info = self.info()
-        unseen = "stopped" if info.state == "ended" else "unknown"
-        nodes = tuple(
-            node if node.state == "stopped" or node.result else node.at_rest(unseen)
-            for node in last.nodes
-        )
-        if any(node.is_job for node in nodes) and self.pid() is None:
-            from cluster_reconciler.actors.control.run_dir.results import (  # noqa: PLC0415  # slow
-                with_stored_results,
-            )
-
-            nodes = with_stored_results(nodes, self.store)
-        is_finished = last.finished and all(node.result for node in nodes if node.is_job)
-        run = with_counts(replace(info, wanted=last.run.wanted), nodes)
-        return RunStatus(
-            run,
-            datetime.now(UTC),
-            last.generation,
-            finished=is_finished,
-            failure=last.failure,
-            groups=tuple(replace(group, running=0) for group in last.groups),
-            nodes=nodes,
-            differences=last.differences,
-            results_wait=last.results_wait,
-            is_warm=last.is_warm and all(node.result for node in nodes if node.is_job),
-        )
 
     # -- for the reconciler -----------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import (
     current_outputs_folder,
     original_outputs_folder,
 )
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.records.details import with_folder, with_origin, without_texts
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, is_inside, start_name
 from cluster_reconciler.actors.records.homes import homes_for, relative
@@ -73,7 +74,7 @@ def take_in_run(folder: RunFolder, project: str = "", *, skips_deleted: bool = F
     own, inside = _project_of(run), os.path.join(os.path.realpath(project or "/"), "")
     if not (os.path.isdir(own) and f"{os.path.realpath(own)}/".startswith(inside)):
         return ""
-    status = folder.results(finds_outputs=False) if lacks_records(folder) else None
+    status = StoredSource(folder).results(finds_outputs=False) if lacks_records(folder) else None
     if not (status and jobs_of(status)):
         return ""
     start = noted_start(folder.store) or _start_of(folder, run, status, own)
@@ -125,7 +126,7 @@ def add_left_behind(project: str, found: Records) -> None:
 
 def add_unrecorded(folder: RunFolder, found: Records) -> None:
     """Add the archived run's results to `found` if any are missing there.  No file is written."""
-    run, status = folder.record(), folder.results(finds_outputs=False)
+    run, status = folder.record(), StoredSource(folder).results(finds_outputs=False)
     if not (run and status and (jobs := jobs_of(status))):
         return
     start = noted_start(folder.store) or _start_of(folder, run, status, _project_of(run))

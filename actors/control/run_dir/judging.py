@@ -13,10 +13,10 @@ from cluster_reconciler.actors.control.api.jobs import with_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, records_of, start_of
 from cluster_reconciler.actors.control.run_dir.scalars import Printed
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.records.groups import sources_in
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
@@ -151,7 +151,7 @@ def _sources(start: RecordedStart, loaded: LoadedShape | None) -> dict[str, Sour
     return sources | sources_by_group(loaded.shape, loaded.elsewhere) if loaded else sources
 
 
-def judged(folder: RunFolder, status: RunStatus) -> Judged:
+def judged(folder: RunFiles, status: RunStatus) -> Judged:
     """Mark the jobs whose results are out of date, in the saved `status` of an inactive run.
 
     The return value also has the jobs' saved metrics, and warnings about damaged job records.

@@ -10,9 +10,9 @@ from functools import cache
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.control.run_dir.recorded import jobs_recorded_in, start_of
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.records.details import TEXTS_HIDDEN
 from cluster_reconciler.actors.records.summary import Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE, PARTLY_GONE
@@ -23,7 +23,7 @@ _HIDDEN = "the job has no record, so texts that may hold a secret are hidden"
 
 
 def masked_summaries(
-    folder: RunFolder, jobs: Iterable[NodeView], summaries: Mapping[str, Summary]
+    folder: RunFiles, jobs: Iterable[NodeView], summaries: Mapping[str, Summary]
 ) -> dict[str, Summary]:
     """Return a masked version of each summary that may contain a secret, by node name.
 

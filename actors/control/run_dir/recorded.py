@@ -42,19 +42,38 @@ _SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 _RESULTS = {"succeeded", "failed", "skipped", "cancelled"}
 
 
-class RecordedRun(RunFolder):
-    """An ended run that is known only from the job records saved with its outputs.
-
-    Its `path` is a placeholder that can never exist, so the inherited methods find no events,
-    reconciler or machines, and write nothing.
-    """
+class RecordedSource:
+    """Reads an ended run that is known only from the job records saved with its outputs."""
 
     def __init__(self, records: Records, start: RecordedStart) -> None:
         self.records, self.start = records, start
         run = start.record
         stamp = int((run.ended_at or run.began_at).timestamp() * 1e9)
         key = f"{run.run_id}-{crc32(run.id.encode()):08x}"
-        super().__init__(Path(os.devnull, ENDED_RUNS, f"{stamp}.{key}"))
+        self.path = Path(os.devnull, ENDED_RUNS, f"{stamp}.{key}")
+        """What the status gives as the run's folder.  It names the run, and can never exist."""
+
+    def files(self) -> "RecordedSource":
+        """Return this object, since the records are all that the run has on disk."""
+        return self
+
+    def has_ended(self) -> bool:
+        """Return True: even if the run goes on elsewhere, nothing here can follow it."""
+        return True
+
+    def status(self, *, details: bool) -> RunStatus:  # noqa: ARG002 - only a reconciler has details
+        """Return the status that the records give."""
+        return self._status
+
+    def last_status(self) -> RunStatus:
+        """Return the status that the records give."""
+        return self._status
+
+    def judged(self, status: RunStatus) -> None:
+        """Leave the verdicts to the records."""
+
+    def collect_logs(self, *, follows: bool) -> None:
+        """Do nothing, since only a reconciler collects the nodes' output."""
 
     def reload(self) -> None:
         """Read the records again, because `cancel` and `start` can add to them."""
@@ -96,7 +115,7 @@ class RecordedRun(RunFolder):
             spend=spend,
         )
 
-    def results(self, *, finds_outputs: bool = True) -> RunStatus:  # noqa: ARG002 - it always does
+    def results(self) -> RunStatus:
         """Return the run's final status, as far as the records have it."""
         return self._status
 
@@ -161,9 +180,9 @@ def _group_view(group: GroupRecord, project: str) -> GroupView:
     )
 
 
-def start_of(folder: RunFolder) -> StartRecord | None:
+def start_of(folder: RunFolder | RecordedSource) -> StartRecord | None:
     """Return the record that was written when this run started, or None if there is none."""
-    return folder.start.record if isinstance(folder, RecordedRun) else noted_start(folder.store)
+    return folder.start.record if isinstance(folder, RecordedSource) else noted_start(folder.store)
 
 
 def start_label(start: StartRecord) -> str:
@@ -171,12 +190,12 @@ def start_label(start: StartRecord) -> str:
     return f"{start.run}@{crc32(start.id.encode()) % 16**6:06x}"
 
 
-def records_of(folder: RunFolder) -> tuple[Records, RecordedStart | None]:
+def records_of(folder: RunFolder | RecordedSource) -> tuple[Records, RecordedStart | None]:
     """Read all records that are stored with this run's outputs.
 
     Return those records, and the part that belongs to this run, or None if no part does.
     """
-    if isinstance(folder, RecordedRun):
+    if isinstance(folder, RecordedSource):
         return folder.records, folder.start
     if (noted := noted_start(folder.store)) is None:
         return read([]), None
@@ -185,21 +204,21 @@ def records_of(folder: RunFolder) -> tuple[Records, RecordedStart | None]:
     return records, start and RecordedStart(start.record, noted.project, start.jobs)
 
 
-def jobs_recorded_in(folder: RunFolder) -> list[JobRecord]:
+def jobs_recorded_in(folder: RunFolder | RecordedSource) -> list[JobRecord]:
     """Return the last record of each task of this run, without reading those of other runs."""
-    if isinstance(folder, RecordedRun):
+    if isinstance(folder, RecordedSource):
         return [*folder.start.latest().values()]
     noted = noted_start(folder.store)
     starts = read(_homes_in(noted, noted.project), noted.id).starts if noted else []
     return [job for start in starts for job in start.latest().values()]
 
 
-def kept_logs(folder: RunFolder) -> dict[str, Path]:
+def kept_logs(folder: RunFolder | RecordedSource) -> dict[str, Path]:
     """Return the log folders that were saved with the run's outputs, by node name.
 
     Return {} if the run is still in the state directory, since its logs are read from there.
     """
-    if not isinstance(folder, RecordedRun):
+    if not isinstance(folder, RecordedSource):
         return {}
     jobs = folder.start.latest().values()
     return {job.node: log for job in jobs if (log := kept_log(folder.records, job))}
@@ -211,23 +230,23 @@ def kept_log(records: Records, job: JobRecord) -> Path | None:
     return logs and output_folder(logs, job.ran_as or job.node)
 
 
-def past_runs(directory: Path | None) -> list[RunFolder]:
+def past_runs(directory: Path | None) -> list[RunFolder | RecordedSource]:
     """Return the ended runs, the latest first.
 
     They come from the state directory, and from the records of the project in `directory`.
     """
     archived = ended_runs()
     if directory is None:
-        return archived
+        return [*archived]
     records = project_records(directory)
     known = {(start.id, os.path.realpath(start.project)) for start in _noted_starts()}
     recorded = (
-        RecordedRun(records, start)
+        RecordedSource(records, start)
         for start in reversed(records.starts)
         if (start.record.id, os.path.realpath(start.project)) not in known
     )
 
-    def end_of(folder: RunFolder) -> datetime:
+    def end_of(folder: RunFolder | RecordedSource) -> datetime:
         start, at = start_of(folder), datetime.fromtimestamp(ended_at(folder), UTC)
         return records.ordered_time(start.id, at) if start else at
 

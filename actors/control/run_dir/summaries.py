@@ -28,10 +28,10 @@ from cluster_reconciler.actors.control.api.result_table import (
     job_name,
 )
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import output_folder
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.control.run_dir.scalars import Printed, read_printed
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.numbers.rows import STEP_NAMES
 from cluster_reconciler.actors.numbers.series import Series
 from cluster_reconciler.actors.records.live import NOT_FETCHED, live_files
@@ -167,7 +167,7 @@ class Summaries:
         self,
         judged: Judged,
         names: Sequence[str] = (),
-        folder: RunFolder | None = None,
+        folder: RunFiles | None = None,
         wanted: Sequence[str] = (),
     ) -> ResultTable:
         """Build the result table for these jobs or groups, as `Run.results` describes.
@@ -182,7 +182,7 @@ class Summaries:
         return table_of(judged.status.run.name, rows, warnings=warnings, wanted=wanted)
 
     def series(
-        self, judged: Judged, names: Sequence[str] = (), folder: RunFolder | None = None
+        self, judged: Judged, names: Sequence[str] = (), folder: RunFiles | None = None
     ) -> tuple[JobSeries, ...]:
         """Return the curves of these jobs or groups, as `Run.series` describes."""
         jobs, curves = _chosen(judged.status, names), []
@@ -195,7 +195,7 @@ class Summaries:
         self,
         judged: Judged,
         jobs: Sequence[NodeView],
-        folder: RunFolder | None,
+        folder: RunFiles | None,
         *,
         with_points: bool = False,
     ) -> list[JobRow]:
@@ -245,7 +245,7 @@ class Summaries:
         return [*map(row, jobs)]
 
     def _fetched(
-        self, judged: Judged, writers: _Jobs, folder: RunFolder | None, with_points: bool
+        self, judged: Judged, writers: _Jobs, folder: RunFiles | None, with_points: bool
     ) -> dict[str, Summary]:
         """Return the summary of each ended job, by node name.
 
@@ -306,7 +306,7 @@ class Summaries:
         judged: Judged,
         job: NodeView,
         patterns: dict[str, str],
-        folder: RunFolder,
+        folder: RunFiles,
         with_points: bool,
     ) -> Printed:
         """Return the numbers in a job's log, or else those in its record."""
@@ -339,7 +339,7 @@ def _joined(notes: Iterable[str]) -> str:
     return "; ".join(filter(None, dict.fromkeys(notes)))
 
 
-def _from_records(jobs: _Jobs, folder: RunFolder | None) -> dict[str, Summary]:
+def _from_records(jobs: _Jobs, folder: RunFiles | None) -> dict[str, Summary]:
     """Return the recorded numbers that can spare us parsing a job's files, by node name.
 
     The job must have succeeded, and neither its outputs nor its `summary` key may have changed.
@@ -362,7 +362,7 @@ def _from_records(jobs: _Jobs, folder: RunFolder | None) -> dict[str, Summary]:
 
 
 def _interrupted_durations(
-    jobs: Iterable[NodeView], folder: RunFolder | None
+    jobs: Iterable[NodeView], folder: RunFiles | None
 ) -> dict[str, float | None]:
     """Return for how long stopped and cancelled jobs ran, as their records say."""
     ended = {

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir import journal
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.journal import Journal, OutputReader
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import CLIENTS_MAX, Server
 from tests.kits.waiting import until
 
@@ -24,7 +25,10 @@ def served(tmp_path):
     """A folder with a server, and a function that connects to it."""
     folder = RunFolder(tmp_path / "runs" / "1-a")
     assert folder.acquire()
-    with ExitStack() as opened, closing(Server(folder.path, lambda _: folder.last_status())):
+    with (
+        ExitStack() as opened,
+        closing(Server(folder.path, lambda _: StoredSource(folder).last_status())),
+    ):
 
         def dial():
             peer = opened.enter_context(socket.socket(socket.AF_UNIX))

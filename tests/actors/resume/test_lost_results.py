@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.journal import EventReader
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 
@@ -27,7 +28,7 @@ until [ -e {here}/go-$i ]; do sleep 0.02; done'''
 """)
     user("up -d")
     folder = find_run(None)
-    until(lambda: len(folder.last_status().nodes) == 3)
+    until(lambda: len(StoredSource(folder).last_status().nodes) == 3)
     early = {name: (folder.path / name).read_bytes() for name in ("store.json", "status.json")}
     (here / "go-0").touch()
     (here / "go-1").touch()

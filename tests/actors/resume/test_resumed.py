@@ -6,6 +6,7 @@ import pytest
 
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import load
@@ -21,7 +22,12 @@ def test_manually_scaled_and_stopped_nodes_stay_that_way_when_one_of_the_runs_st
     before, folder = user.commands(2), find_run(None)
 
     for name in ("store.json", "run.json"):
-        until(lambda: [n.state for n in folder.last_status().nodes][1:] == ["stopped", "unknown"])
+        until(
+            lambda: (
+                [n.state for n in StoredSource(folder).last_status().nodes][1:]
+                == ["stopped", "unknown"]
+            )
+        )
         user.kill()
         (folder.path / name).write_text("damaged")
         user("up -d")

@@ -7,6 +7,7 @@ import pytest
 
 from cluster_reconciler import connect
 from cluster_reconciler.actors.control.client.selection import find_run
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from tests.kits.control.jobs import starts
 from tests.kits.file_trees import write
 from tests.kits.waiting import until
@@ -178,7 +179,7 @@ def test_tasks_of_a_matrix_edited_mid_run_keep_their_numbers_after_the_reconcile
     user("wait")
     assert "edit matrix" in user("scale t=5", code=2)
     folder = find_run(None)
-    until(lambda: folder.last_status().run.succeeded == 3, "the status is stored")
+    until(lambda: StoredSource(folder).last_status().run.succeeded == 3, "the status is stored")
 
     # when its reconciler is killed, and the grid is edited again
     user.kill()

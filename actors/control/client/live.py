@@ -1,0 +1,72 @@
+"""Reads a run that has not ended from its reconciler, and chooses the source for any run."""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.api.stale_jobs import unchecked, with_verdicts_of
+from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.client.reader import Reader
+from cluster_reconciler.actors.control.errors import ControlError, NoAnswer
+from cluster_reconciler.actors.control.run_dir.archive import is_archived
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
+from cluster_reconciler.actors.control.run_dir.summaries import Judged
+
+LookUp = Callable[[Connection, RunStatus, bool], RunStatus]
+"""Adds to a status what has happened while no reconciler ran, given whether details are wanted."""
+
+
+def reader_of(run: Connection, look_up: LookUp | None = None) -> Reader:
+    """Return a reader that asks the run's reconciler, or reads its files if the run has ended."""
+    if is_archived(run.folder):
+        return Reader(saved_source(run.readable()))
+    return Reader(LiveSource(run, look_up))
+
+
+class LiveSource:
+    """Asks a run's reconciler.  While there is none, it reads the run's folder."""
+
+    def __init__(self, run: Connection, look_up: LookUp | None) -> None:
+        self._run = run
+        self._look_up = look_up
+
+    def files(self) -> RunFiles:
+        """Return the run's folder, which is in the archive once the run has ended."""
+        return self._run.readable()
+
+    def has_ended(self) -> bool:
+        """Return whether the run has ended."""
+        return self._run.has_ended()
+
+    def status(self, *, details: bool) -> RunStatus:
+        """Return the reconciler's status, or else the stored one with advice on what to do."""
+        run = self._run
+        try:
+            status = run.status(details=details)
+        except NoAnswer:
+            if run.folder.pid() is not None:
+                raise
+            stored = StoredSource(run.folder).last_status()
+            status = replace(stored, warnings=(run.no_reconciler_message(),))
+        return self._look_up(run, status, details) if self._look_up else status
+
+    def last_status(self) -> RunStatus:
+        """Return the stored status."""
+        return saved_source(self.files()).last_status()
+
+    def judged(self, status: RunStatus) -> Judged | None:
+        """Ask the reconciler which results are stale.  Without an answer, they are not checked."""
+        if status.run.pid is None:
+            return None
+        if not (status.run.succeeded or status.run.cancelled):
+            return Judged(status)
+        status = unchecked(status)
+        try:
+            return Judged(with_verdicts_of(self._run.status(verdicts=True), status))
+        except ControlError:
+            return Judged(status)
+
+    def collect_logs(self, *, follows: bool) -> None:
+        """Have a pass collect the nodes' output, if Slurm runs the reconciler."""
+        self._run.collect_logs(follows=follows)

@@ -1,0 +1,228 @@
+"""Reads a run's status from the files in its folder, without asking a reconciler."""
+
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, TypeAlias, Union
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.costs import stored_spend
+from cluster_reconciler.actors.control.api.jobs import awaited_at_start, with_counts
+from cluster_reconciler.actors.control.api.leaving import kept_by
+from cluster_reconciler.actors.control.api.reports import (
+    NodeView,
+    RunInfo,
+    RunState,
+    RunStatus,
+    SpendView,
+)
+from cluster_reconciler.actors.control.run_dir.archive import id_of, is_archived
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
+from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
+from cluster_reconciler.messages.codes import WaitKind
+
+if TYPE_CHECKING:  # It is slow to import, and a run that is up does not need it.
+    from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
+
+RunFiles: TypeAlias = Union[RunFolder, "RecordedSource"]
+"""What a run has on disk: a folder in the state directory, or only the records of its jobs."""
+
+
+def as_folder(files: RunFiles) -> RunFolder:
+    """Return the run's folder.  That of a run which is known only from records does not exist."""
+    return files if isinstance(files, RunFolder) else RunFolder(files.path)
+
+
+def saved_source(files: RunFiles) -> "StoredSource | RecordedSource":
+    """Return the source that reads a run from these files alone."""
+    return StoredSource(files) if isinstance(files, RunFolder) else files
+
+
+class StoredSource:
+    """Reads a run as its reconciler last stored it, whether it is up, was killed or has ended."""
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+
+    def files(self) -> RunFolder:
+        """Return the run's folder."""
+        return self._folder
+
+    def has_ended(self) -> bool:
+        """Return whether the folder is in the archive."""
+        return is_archived(self._folder)
+
+    def status(self, *, details: bool) -> RunStatus:  # noqa: ARG002 - only a reconciler has details
+        """Return the stored status."""
+        return self.last_status()
+
+    def judged(self, status: RunStatus) -> None:
+        """Leave the verdicts to the records."""
+
+    def collect_logs(self, *, follows: bool) -> None:
+        """Do nothing, since only a reconciler collects the nodes' output."""
+
+    def info(self) -> RunInfo:
+        """Build the run's summary, which needs no stored status."""
+        folder = self._folder
+        record = folder.record()
+        pid = folder.pid()
+        if pid is None and folder.why_too_new():
+            run = self._unreadable_info("needs upgrade", pid)
+        elif record is None:
+            run = self._unreadable_info("damaged" if pid is None else "starting", pid)
+        elif pid is None:
+            run = self._info_without_reconciler(record)
+        else:
+            run = self._recorded_info(record, "stopping" if folder.is_ending() else "starting", pid)
+        if not self.has_ended():
+            return run
+        return replace(run, id=id_of(folder), state="ended", pid=None, unattended_left=None, left=0)
+
+    def _unreadable_info(self, state: RunState, pid: int | None) -> RunInfo:
+        path = self._folder.path
+        origin = self._folder.origin()
+        number = path.name.rpartition("-")[0]
+        run_id = int(number) if number.isdecimal() else None
+        return RunInfo(origin.name or number, path.name, str(path), state, pid, run_id, origin.file)
+
+    def _recorded_info(self, record: RunRecord, state: RunState, pid: int | None) -> RunInfo:
+        folder = self._folder
+        return RunInfo(
+            record.name or str(record.run_id),
+            folder.path.name,
+            str(folder.path),
+            state,
+            pid,
+            record.run_id,
+            record.file,
+            record.background,
+            record.started_at,
+            record.unattended,
+            left=len(record.left),
+            other_host=folder.other_host(),
+            finishes_jobs=record.finishes_jobs,
+            commands=record.commands,
+            scheduled=record.scheduled,
+        )
+
+    def _info_without_reconciler(self, record: RunRecord) -> RunInfo:
+        folder = self._folder
+        alone = 0.0
+        left = None
+        with suppress(OSError):
+            alone = max(0.0, time.time() - folder.lock.stat().st_mtime)
+            left = max(0.0, record.unattended - alone)
+        spend = stored_spend(folder.store, record.machines_last, alone)
+        queue = folder.queue()
+        run = self._recorded_info(record, "running", None)
+        run = replace(run, spend=spend, next_pass=queue.next_pass if queue else "")
+        if queue and not folder.is_ending():
+            return run
+        has_one_provider = len(record.providers.keys() - record.unused) == 1
+        if left and spend and spend.ends_in is not None and has_one_provider:
+            left = min(left, spend.ends_in)  # All nodes end with their rented machines.
+        return replace(run, state="unattended", unattended_left=left, scheduled=False)
+
+    def spend(self) -> SpendView | None:
+        """Return the run's estimated spending, from its state file."""
+        return self.info().spend or stored_spend(self._folder.store, None, 0.0)
+
+    def results(self, *, finds_outputs: bool = True) -> RunStatus | None:
+        """Read the final status that the run saved when it began to shut down, or return None if it
+        saved none.
+
+        Only runs with jobs or outputs save one.  A later run may have moved the output folders, so
+        their current paths are looked up.  Pass `finds_outputs=False` to skip that slow step.
+        """
+        status = self._status_in("results.json")
+        if status is None:
+            return None
+        if finds_outputs and self.has_ended():
+            status = with_moves(status)
+        run = self.info()
+        run = replace(run, wanted=status.run.wanted, spend=run.spend or status.run.spend)
+        return replace(status, run=with_counts(run, status.nodes))
+
+    def last_status(self) -> RunStatus:
+        """Return the run's status as it was last saved to disk.
+
+        Nodes that were active then may be gone by now.  They are shown as "unknown", or as
+        "stopped" if the run has ended.
+        """
+        if results := self.results():
+            return results
+        last = self._status_in("status.json")
+        info = self.info()
+        if last is None:
+            return RunStatus(info, datetime.now(UTC))
+        unseen = "stopped" if self.has_ended() else "unknown"
+        nodes = tuple(
+            node if node.state == "stopped" or node.result else node.at_rest(unseen)
+            for node in last.nodes
+        )
+        if any(node.is_job for node in nodes) and self._folder.pid() is None:
+            from cluster_reconciler.actors.control.run_dir.results import (  # noqa: PLC0415  # slow
+                with_stored_results,
+            )
+
+            nodes = with_stored_results(nodes, self._folder.store)
+        has_all_results = all(node.result for node in nodes if node.is_job)
+        return RunStatus(
+            with_counts(replace(info, wanted=last.run.wanted), nodes),
+            datetime.now(UTC),
+            last.generation,
+            finished=last.finished and has_all_results,
+            failure=last.failure,
+            groups=tuple(replace(group, running=0) for group in last.groups),
+            nodes=nodes,
+            differences=last.differences,
+            results_wait=last.results_wait,
+            is_warm=last.is_warm and has_all_results,
+        )
+
+    def status_of_passes(self) -> RunStatus | None:
+        """Return the status that the latest pass stored, updated with what Slurm says now.
+
+        Return None if no pass runs and none will follow.
+        """
+        from cluster_reconciler.actors.control.run_dir import passes  # noqa: PLC0415  # slow
+
+        last = self._status_in("status.json")
+        info = self.info()
+        if info.state not in {"starting", "running", "stopping"}:
+            return None
+        if last is None or info.state == "stopping":
+            return self.last_status()
+        queue = self._folder.queue() if info.pid is None else None
+        nodes = tuple(map(queue.updated, last.nodes)) if queue else last.nodes
+        running = [node.group for node in nodes if node.state == "running"]
+        info = replace(info, state="running", wanted=last.run.wanted, running=len(running))
+        leaving = last.leaving
+        if queue and queue.jobs is None:  # Slurm does not answer.
+            leaving = None
+        elif info.scheduled:
+            leaving = kept_by("Slurm", nodes, passes.obstacle(self._folder.path, queue))
+        return replace(
+            last,
+            run=with_counts(info, nodes),
+            at=datetime.now(UTC),
+            nodes=nodes,
+            groups=tuple(replace(g, running=running.count(g.group)) for g in last.groups),
+            started=last.started or not awaited_at_start(nodes),
+            found=None,
+            leaving=leaving,
+        )
+
+    def queued_nodes(self) -> list[NodeView]:
+        """Return the nodes that were in a scheduler's queue when the status was last stored."""
+        last = self._status_in("status.json")
+        nodes = last.nodes if last else ()
+        return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
+
+    def _status_in(self, name: str) -> RunStatus | None:
+        with suppress(OSError, ValueError, msgspec.DecodeError):
+            return msgspec.json.decode((self._folder.path / name).read_bytes(), type=RunStatus)
+        return None
