@@ -15,9 +15,9 @@ from loguru import logger
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, write_all
-from cluster_reconciler.actors.control.run_dir.folder import private
 from cluster_reconciler.actors.system.writer import Writer
 from cluster_reconciler.executors.log import logger as ours
+from cluster_reconciler.executors.providers.state_dir import private
 
 KEPT_MAX = 1024 * 1024
 _LEVELS = ("WARNING", "INFO", "DEBUG", "TRACE")

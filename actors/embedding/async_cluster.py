@@ -25,7 +25,7 @@ from os import PathLike
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
-from cluster_reconciler.actors.embedding.cluster import Cluster
+from cluster_reconciler.actors.embedding.cluster import Cluster, reader_of
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.arguments import FileOptions, StartOptions
@@ -183,7 +183,7 @@ class AsyncCluster:
         idle: Callable[[], None] = lambda: None,
     ) -> "AsyncIterator[LogLine]":
         """Iterate over the nodes' output with `async for`, even after `close`."""
-        run = await _in_thread(self.sync.own_run)
+        run = await _in_thread(lambda: reader_of(self.sync))
         lines = await _in_thread(
             lambda: run.polled_logs(*names, tail=tail, previous=previous, all=all, follow=follow)
         )

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
 
+from cluster_reconciler.actors.embedding.in_memory import start_in_memory
 from cluster_reconciler.actors.runtime.arguments import (
     FileOptions,
 )
@@ -62,10 +63,10 @@ class Cluster:
     ```
     """
 
-    def __init__(self, files: "OwnFiles") -> None:
+    def __init__(self, running: RunningCluster, files: Callable[[], "OwnFiles"]) -> None:
         """Wrap a cluster that has been started.  Programs call `start` or `from_file` instead."""
+        self._running = running
         self._files = files
-        self._running = files.cluster
         self.leftovers: tuple[ListedLease, ...] = self._running.leftovers
         """The machines that an earlier reconciler of this run had left when this one started."""
         self.found: FoundMachines = self._running.found
@@ -74,8 +75,6 @@ class Cluster:
         """
         self.internals = self._running.internals
         """What other modules of this package need.  It is not public API."""
-        self.own_run = self._own_run
-        """A function that returns the reader of the results and logs.  It is not public API."""
 
     @classmethod
     def start(  # noqa: PLR0913 - all but two are optional
@@ -138,9 +137,12 @@ class Cluster:
             on_event=on_event,
             membership=membership,
         )
+        if store is None and serve is False and resume is False:
+            return cls(*start_in_memory(launch))
         from cluster_reconciler.actors.start import embedded  # noqa: PLC0415 - slow
 
-        return cls(embedded.started(launch, store, serve, resume))
+        files = embedded.started(launch, store, serve, resume)
+        return cls(files.cluster, lambda: files)
 
     @classmethod
     def from_file(
@@ -160,7 +162,8 @@ class Cluster:
         """
         from cluster_reconciler.actors.start import embedded  # noqa: PLC0415 - slow
 
-        return cls(embedded.from_file(path, options, serve=serve, provider=provider))
+        files = embedded.from_file(path, options, serve=serve, provider=provider)
+        return cls(files.cluster, lambda: files)
 
     def __enter__(self) -> Self:
         return self
@@ -211,12 +214,6 @@ class Cluster:
     drain = _forwarded(RunningCluster.drain)
     close = _forwarded(RunningCluster.close)
 
-    def _own_run(self) -> "Reader":
-        from cluster_reconciler.actors.control.client.reader import Reader  # noqa: PLC0415 - slow
-        from cluster_reconciler.actors.service.own_run import ClusterSource  # noqa: PLC0415 - slow
-
-        return Reader(ClusterSource(self._files))
-
     def results(
         self,
         *names: str,
@@ -226,7 +223,7 @@ class Cluster:
         mean_over: str | Sequence[str] = (),
     ) -> "ResultTable":
         """Return the jobs' table of results, as `Run.results` does, even after `close`."""
-        return self._own_run().results(
+        return reader_of(self).results(
             *names, sort=sort, descending=descending, columns=columns, mean_over=mean_over
         )
 
@@ -240,8 +237,16 @@ class Cluster:
         idle: Callable[[], None] = lambda: None,
     ) -> "Iterator[LogLine]":
         """Iterate over the nodes' output, as `Run.logs` does, even after `close`."""
-        run = self._own_run()
+        run = reader_of(self)
         return run.logs(*names, tail=tail, previous=previous, all=all, follow=follow, idle=idle)
+
+
+def reader_of(cluster: Cluster) -> "Reader":
+    """Return the reader of the cluster's results and logs."""
+    from cluster_reconciler.actors.control.client.reader import Reader  # noqa: PLC0415 - slow
+    from cluster_reconciler.actors.service.own_run import ClusterSource  # noqa: PLC0415 - slow
+
+    return Reader(ClusterSource(cluster._files()))
 
 
 if TYPE_CHECKING:  # The type checker proves that the class satisfies the protocol.

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.journal import output_folder
-from cluster_reconciler.actors.control.run_dir.segments import parts
+from cluster_reconciler.actors.logs.journal import output_folder
+from cluster_reconciler.actors.logs.segments import parts
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.writer import start_id

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.journal import EventReader
+from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.resume.carry_over import command_digests, success_of
 from cluster_reconciler.actors.resume.progress import History

@@ -14,8 +14,8 @@ from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
-from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.carry_over import (

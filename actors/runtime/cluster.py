@@ -432,6 +432,7 @@ class RunningCluster(Orders):
                     self._snapshots.remove()
                 for hook in reversed(self.internals.hooks.after_close):
                     hook()
+                self.internals.has_ended = True
 
 
 def deadline_after(timeout: float | timedelta | None) -> float:

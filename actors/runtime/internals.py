@@ -62,6 +62,8 @@ class ClusterInternals:
         self.draining = draining
         self._has_jobs = has_jobs
         self.hooks = Hooks()
+        self.has_ended = False
+        """Whether the cluster has closed, and has called all its hooks."""
         self.last_jobs: BeforeDrain | None = None
         """The state and the status of a cluster with jobs, just before its drain removed them."""
         self.ask = calls.ask

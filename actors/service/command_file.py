@@ -14,13 +14,13 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import (
     RunFolder,
     commands_dir,
-    private,
     run_folders,
 )
 from cluster_reconciler.actors.control.run_dir.projects import declared_name, full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers.state_dir import private
 from cluster_reconciler.messages import ShapeError
 
 START_S = 3600.0

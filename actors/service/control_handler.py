@@ -18,10 +18,11 @@ from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.jobs import FetchProgress, with_counts
 from cluster_reconciler.actors.control.api.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.journal import UNREAD, Journal
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import Server
+from cluster_reconciler.actors.logs.journal import UNREAD, Journal
+from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, queued_text
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import Reader, is_about_output
@@ -33,7 +34,6 @@ from cluster_reconciler.actors.service.exec import ExecRouter
 from cluster_reconciler.actors.service.own_files import output_event
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
 from cluster_reconciler.actors.service.run_results import RunResults
-from cluster_reconciler.actors.service.scalars import ScalarsFollower
 from cluster_reconciler.actors.service.status_view import job_views, run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.service.verdicts import judged

@@ -19,21 +19,22 @@ from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
-from cluster_reconciler.actors.control.run_dir.journal import Journal
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.logs.journal import Journal
+from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
 from cluster_reconciler.actors.resume.progress import ProgramShape
 from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.launch import Launch, checked_launch
+from cluster_reconciler.actors.runtime.log_writer import LogWriter
 from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
 from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
 from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
 from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFolder, output_event
 from cluster_reconciler.actors.service.run_identity import folder_of, is_of_another_project
-from cluster_reconciler.actors.service.scalars import ScalarsFollower
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
 from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
@@ -296,6 +297,8 @@ class _Start:
         cluster = self._begin(self._store, shape, records=records, only_drains=only_drains)
         self.files = OwnFiles(cluster, self._loaded, folder)
         self.files.mode = self._mode
+        if isinstance(folder, PrivateFolder):
+            LogWriter(cluster, folder.path)
         return cluster
 
     def _start(self, folder: RunFolder, shape: ClusterShape) -> RunningCluster:

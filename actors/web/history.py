@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.client.reader import is_about, is_step
-from cluster_reconciler.actors.control.run_dir.journal import EventReader
+from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.messages import Step
 

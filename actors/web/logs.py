@@ -13,7 +13,7 @@ from time import monotonic
 from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.reports import LogLine, RunStatus
-from cluster_reconciler.actors.control.run_dir.journal import OutputReader
+from cluster_reconciler.actors.logs.journal import OutputReader
 
 LINES_MAX, TEXT_MAX = 1000, 512 * 1024
 READ_S = 0.3

@@ -4,6 +4,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+RUNS = "runs"
+"""The subfolder of the state directory that holds a folder for each run."""
 UNFETCHED = "unfetched"
 """The subfolder of the state directory that keeps files which a node wrote outside its fetched
 `outputs`, so that the user can still recover them.
@@ -19,6 +21,19 @@ def default_state_dir() -> Path:
         # The XDG specification says to ignore a relative path.
         base = expanded("~/.local/state")
     return base / "cluster-reconciler"
+
+
+def has_run_folder(run_id: int) -> bool:
+    """Return whether the state directory may hold a run with this id.  Raises ProviderError."""
+    return any((default_state_dir() / RUNS).glob(f"{run_id}-*"))
+
+
+def private(path: str, flags: int) -> int:
+    """Open a file, creating it with access for this user only.
+
+    Use it as the `opener` of `open`.
+    """
+    return os.open(path, flags, 0o600)
 
 
 def expanded(path: Path | str) -> Path:

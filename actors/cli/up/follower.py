@@ -9,7 +9,7 @@ from heapq import merge
 
 from cluster_reconciler.actors.control.api.reports import LogLine, RunEvent, RunStatus
 from cluster_reconciler.actors.control.client.run import Run
-from cluster_reconciler.actors.control.run_dir.journal import EventReader
+from cluster_reconciler.actors.logs.journal import EventReader
 
 POLL_S = 0.05
 

@@ -9,7 +9,9 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
-from cluster_reconciler.messages.uncoded import cause_in_event, step_of, wait_kind_of
+from cluster_reconciler.actors.logs.entries import LogLine as LogLine  # noqa: PLC0414 - a report too
+from cluster_reconciler.actors.logs.entries import RunEvent as RunEvent  # noqa: PLC0414
+from cluster_reconciler.messages.uncoded import wait_kind_of
 
 RunState = Literal[
     "starting",
@@ -292,65 +294,6 @@ class NodeView(Struct, frozen=True, gc=False):
         return replace(
             self, state=state, waits_for=None, wait_kind=None, until=None, usage=None, is_idle=False
         )
-
-
-class LogLine(Struct, frozen=True, gc=False, tag_field="type", tag="log"):
-    """One line of a node's output.  Lines are numbered separately for stdout and stderr, and for
-    each attempt (a node's time on one machine).
-    """
-
-    at: datetime
-    node: str
-    attempt: int
-    stream: str
-    number: int
-    text: str
-    life: int = 0
-    """How many times the node's command had been restarted on the same machine when it printed this
-    line.
-    """
-    missing: int = 0
-    """The number of output lines that were lost at this point of the log.  If it is not 0, `text`
-    is a message about the gap.
-    """
-
-
-class RunEvent(Struct, frozen=True, gc=False, tag_field="type", tag="run_event"):
-    """One event in a run's history.  `kind` is a value of `EventKind`."""
-
-    at: datetime
-    kind: str
-    node: str | None
-    attempt: int | None
-    text: str
-    details: str = ""
-    """The failed command and its last output, to be shown after `text`."""
-    exit_code: int | None = None
-    host: str | None = None
-    same_machine: bool = False
-    """Whether the restart that this event reports happens on the same machine, rather than on a new
-    one.
-    """
-    nodes: tuple[str, ...] = ()
-    """The names of the jobs that have entered or left the run's queue.  An event with this field
-    has no single `node`.
-    """
-    step: str = ""
-    """The machine-readable code for what happened: a value of `Step`."""
-    cause: str = ""
-    """The error message of a failure event: its `text` without the part that says when it is
-    retried.
-    """
-    result: str | None = None
-    """In a RESULT event: "succeeded", "failed", "cancelled", "skipped" or "stopped"."""
-    outputs: str | None = None
-    """The folder of the job's fetched outputs, in a RESULT event."""
-
-    def __post_init__(self) -> None:
-        if not self.step:  # It is from an older reconciler.
-            force_setattr(self, "step", step_of(self.kind, self.text))
-            if self.kind in {"failed", "retry"}:
-                force_setattr(self, "cause", cause_in_event(self.text))
 
 
 class Leaving(Struct, frozen=True):

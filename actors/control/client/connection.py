@@ -22,13 +22,13 @@ from cluster_reconciler.actors.control.client.selection import end_hint, hint, s
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of, is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.actors.control.run_dir.stored import (
     RunFiles,
     StoredSource,
     as_folder,
     saved_source,
 )
+from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.providers import ssh_agents
 from cluster_reconciler.executors.redaction import handed_over

@@ -24,7 +24,7 @@ from cluster_reconciler.actors.control.errors import (
     RunFailed,
 )
 from cluster_reconciler.actors.control.run_dir.archive import id_of
-from cluster_reconciler.actors.control.run_dir.segments import Cursor
+from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import Cordon
 from cluster_reconciler.executors.text import some

@@ -17,9 +17,9 @@ from cluster_reconciler.actors.control.api.reports import LogLine, NodeView, Run
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client.tables import arranged, names_in
 from cluster_reconciler.actors.control.errors import RequestRefused
-from cluster_reconciler.actors.control.run_dir.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
+from cluster_reconciler.actors.logs.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.messages import Step
 
 LAST_LINES = 10

@@ -47,8 +47,8 @@ from cluster_reconciler.actors.control.errors import (
 )
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, controlled_runs
-from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
+from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.messages.matrix import rows_from

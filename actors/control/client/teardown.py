@@ -16,8 +16,8 @@ from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, Req
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder, saved_source
+from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import duration, format_duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import Step

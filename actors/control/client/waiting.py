@@ -31,8 +31,8 @@ from cluster_reconciler.actors.control.errors import (
 )
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.segments import Cursor
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind

@@ -23,13 +23,13 @@ from cluster_reconciler.actors.control.run_dir.recorded import (
     project_records,
     start_label,
 )
-from cluster_reconciler.actors.control.run_dir.scalars import Printed, read_printed
 from cluster_reconciler.actors.control.run_dir.summaries import (
     JobRow,
     extremes_among,
     table_of,
     unchecked_calls,
 )
+from cluster_reconciler.actors.logs.scalars import Printed, read_printed
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, series_of
 from cluster_reconciler.executors.text import some

@@ -34,7 +34,7 @@ from cluster_reconciler.actors.control.run_dir.projects import (
 from cluster_reconciler.executors.node.machine import boot_id, reopen
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.state_dir import default_state_dir
+from cluster_reconciler.executors.providers.state_dir import RUNS, default_state_dir, private
 from cluster_reconciler.executors.synced import sync_folder
 
 if TYPE_CHECKING:
@@ -640,20 +640,12 @@ class RunFolder:
             self._held = self._held_posix = None
 
 
-def private(path: str, flags: int) -> int:
-    """Open a file, creating it with access for this user only.
-
-    Use it as the `opener` of `open`.
-    """
-    return os.open(path, flags, 0o600)
-
-
 def runs_dir() -> Path:
     """Return the directory that holds a folder for each run.
 
     Raises ProviderError if the location of this program's state files cannot be determined.
     """
-    return default_state_dir() / "runs"
+    return default_state_dir() / RUNS
 
 
 def commands_dir() -> Path:

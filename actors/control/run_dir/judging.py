@@ -15,9 +15,9 @@ from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, records_of, start_of
-from cluster_reconciler.actors.control.run_dir.scalars import Printed
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.control.run_dir.summaries import Judged
+from cluster_reconciler.actors.logs.scalars import Printed
 from cluster_reconciler.actors.records.groups import sources_in
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED

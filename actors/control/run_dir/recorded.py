@@ -26,8 +26,8 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     RunFolder,
     run_folders,
 )
-from cluster_reconciler.actors.control.run_dir.journal import output_folder
 from cluster_reconciler.actors.control.run_dir.projects import declared, project_of
+from cluster_reconciler.actors.logs.journal import output_folder
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
 from cluster_reconciler.actors.records.reader import RecordedStart, Records, read

@@ -28,10 +28,10 @@ from cluster_reconciler.actors.control.api.result_table import (
     job_name,
 )
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
-from cluster_reconciler.actors.control.run_dir.journal import output_folder
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
-from cluster_reconciler.actors.control.run_dir.scalars import Printed, read_printed
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
+from cluster_reconciler.actors.logs.journal import output_folder
+from cluster_reconciler.actors.logs.scalars import Printed, read_printed
 from cluster_reconciler.actors.numbers.rows import STEP_NAMES
 from cluster_reconciler.actors.numbers.series import Series
 from cluster_reconciler.actors.records.live import NOT_FETCHED, live_files

@@ -12,11 +12,11 @@ from cluster_reconciler.actors.cli import log
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.reports import RunEvent
-from cluster_reconciler.actors.control.run_dir import journal
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.journal import Journal, OutputReader
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import CLIENTS_MAX, Server
+from cluster_reconciler.actors.logs import journal
+from cluster_reconciler.actors.logs.journal import Journal, OutputReader
 from tests.kits.waiting import until
 
 

@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.journal import EventReader
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.waiting import until
 

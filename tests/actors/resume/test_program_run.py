@@ -120,7 +120,7 @@ def test_a_job_that_ends_without_its_program_keeps_its_printed_numbers(was_endin
     Path("go").touch()
     until(lambda: json.loads(life.read_text()).get("end"))
     if was_ending:
-        first._files.folder.mark_ending()
+        first._files().folder.mark_ending()
 
     with sweep(unattended=600, resume=True, **STORE) as second:
         second.wait_finished(DEADLINE_S)
@@ -179,7 +179,7 @@ def test_a_nameless_cluster_has_results_and_logs_for_as_long_as_it_is_referenced
             await cluster.wait_finished(DEADLINE_S)
         assert [line.text async for line in lines] == ["loss 2"]
         assert (await cluster.results(sort="loss", descending=True)).rows[0]["loss"] == 2
-        return cluster.sync._files.folder.path
+        return cluster.sync._files().folder.path
 
     folder = asyncio.run(main())
 

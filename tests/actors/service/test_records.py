@@ -13,7 +13,7 @@ from cluster_reconciler.actors.control.run_dir import archive, archiving
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, runs_dir
 from cluster_reconciler.actors.control.run_dir.intake import take_in
-from cluster_reconciler.actors.control.run_dir.journal import OutputReader
+from cluster_reconciler.actors.logs.journal import OutputReader
 from cluster_reconciler.actors.records.format import encoded, start_name
 from cluster_reconciler.actors.records.homes import state_home
 from cluster_reconciler.actors.records.reader import read

@@ -13,7 +13,7 @@ import pytest
 from cluster_reconciler import Cluster
 from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir.journal import Journal
+from cluster_reconciler.actors.logs.journal import Journal
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.web import logs, runs
 from cluster_reconciler.executors.providers import ssh_agents

@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from cluster_reconciler import Cluster
-from cluster_reconciler.actors.control.run_dir import journal
+from cluster_reconciler.actors.logs import journal
 from cluster_reconciler.actors.web import history
 from cluster_reconciler.executors.provider import Wait
 from cluster_reconciler.executors.providers.memory import MemoryProvider

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.control.run_dir.journal import OutputReader
+from cluster_reconciler.actors.logs.journal import OutputReader
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.executors.node.machine import descendants
 from tests.kits.clouds.ec2_kit import project_at_ec2

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 from time import monotonic
 
-from cluster_reconciler.actors.control.run_dir.journal import output_folder
-from cluster_reconciler.actors.control.run_dir.scalars import read_printed
+from cluster_reconciler.actors.logs.journal import output_folder
+from cluster_reconciler.actors.logs.scalars import read_printed
 from cluster_reconciler.actors.records.recorder import Recorder
 
 LOOK_S = 1.0

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir.journal import UNREAD, Bookmark, OutputReader
+from cluster_reconciler.actors.logs.journal import UNREAD, Bookmark, OutputReader
 from cluster_reconciler.actors.numbers.printed import STEP, Scanner
 from cluster_reconciler.actors.numbers.series import Series
 from cluster_reconciler.actors.records.logs import SCALARS

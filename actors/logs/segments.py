@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from cluster_reconciler.actors.control.run_dir.folder import private
+from cluster_reconciler.executors.providers.state_dir import private
 
 T = TypeVar("T")
 PIECE_BYTES = 32 * 1024

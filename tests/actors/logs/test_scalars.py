@@ -8,9 +8,9 @@ from math import inf, isnan
 import pytest
 
 from cluster_reconciler.actors.control.api.reports import RunEvent
-from cluster_reconciler.actors.control.run_dir import journal
-from cluster_reconciler.actors.control.run_dir.journal import UNREAD, Journal, output_folder
-from cluster_reconciler.actors.control.run_dir.scalars import Printed, read_printed
+from cluster_reconciler.actors.logs import journal
+from cluster_reconciler.actors.logs.journal import UNREAD, Journal, output_folder
+from cluster_reconciler.actors.logs.scalars import Printed, read_printed
 from cluster_reconciler.actors.numbers.printed import RICH_NOTE, Scanner
 from cluster_reconciler.actors.records.format import decoded, encoded
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from cluster_reconciler import ClusterEvent, EventKind, connect
 from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.client.selection import find_run
-from cluster_reconciler.actors.control.run_dir import journal
-from cluster_reconciler.actors.control.run_dir.journal import EventReader, Journal, OutputReader
+from cluster_reconciler.actors.logs import journal
+from cluster_reconciler.actors.logs.journal import EventReader, Journal, OutputReader
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.executors.node.keeper.recent_output import RENUMBERED, RecentOutput
 from cluster_reconciler.executors.node.keeper.spool import FIRST_PARTS

@@ -21,8 +21,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import LogLine, RunEvent
-from cluster_reconciler.actors.control.run_dir.segments import Cursor, append, append_to_part, parts
+from cluster_reconciler.actors.logs.entries import LogLine, RunEvent
+from cluster_reconciler.actors.logs.segments import Cursor, append, append_to_part, parts
 from cluster_reconciler.actors.records.logs import log_name
 from cluster_reconciler.executors.node.keeper.recent_output import (
     COST_A_LINE,

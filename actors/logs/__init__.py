@@ -1,0 +1,1 @@
+"""Stores the output of nodes and the events of a run in a folder, and reads them back."""

@@ -1,0 +1,119 @@
+"""Writes the output of a cluster that no service follows, for `Cluster.logs`."""
+
+import os
+import shutil
+import tempfile
+import threading
+import weakref
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+from cluster_reconciler.actors.logs.entries import RunEvent
+from cluster_reconciler.actors.logs.journal import Journal
+from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
+from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
+from cluster_reconciler.actors.runtime.subscriptions import Reader
+from cluster_reconciler.executors.log import logger
+from cluster_reconciler.messages.addresses import group_of
+
+FLUSH_S = 0.2
+LEAVE_S, END_S = 0.3, 20.0
+"""How long closing waits for the last lines to be written, without and with a drain."""
+
+
+def temporary_folder(owner: object) -> Path:
+    """Return a path for logs that is deleted together with `owner`.  Nothing is created yet."""
+    root = os.devnull
+    with suppress(OSError):  # Without a temporary directory, only the logs are missing.
+        root = tempfile.gettempdir()
+    path = Path(root, f"cluster-reconciler-logs-{os.urandom(12).hex()}")
+    weakref.finalize(owner, _remove, path, os.getpid())
+    return path
+
+
+def _remove(path: Path, owner: int) -> None:
+    if os.getpid() == owner:  # A forked child inherits the finalizer.
+        shutil.rmtree(path, ignore_errors=True)
+
+
+class LogWriter:
+    """Writes the output of an unserved cluster.  It costs nothing until a node prints a line."""
+
+    def __init__(self, cluster: RunningCluster, folder: Path) -> None:
+        """Write to `folder` until the cluster closes.  The first line creates the folder."""
+        self._cluster = cluster
+        self._folder = folder
+        self._internals = cluster.internals
+        self._journal = Journal(folder, self._catch_up, self._is_job)
+        self._events: Reader | None = None
+        self._attempts: dict[str | None, int | None] = {}
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="journal", daemon=True)
+        self._internals.recorder.flush_logs = self._flush
+        self._internals.subscriptions.tap_output(self._add)
+        self._internals.hooks.after_close.append(self._close)
+
+    def _add(self, event: ClusterEvent) -> None:
+        self._journal.add_output(event)
+        if self._thread.ident is None:
+            with suppress(RuntimeError):  # The next line tries again.
+                self._thread.start()
+
+    def _flush(self) -> None:
+        if self._thread.ident is not None:
+            self._journal.flush()
+
+    def _is_job(self, node: str) -> bool:
+        groups = (self._internals.before_drain or self._internals.assembly.driver).desired.lives
+        group = groups.get(group_of(node))
+        return bool(group and group.boot.lifecycle and group.boot.lifecycle.is_job)
+
+    def _catch_up(self) -> None:
+        """Give the journal the events that divide a node's log into its starts."""
+        if self._events is None:
+            with suppress(OSError):  # The journal reports that it cannot write.
+                self._folder.mkdir(0o700, parents=True, exist_ok=True)
+            self._events = self._internals.subscriptions.reader(past=True)
+        for event in self._events.take_all():
+            kind, node, attempt = event.kind, event.node, event.attempt
+            if kind in {EventKind.INSERTED, EventKind.RESTARTED}:
+                is_same = kind is EventKind.RESTARTED and self._attempts.get(node) == attempt
+                self._journal.add(RunEvent(event.at, kind, node, attempt, "", same_machine=is_same))
+            if kind is EventKind.REAPED:
+                self._attempts.pop(node, None)
+            elif kind not in {EventKind.OUTPUT, EventKind.REFUSED, EventKind.RESULT}:
+                self._attempts[node] = attempt
+
+    def _run(self) -> None:
+        recorder = self._internals.recorder
+        generation = self._internals.generation
+        fault = None
+        scalars = ScalarsFollower(self._folder, recorder, self._flush)
+        for tick in count(1):
+            is_last = self._closed.wait(FLUSH_S)
+            self._flush()
+            if self._journal.fault and not fault:
+                fault = self._journal.fault
+                logger.warning("{}", fault)
+            if is_last:
+                break
+            if tick % 5 == 0:
+                scalars.settle()
+            if generation != self._internals.generation:
+                generation = self._internals.generation
+                nodes = self._internals.state().nodes
+                if not self._cluster.is_draining:
+                    self._journal.prune(nodes)
+        scalars.settle(is_last=True)
+        try:
+            recorder.keep_logs()
+        except OSError as error:
+            logger.warning("the logs are not kept with the results: {}", error)
+
+    def _close(self) -> None:
+        """Wait until the last lines are written."""
+        self._closed.set()
+        if self._thread.ident is not None:
+            self._thread.join(END_S if self._cluster.is_draining else LEAVE_S)
