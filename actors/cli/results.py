@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from itertools import islice
 from math import isnan
-from pathlib import Path
 from typing import cast
 
 from cluster_reconciler.actors.cli import exit_codes
@@ -17,7 +16,7 @@ from cluster_reconciler.actors.control.api.jobs import jobs_of, short_path, tall
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
 from cluster_reconciler.actors.control.client.connection import Connection
-from cluster_reconciler.actors.control.client.selection import hint
+from cluster_reconciler.actors.control.client.selection import files_of, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.summaries import JobRow, Judged, Summaries
 from cluster_reconciler.actors.system.text import printable
@@ -83,10 +82,13 @@ def result_text(status: RunStatus) -> str:
 def _numbers_of(status: RunStatus) -> dict[str, JobRow]:
     if not any(group.has_numbers for group in status.groups):
         return {}
-    folder = Connection(RunFolder(Path(status.run.folder)), None, polls=True).readable()
-    if not folder.path.exists():
-        return {}
-    rows = Summaries().rows(Judged(status), jobs_of(status), folder)
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    files = Connection(files_of(status.run), None, polls=True).readable()
+    if isinstance(files, RunFolder) and not files.path.exists():
+        return {}  # Without the run's records, a secret among the numbers would not be masked.
+    judged = Judged(status, logs=recorded.kept_logs(files))
+    rows = Summaries().rows(judged, jobs_of(status), files)
     return {row.node: row for row in rows if row.age is None}
 
 
@@ -158,13 +160,13 @@ def comparison_hints(status: RunStatus) -> list[str]:
     if not (status.run.succeeded and (has_numbers or any(node.values for node in status.nodes))):
         return []
     content = "their numbers; add --sort COLUMN to rank them" if has_numbers else "their settings"
-    return [printable(f"{hint(RunFolder(Path(status.run.folder)), 'results')} shows {content}")]
+    return [printable(f"{hint(files_of(status.run), 'results')} shows {content}")]
 
 
 def rerun_hint(status: RunStatus, command: str) -> str:
     """Return the hint that this command reruns only the unsuccessful jobs."""
     if status.run.cancelled:
-        undo = hint(RunFolder(Path(status.run.folder)), "start JOB")
+        undo = hint(files_of(status.run), "start JOB")
         return f"{command} leaves out succeeded and cancelled jobs; {undo} undoes a cancellation"
     return f"{command} runs only the jobs that have not succeeded"
 

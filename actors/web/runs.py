@@ -14,9 +14,17 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import DownReport, RunEvent, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.jobs import with_counts
+from cluster_reconciler.actors.control.api.reports import (
+    DownReport,
+    NodeView,
+    RunEvent,
+    RunInfo,
+    RunStatus,
+)
 from cluster_reconciler.actors.control.api.stale_jobs import unchecked, with_verdicts_of
 from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.client.live import reader_of
 from cluster_reconciler.actors.control.client.reader import judged_by_records
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import find_run, is_exactly, past_runs
@@ -126,6 +134,13 @@ class Listing(Struct, frozen=True, omit_defaults=True):
     """The counts of nodes that need attention, by run id."""
 
 
+class _Findings(Struct, frozen=True):
+    """A run's status as its records complete it, and the stored nodes from which that was made."""
+
+    stored_nodes: tuple[NodeView, ...]
+    judged: RunStatus
+
+
 class _End(Struct, frozen=True):
     """The outcome of shutting down a run from the dashboard."""
 
@@ -144,18 +159,24 @@ class Watched:
 
     def __init__(self, folder: RunFiles) -> None:
         self._folder = folder
-        self._seen, self._detailed = Shared(self._look), Shared(self._look_closely)
+        self._seen = Shared(self._look)
+        self._detailed = Shared(self._look_closely)
         self._shape: object = None
-        self._judged = Shared(self._judge)
+        self._findings = Shared(self._judge)
         self._ending: asyncio.Future[_End] | None = None
         self._end = _End()
         self._cost = INTERVAL_S / 4
         """The seconds that the last status request took, or an estimate before the first."""
-        self._history, self._logs = History(folder.path), Logs(partial(kept_logs, folder))
-        self._for_orders, self._for_files, self._for_logs = Lane(), Lane(), Lane()
-        self._summaries, self._for_results = Summaries(), Lane()
+        self._history = History(folder.path)
+        self._logs = Logs(partial(kept_logs, folder))
+        self._for_orders = Lane()
+        self._for_files = Lane()
+        self._for_logs = Lane()
+        self._summaries = Summaries()
+        self._for_results = Lane()
         # Curves need whole files, whose first reading must not hold up the table.
-        self._series, self._for_curves = Summaries(), Lane()
+        self._series = Summaries()
+        self._for_curves = Lane()
 
     def moved(self, folder: RunFiles) -> None:
         """Update the run's folder, which moves when the run is archived."""
@@ -177,10 +198,18 @@ class Watched:
                 self._detailed.outdate()  # The details of another shape are not shown.
             await self._detailed.refresh(0)
         if seen.status.run.pid is None and seen.status.run.jobs:
-            await self._judged.refresh(TIMEOUT_S)
-            judged = self._judged.value if monotonic() < self._judged.due + STALE_S else None
-            return await self._for_files.run(lambda: Seen.of(_with_findings(seen.status, judged)))
+            return await self._with_records(seen.status)
         return seen
+
+    async def _with_records(self, status: RunStatus) -> Seen:
+        """Return the status of a run without a reconciler as its records complete it."""
+        earlier = self._findings.value
+        if earlier and earlier.stored_nodes != status.nodes:
+            self._findings.outdate()
+        await self._findings.refresh(TIMEOUT_S)
+        is_recent = monotonic() < self._findings.due + STALE_S
+        findings = self._findings.value if is_recent else None
+        return await self._for_files.run(lambda: Seen.of(_with_findings(status, findings)))
 
     async def info(self) -> tuple[RunInfo, Trouble]:
         """Return the run's entry for the list of runs, preferring cached data to waiting."""
@@ -195,13 +224,11 @@ class Watched:
         return monotonic() < self._seen.due + seconds
 
     def _look(self) -> tuple[Seen, float]:
-        began, cost = monotonic(), 0.0
+        began = monotonic()
+        cost = 0.0
         try:
-            if is_archived(self._folder):
-                status = self._stored("")
-            else:
-                status = self._connection().status()
-                cost = monotonic() - began
+            status = reader_of(self._connection()).source.status(details=False)
+            cost = monotonic() - began
         except ControlError as error:
             status = self._stored(str(error))
         if (end := self._end).has_ended or status.run.state != "ended":
@@ -211,18 +238,21 @@ class Watched:
         return seen, min(max(INTERVAL_S, PAUSE_FACTOR * usual), INTERVAL_MAX_S)
 
     def _look_closely(self) -> tuple[RunStatus | None, float]:
-        began, status = monotonic(), None
+        began = monotonic()
+        status = None
         with suppress(ControlError):
             status = self._connection().status(details=True)
         return status, min(max(DETAILS_S, DETAILS_FACTOR * (monotonic() - began)), DETAILS_MAX_S)
 
-    def _judge(self) -> tuple[RunStatus, float]:
+    def _judge(self) -> tuple[_Findings, float]:
         """Check whether an ended or killed run's results still match the project's code and data.
 
-        Return the run's status with the findings, and how many seconds to cache it.
+        Return the findings, and how many seconds to cache them.
         """
-        began, status = monotonic(), replace(self._known(), warnings=())
-        return judged_by_records(self._connection().readable(), status).status, _pause_since(began)
+        began = monotonic()
+        stored = replace(self._known(), warnings=())
+        judged = judged_by_records(self._connection().readable(), stored)
+        return _Findings(stored.nodes, judged.status), _pause_since(began)
 
     def _connection(self) -> Connection:
         return Connection(self._folder, None, polls=True)
@@ -341,12 +371,17 @@ def _pause_since(began: float) -> float:
     return min(PAUSE_FACTOR * (monotonic() - began), INTERVAL_MAX_S)
 
 
-def _with_findings(status: RunStatus, judged: RunStatus | None) -> RunStatus:
-    """Replace the saved verdicts in `status` with those of `judged`, and add its warnings."""
-    status = unchecked(status)
-    if judged is None:
-        return status
-    return with_verdicts_of(judged, replace(status, warnings=(*status.warnings, *judged.warnings)))
+def _with_findings(status: RunStatus, findings: _Findings | None) -> RunStatus:
+    """Return the judged status if it was made from this one, or else call no result checked."""
+    if findings is None or findings.stored_nodes != status.nodes:
+        return unchecked(status)
+    judged = findings.judged
+    return replace(
+        judged,
+        run=with_counts(status.run, judged.nodes),
+        at=status.at,
+        warnings=(*status.warnings, *judged.warnings),
+    )
 
 
 def _with_details(status: RunStatus, detailed: RunStatus | None) -> RunStatus:

@@ -387,7 +387,7 @@ def fetch(options: Options, output: Output) -> int:
     Nothing needs downloading, because the reconciler fetches outputs automatically.
     """
     run, _ = _run_and_words(options, output, most=0, ended=True, look_up=with_uncollected)
-    current = run._reader.source.last_status() if run.has_ended() else run.status(details=False)
+    current = run.status(details=False)
     is_alone = current.run.pid is None and current.run.state not in {"ended", "running"}
     errors = [*current.unfetched, *(current.warnings if is_alone else ())]
     if not (options.quiet or is_alone):

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import wraps
-from pathlib import Path
 
 from cluster_reconciler.actors.cli import exit_codes, results
 from cluster_reconciler.actors.cli.arguments import Options, Verb
@@ -13,10 +12,9 @@ from cluster_reconciler.actors.control.api.costs import budget_advice
 from cluster_reconciler.actors.control.api.jobs import rerun_command
 from cluster_reconciler.actors.control.api.reports import ErrorReport, RunEvent, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
-from cluster_reconciler.actors.control.client.selection import hint, rerun_of
+from cluster_reconciler.actors.control.client.selection import files_of, hint, rerun_of
 from cluster_reconciler.actors.control.client.waiting import in_queues, remains_of
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.uncoded import reason_in_queue
@@ -71,7 +69,7 @@ def print_error(error: Exception, options: Options, output: Output, only: int | 
         output.data(as_json(ErrorReport(str(error), code, status)))
     elif isinstance(error, errors.OutOfBudget):
         run = error.status.run
-        provider = RunFolder(Path(run.folder)).origin().default_provider
+        provider = files_of(run).origin().default_provider
         again = rerun_command(run.file, background=run.background, provider=provider)
         output.inform_escaped(budget_advice(again if run.jobs and run.file else None))
     elif isinstance(error, errors.RunFailed):
@@ -100,7 +98,7 @@ def _print_results(status: RunStatus, options: Options, output: Output) -> None:
 
 def _print_rerun(status: RunStatus, output: Output) -> None:
     run = status.run
-    folder = RunFolder(Path(status.run.folder))
+    folder = files_of(status.run)
     if run.state != "ended" and not status.is_warm:
         output.inform_escaped(results.rerun_hint(status, hint(folder, "restart --failed")))
     elif run.file and not is_superseded(folder):
@@ -117,7 +115,7 @@ def _print_late(status: RunStatus, options: Options, output: Output) -> None:
     if late:
         print_report("\n".join(tables.nodes_lines(late, status.at)), options, output)
     output.inform_escaped(*tables.warning_lines(status))
-    folder = RunFolder(Path(status.run.folder))
+    folder = files_of(status.run)
     more = hint(folder, "status", *(node.node for node in late[:1]))
     down = hint(folder, "down")
     output.inform_escaped(f"the reconciler goes on: {more} tells more, {down} ends the run")
@@ -156,7 +154,7 @@ def print_summary(status: RunStatus, options: Options, output: Output) -> int:
 def _print_queued(status: RunStatus, output: Output) -> None:
     if not (queued := in_queues(status)):
         return
-    folder = RunFolder(Path(status.run.folder))
+    folder = files_of(status.run)
     are, them = ("is", "it") if len(queued) == 1 else ("are", "them")
     output.inform(f"{counted(len(queued), 'node')} {are} queued:")
     for node in queued[:QUEUED_MAX]:

@@ -29,7 +29,7 @@ from cluster_reconciler.actors.control.api.reports import (
     UsageView,
 )
 from cluster_reconciler.actors.control.client.reader import LAST_LINES
-from cluster_reconciler.actors.control.client.selection import current_directory, hint
+from cluster_reconciler.actors.control.client.selection import current_directory, files_of, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.system.text import counted, listed, printable, size_text
 from cluster_reconciler.executors.durations import FINISH, format_duration
@@ -143,7 +143,7 @@ def warm_lines(status: RunStatus) -> list[str]:
     """Return a line about any idle machines that are kept for reuse after the run's jobs have
     ended.
     """
-    down = hint(RunFolder(Path(status.run.folder)), "down") if status.is_warm else ""
+    down = hint(files_of(status.run), "down") if status.is_warm else ""
     text = costs.warm_text(status, down)
     return [printable(text)] if text else []
 
@@ -156,7 +156,7 @@ def leaving_lines(status: RunStatus) -> list[str]:
         return [] if status.finished else [*map(printable, status.results_wait)]
     lines = status.leaving.lines
     if status.leaving.safe in {"soon", "later"}:  # Only the client knows if the run needs its name.
-        wait = hint(RunFolder(Path(status.run.folder)), "wait --can-leave")
+        wait = hint(files_of(status.run), "wait --can-leave")
         lines = (f"{lines[0]}; {wait} returns when it is safe", *lines[1:])
     return [*map(printable, lines)]
 
@@ -215,7 +215,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     pid = "" if run.next_pass else f", pid {run.pid or 'none'}"
     yield printable(f"file {run.file or _PROGRAM}{pid}, unattended {_unattended(run)}")
     if run.next_pass and status.finished and not status.ends_with_jobs:
-        down = hint(RunFolder(Path(run.folder)), "down")
+        down = hint(files_of(run), "down")
         yield printable(f"all jobs have ended, but --keep holds the run; {down} ends it")
     if run.next_pass:
         yield printable(f"the reconciler's next pass: {run.next_pass}")

@@ -14,7 +14,6 @@ from cluster_reconciler.actors.control.api.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.client import waiting
 from cluster_reconciler.actors.control.client.connection import ANSWER_S, Connection
 from cluster_reconciler.actors.control.client.launch import report_of
-from cluster_reconciler.actors.control.client.repeated_failures import Failures
 from cluster_reconciler.actors.control.client.teardown import silent_hosts
 from cluster_reconciler.actors.control.errors import (
     ControlError,
@@ -105,9 +104,13 @@ class _Moves:
     """
 
     def __init__(self, run: Connection, news: Cursor[RunEvent], answer: HostList) -> None:
-        self._run, self._news, self._answer = run, news, answer
+        from cluster_reconciler.actors.control.client import repeated_failures  # noqa: PLC0415 - slow
+
+        self._run = run
+        self._news = news
+        self._answer = answer
         self._began = self._had_room_at = time.monotonic()
-        self._failures = Failures(only_waits=True)
+        self._failures = repeated_failures.Failures(only_waits=True)
         self._hopeless: dict[str | None, str] = {}
         """Maps each node that keeps failing to a message that explains why the client stops waiting
         for it.

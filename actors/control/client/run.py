@@ -503,7 +503,7 @@ class Run:
         This does not count as showing the results to the user, so a later `wait` or `up` still
         reports them.
         """
-        return teardown.complete_teardown(self._run)
+        return self._reader.judged(teardown.complete_teardown(self._run)).status
 
     def news(self) -> Cursor[RunEvent]:
         """Return a reader of the run's event log that skips the events logged so far."""

@@ -17,6 +17,7 @@ from typing import TypeVar
 
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.jobs import is_of_jobs, jobs_of, rerun_command
+from cluster_reconciler.actors.control.api.reports import RunInfo
 from cluster_reconciler.actors.control.errors import NotUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import (
     ended_at,
@@ -91,6 +92,14 @@ def past_runs() -> list[RunFiles]:
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
     return recorded.past_runs(current_directory())
+
+
+def files_of(run: RunInfo) -> RunFiles:
+    """Return the files of the run that a status describes, which may be only its records."""
+    folder = RunFolder(Path(run.folder))
+    if folder.path.exists() or not is_archived(folder):
+        return folder
+    return next((past for past in past_runs() if past.path == folder.path), folder)
 
 
 def local_runs(folders: Sequence[F]) -> list[F]:
@@ -435,8 +444,6 @@ def start_hint(folder: RunFolder) -> str:
 
 def unique_name(folder: RunFiles) -> str:
     """Return the run's name, or its id if another run has the same name."""
-    if is_archived(folder) and not folder.path.exists():  # Only the records know its name.
-        folder = next((run for run in past_runs() if run.path == folder.path), folder)
     name = saved_source(folder).info().name
     if is_archived(folder):
         meant = [f.path for f in (*run_folders(), *ended_runs()) if is_called(f, name)]

@@ -63,7 +63,7 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
         if status := _wait_for_jobs(run, news, left):
             if status.run.state == "ended":
                 RunFolder(Path(status.run.folder)).mark_reported()
-            return successful(reader_of(run).judged(status).status)
+            return _outcome(run, status)
         status = wait_after(run, news, left)
         if not status.run.jobs:
             return status
@@ -99,6 +99,11 @@ def wait_can_leave(run: Connection, timeout: timedelta | float | None) -> RunSta
             raise NotReady("\n".join(["the time is up", *lines]), status)
         time.sleep(min(max(POLL_S, 5 * (time.monotonic() - began)), 2.0, left))
     return wait(run, None if timeout is None else max(0.0, deadline - time.monotonic()))
+
+
+def _outcome(run: Connection, status: RunStatus) -> RunStatus:
+    """Return the status at the end of a wait as `status` would show it, or raise its failure."""
+    return successful(reader_of(run).judged(status).status)
 
 
 def successful(results: RunStatus) -> RunStatus:
@@ -236,7 +241,7 @@ def wait_after(
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
                 why = why or failures.why_give_up(event)
         if is_cut_short(status):
-            return successful(_wait_for_jobs(run, news, timeout) or status)
+            return _outcome(run, _wait_for_jobs(run, news, timeout) or status)
         if status.finished and status.run.state in {"stopping", "ended"}:
             return status
         is_queue = leaves_queues and timeout is None and not why and _waits_only_for_queues(status)

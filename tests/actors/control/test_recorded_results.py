@@ -47,6 +47,7 @@ def column(table, name):
 @pytest.mark.usefixtures("_sweep")
 def test_a_copied_project_shows_the_same_results_and_logs_as_the_original(user, tmp_path_factory):
     table, logs = user("results --csv"), user("logs t-1")
+    outcome = user("wait")
     origin = user.json("origin results/of/t/t-1")
     copy = tmp_path_factory.mktemp("copy")
 
@@ -60,7 +61,7 @@ def test_a_copied_project_shows_the_same_results_and_logs_as_the_original(user, 
     assert user.json("origin results/of/t/t-1") == origin | moved
     assert "attempt" not in user("origin results/of/t/t-1")
     assert "`results --all`" in user("ps --all")
-    assert "`results` shows" in user("wait")
+    assert user("wait") == outcome and "loss" in outcome and "`results` shows" in outcome
     assert "results/of/t/t-1" in user("status")
     assert "nothing was changed" in user("down")
     with dashboard() as site:
