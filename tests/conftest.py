@@ -180,7 +180,7 @@ def repository():
 @pytest.fixture(scope="session")
 def committed_files(repository):
     """Every file that Git tracks, relative to the top and in order; without Git, what lies there
-    and is neither built nor hidden."""
+    and is neither built nor hidden.  Links are left out, so that each file appears once."""
     git = ["git" if shutil.which("git") else "false", "ls-files", "-z"]
     listing = subprocess.run(git, cwd=repository, capture_output=True, text=True, check=False)
     if listing.returncode == 0 and listing.stdout:
@@ -195,4 +195,5 @@ def committed_files(repository):
                 for part in path.relative_to(repository).parts
             )
         ]
-    return tuple(sorted(path for path in found if (repository / path).is_file()))
+    files = (path for path in found if (repository / path).is_file())
+    return tuple(sorted(path for path in files if not (repository / path).is_symlink()))

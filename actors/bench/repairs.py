@@ -33,7 +33,7 @@ from cluster_reconciler.messages import (
 T = TypeVar("T")
 
 LINES = 25
-PACKAGE = Path(__file__).resolve().parents[2]
+PACKAGE = Path(__file__).parents[2]
 RATE = 1_000
 """How many node failures per second the repair benchmark simulates."""
 _SHORT = timedelta(milliseconds=1)

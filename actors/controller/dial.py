@@ -76,7 +76,7 @@ def own_files(plug_ins: Sequence[str]) -> Iterator[tuple[str, str]]:
             yield os.path.basename(spec.origin), spec.origin
     name, top = cluster_reconciler.__name__, cluster_reconciler.__path__[0]
     yield from files_in(top, name)
-    if not os.path.isdir(f"{top}/actors"):
+    if not os.path.isdir(f"{top}/actors"):  # An editable install made by 0.5.0 or earlier.
         for part in "actors", "decider", "executors", "messages":
             yield from files_in(os.path.normpath(f"{top}/../../{part}"), f"{name}/{part}")
 

@@ -45,6 +45,7 @@ UPWARDS = {
 @pytest.fixture
 def copy(tmp_path, repository, committed_files):
     """The committed tree."""
+    shutil.copytree(repository / ".src", tmp_path / ".src", symlinks=True)
     for path in committed_files:
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(repository / path, tmp_path / path)
@@ -53,9 +54,8 @@ def copy(tmp_path, repository, committed_files):
 
 def run(copy, *command):
     """Exit code and output of a tool that finds the copy before the installed package."""
-    subprocess.run([copy / ".ci" / "links"], check=True)
     kept = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST", "MYPY", "COV"))}
-    environment = {**kept, "PYTHONPATH": str(copy / "build" / "ns"), "COLUMNS": "200"}
+    environment = {**kept, "PYTHONPATH": str(copy / ".src"), "COLUMNS": "200"}
     done = subprocess.run(
         command, cwd=copy, env=environment, capture_output=True, text=True, check=False
     )

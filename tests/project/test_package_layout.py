@@ -3,14 +3,9 @@
 import ast
 import re
 import tomllib
-from pathlib import Path
 
 import pytest
 
-PACKAGE = "cluster_reconciler"
-FRONT = Path("actors/front")
-"""The package itself; its marker `py.typed` counts for all that is below it."""
-MOVED = {FRONT: PACKAGE, Path("actors/hydra_plugins"): "hydra_plugins"}
 NOT_INSTALLED = {"tests", "examples", "docs"}
 AT_THE_TOP = {
     "actors", "decider", "executors", "messages", *NOT_INSTALLED,
@@ -30,14 +25,15 @@ def project(repository):
     return tomllib.loads((repository / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-@pytest.mark.process
-def test_the_setuptools_package_list_includes_every_source_folder(project, committed_files):
-    folders = {p.parent for p in committed_files if p.suffix == ".py"}
-    assert sorted(project["tool"]["setuptools"]["packages"]) == sorted(
-        MOVED.get(folder) or ".".join((PACKAGE, *folder.parts))
-        for folder in folders
-        if folder.parts[0] not in NOT_INSTALLED
-    )
+def test_the_links_for_editors_show_every_part_of_the_package(repository):
+    front = [path for path in (repository / "actors/front").glob("[!.]*") if path.is_file()]
+    folders = [repository / name for name in ("actors", "decider", "executors", "messages")]
+
+    entries = (repository / ".src/cluster_reconciler").iterdir()
+    links = {entry.name: entry.resolve() for entry in entries if entry.is_symlink()}
+
+    assert links == {path.name: path for path in (*front, *folders)}
+    assert (repository / ".src/hydra_plugins").resolve() == repository / "actors/hydra_plugins"
 
 
 @pytest.mark.process

@@ -1,0 +1,1 @@
+../../actors/front/__main__.py

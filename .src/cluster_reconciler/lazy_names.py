@@ -1,0 +1,1 @@
+../../actors/front/lazy_names.py
