@@ -148,6 +148,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     """The id of the task's result in the same start that `apply` or `restart` has undone."""
 
     outcome: Outcome
+    is_outdated: bool = False
+    """Whether this unsuccessful job was to run again, after a change, a restart or a resume."""
     cause: str = ""
     exit_code: int | None = None
     began_at: datetime | None = None

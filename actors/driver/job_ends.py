@@ -3,13 +3,16 @@
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.actors.reports.accounts import accounts_of
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.reports.life_status import error_of, why_skipped
-from cluster_reconciler.decider import ExpandedShape, JobResult, Life, ManagedNode
-from cluster_reconciler.decider.lives.results import Result, result_of, results_of
-from cluster_reconciler.decider.state import DESTROYED, lifecycle_of
-from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeGroupId
+from cluster_reconciler.actors.reports.life_status import why_skipped
+from cluster_reconciler.decider import ExpandedShape, ManagedNode
+from cluster_reconciler.decider.state import DESTROYED
+from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec, NodeAttemptId, NodeGroupId
+from cluster_reconciler.messages.accounts import JobAccount
 from cluster_reconciler.messages.pools import is_pool
+
+_NOT_BEGUN = JobAccount(outcome="started")
 
 
 class JobEnds:
@@ -44,8 +47,11 @@ class JobEnds:
         desired, until = driver.desired, driver.now
         if driver.before_drain:
             desired, until = driver.before_drain.desired, driver.before_drain.at
-        results = results_of(filter(None, map(self._node, ended)), desired, until)
-        events = (self._news(ended[name], results.get(name), desired) for name in sorted(ended))
+        accounts = accounts_of([*filter(None, map(self._node, ended))], desired, until)
+        events = (
+            self._news(ended[name], accounts.get(name, _NOT_BEGUN), desired)
+            for name in sorted(ended)
+        )
         return [event for event in events if event]
 
     def _node(self, name: LogicalNodeId) -> ManagedNode | None:
@@ -87,11 +93,11 @@ class JobEnds:
         return jobs
 
     def _news(
-        self, spec: LogicalNodeSpec, result: Result | None, desired: ExpandedShape
+        self, spec: LogicalNodeSpec, account: JobAccount, desired: ExpandedShape
     ) -> ClusterEvent | None:
         name = spec.logical_node_id
         node, before = self._node(name), self._reported.pop(name, None)
-        event, is_removed = self._event(spec, result, desired), _spec(name, desired) is None
+        event, is_removed = self._event(spec, account, desired), _spec(name, desired) is None
         if event is None:
             return None
         mark = event.attempt, event.result
@@ -100,31 +106,30 @@ class JobEnds:
         return None if before == mark or (before and is_removed) else event
 
     def _event(
-        self, spec: LogicalNodeSpec, result: Result | None, desired: ExpandedShape
+        self, spec: LogicalNodeSpec, account: JobAccount, desired: ExpandedShape
     ) -> ClusterEvent | None:
         """Describe the end of a job that has no machine, or return None if it may still run."""
-        name, node = spec.logical_node_id, self._node(spec.logical_node_id)
-        life, is_removed = node.life if node and node.life else Life(), _spec(name, desired) is None
-        is_done = life.result or (node and life.is_done and not lifecycle_of(node).together)
-        if is_removed and is_done:
-            result = result_of(life)
-        if result:
-            word, cause = str(result.outcome), error_of(result) or ""
-        elif desired.is_cancelled(name):
-            word, cause = "cancelled", ""
-        elif spec.group_id in self._skipped and name in desired.nodes:
-            word, cause = "skipped", self._skipped[spec.group_id]
-        elif is_removed or self._driver.draining:
-            word, cause = "stopped", ""
-        else:
-            return None
-        attempt, text = node.attempt if node else None, f"result: {word}"
-        event = ClusterEvent(
-            self._driver.now, EventKind.RESULT, name, attempt, text, cause=cause, result=word
+        name = spec.logical_node_id
+        if account.result is None:
+            if desired.is_cancelled(name):
+                account = replace(account, outcome="cancelled")
+            elif spec.group_id in self._skipped and name in desired.nodes:
+                account = replace(account, outcome="skipped", cause=self._skipped[spec.group_id])
+            elif _spec(name, desired) is None or self._driver.draining:
+                account = replace(account, outcome="stopped")
+            else:
+                return None
+        return ClusterEvent(
+            self._driver.now,
+            EventKind.RESULT,
+            name,
+            NodeAttemptId(account.attempt) or None,
+            f"result: {account.outcome}",
+            cause=account.cause,
+            result=account.outcome,
+            exit_code=account.exit_code,
+            outputs=account.outputs or None,
         )
-        if life.result is JobResult.SUCCEEDED and word not in {"succeeded", "failed"}:
-            return event  # It was to run again, so its old outputs are out of date.
-        return replace(event, exit_code=life.exit_code, outputs=life.outputs or None)
 
 
 def _spec(name: LogicalNodeId, *shapes: ExpandedShape) -> LogicalNodeSpec | None:

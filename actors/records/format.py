@@ -76,6 +76,8 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     default_provider: str = ""
     """The value of `--provider`, with which the shape file must be read."""
     began_at: datetime
+    stopping_at: datetime | None = None
+    """When the run began to shut down.  A later failure of a job is blamed on that."""
     ended_at: datetime | None = None
     is_continuation: bool = False
     """Whether this start took over the results of earlier starts."""
@@ -232,7 +234,7 @@ def _checked_job(job: JobRecord) -> JobRecord:
 
 
 def _checked_start(start: StartRecord) -> StartRecord:
-    _check_times(start.began_at, start.ended_at)
+    _check_times(start.began_at, start.stopping_at, start.ended_at)
     paths = [start.project, start.file]
     for group in start.groups:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()

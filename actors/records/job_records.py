@@ -14,23 +14,24 @@ from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import relative
 from cluster_reconciler.actors.records.live import NOT_FETCHED, live_files
 from cluster_reconciler.actors.records.summary import read_summary, with_summary
-from cluster_reconciler.actors.reports.life_status import error_of
+from cluster_reconciler.actors.reports.accounts import account_of, accounts_of, without_success
 from cluster_reconciler.actors.reports.versions import command_digest
-from cluster_reconciler.decider import ExpandedShape, JobResult, Life, ManagedNode
+from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import suspect_after
-from cluster_reconciler.decider.lives.results import Result, result_of, results_of
+from cluster_reconciler.decider.lives.results import is_current, result_of
 from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.made_from import settings_of
 from cluster_reconciler.executors.redaction import secret_references as references
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets, secrets_of
 from cluster_reconciler.messages import (
-    Fetched,
     LifeEnd,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeGroupId,
 )
+from cluster_reconciler.messages.accounts import JobAccount, account_in
+from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.records import (
     EarlierStep,
     Fingerprints,
@@ -44,7 +45,7 @@ from cluster_reconciler.messages.records import (
 )
 
 Describe = Callable[[ManagedNode, Life, frozenset[str], str], origins.Origin]
-_FINAL = ("succeeded", "failed")
+_FINAL = ("succeeded", "failed", "skipped")
 
 
 class JobRecords:
@@ -64,6 +65,8 @@ class JobRecords:
         self.changed: list[tuple[JobRecord, str]] = []
         """The records to write, each with the folder that its paths start from, if it has any."""
         self._by_id: dict[str, JobRecord] = {}
+        self._homes: dict[str, str] = {}
+        """The folder that each record's paths start from, by its id, where that is known."""
         self._nodes: dict[NodeGroupId, dict[LogicalNodeId, ManagedNode]] = {}
         """The last state of each job, including those that a shutdown has removed."""
         self._costs: dict[LogicalNodeId, float | None] = {}
@@ -72,10 +75,22 @@ class JobRecords:
 
     def put(self, job: JobRecord, home: str = "") -> None:
         """Make this the latest record of its task."""
+        if home:
+            self._homes[job.id] = home
         if self.latest.get(task := job.task) != job:
             self.latest[task] = self._by_id[job.id] = job
             self._steps.pop(job.group, None)
             self.changed.append((job, home))
+
+    def accounts(self) -> dict[TaskKey, JobAccount]:
+        """Return the account of each task whose record has an end.  Any thread may call this."""
+        lifecycles = {group.group_id: group.boot.lifecycle for group in self.desired.shape.groups}
+        usual_homes = {str(name): own.outputs_to for name, own in lifecycles.items() if own}
+        return {
+            task: account_in(job, self._homes.get(job.id) or usual_homes.get(job.group, ""))
+            for task, job in self.latest.copy().items()
+            if job.outcome != "started"
+        }
 
     def started(self, node: ManagedNode, given: Fingerprints, patch: str = "") -> None:
         """Record that the node's command is about to start.
@@ -97,7 +112,7 @@ class JobRecords:
             checkpoint=_continued_from(before, node, life),
         )
         job = replace(self._new(node, life, made_from), patch=patch)
-        self._update(job, node, None, is_over=False)
+        self._update(job, node, account_of(node, None), is_over=False)
 
     def stopped(self, node: ManagedNode, end: LifeEnd, now: datetime) -> None:
         """Take the end time and duration of a stopped job from its machine's report `end`.
@@ -159,33 +174,43 @@ class JobRecords:
                 groups.add(group)
         judged |= self._take_added(desired)
         if is_over or desired is not self.desired or not self._has_observed:
-            self.desired, self._steps, groups = desired, {}, set(self._nodes)
+            self.desired = desired
+            self._steps = {}
             self._has_observed = True
             self._follow_cancellations()
+            groups = set(self._nodes)
         for group in groups:
             judged |= self._nodes[group]
-        results = results_of(judged.values(), desired, until)
-        for name, node in judged.items():
-            result, life = results.get(name), node.life or Life()
-            if (job := self.latest.get(_task_of(node))) and job.outcome == "cancelled":
-                if job.began_at and self._is_open(job):
-                    is_gone = node.record.stage is DESTROYED
-                    self._update(job, node, None, is_over=is_over or is_gone)
-                continue
-            if desired.is_cancelled(name):
-                continue  # Its name now stands for another task, which has its own record.
-            is_wanted = name in desired.nodes or name in desired.stopped
-            is_done = life.is_done and not lifecycle_of(node).together
-            if not is_wanted and (life.result or is_done):  # Removing a row undoes nothing.
-                result = result_of(life)
-            if result is None:
-                job = self.record_of(node)
-                if is_done and job and self._is_open(job) and not owes_outputs(node):
-                    # A change came before the success was collected.  It is a result all the same.
-                    self._update(job, node, result_of(life), is_over=True)
-                self._without_result(node, life, is_wanted=is_wanted, is_over=is_over)
-            elif not owes_outputs(node) or (is_over and result.outcome is JobResult.FAILED):
-                self._with_result(node, life, result, is_wanted=is_wanted)
+        for name, account in accounts_of(judged.values(), desired, until).items():
+            self._follow(judged[name], account, is_over=is_over)
+
+    def _follow(self, node: ManagedNode, account: JobAccount, *, is_over: bool) -> None:
+        """Bring the record of the node's task up to date with its present `account`."""
+        name = node.record.logical_node_id
+        job = self.latest.get(_task_of(node))
+        if job and job.outcome == "cancelled":
+            if job.began_at and self._is_open(job):
+                is_gone = node.record.stage is DESTROYED
+                self._update(job, node, account_of(node, None), is_over=is_over or is_gone)
+            return
+        if self.desired.is_cancelled(name):
+            return  # Its name now stands for another task, which has its own record.
+        # After a killed shutdown the shape is empty, so only the record knows of a change.
+        was_outdated = job is not None and job.is_outdated and not self.desired.shape.groups
+        is_wanted = was_outdated or name in self.desired.nodes or name in self.desired.stopped
+        if account.result is None or was_outdated:
+            self._keep_late_success(node)
+            self._without_result(node, is_wanted=is_wanted, is_over=is_over)
+        elif not owes_outputs(node) or (is_over and account.outcome == "failed"):
+            self._with_result(node, account, is_wanted=is_wanted)
+
+    def _keep_late_success(self, node: ManagedNode) -> None:
+        """Record a success that a change has undone before it was collected."""
+        life = node.life or Life()
+        job = self.record_of(node)
+        is_collected = life.is_done and not (lifecycle_of(node).together or owes_outputs(node))
+        if is_collected and job and self._is_open(job):
+            self._update(job, node, account_of(node, result_of(life)), is_over=True)
 
     def _take_added(self, desired: ExpandedShape) -> dict[LogicalNodeId, ManagedNode]:
         """Adopt a shape that has only gained tasks, and return those of them that are known."""
@@ -217,17 +242,21 @@ class JobRecords:
             blank = self._blank(job.group, job.node, job.values)
             self.put(replace(blank, attempt=job.attempt, replaces=job.id))
 
-    def skip(self, group: NodeGroupId, cause: str) -> None:
-        """Record that those tasks of the group that have not begun will not run."""
-        for node, values in self.desired.shape.tasks_of(self.desired.lives[group]).items():
-            job = self.latest.get(task_key(group, node, values)) or self._blank(group, node, values)
-            if job.outcome == "stopped" and job.start == self._start.id and not job.began_at:
+    def skip(self, why_skipped: Callable[[LogicalNodeId, NodeGroupId], str]) -> None:
+        """Record that the tasks for which `why_skipped` gives a cause will not run."""
+        for name, spec in self.desired.nodes.items():
+            job = self.latest.get(task_key(spec.group_id, name, spec.values))
+            if not is_job(spec) or (job and job.is_settled):
+                continue
+            if cause := why_skipped(name, spec.group_id):
+                job = job or self._blank(spec.group_id, name, spec.values)
                 self.put(replace(job, outcome="skipped", cause=cause))
+            elif job and job.outcome == "skipped":  # It was skipped in an earlier start.
+                self.put(replace(job, outcome="stopped", cause=""))
 
-    def _with_result(
-        self, node: ManagedNode, life: Life, result: Result, *, is_wanted: bool
-    ) -> None:
+    def _with_result(self, node: ManagedNode, account: JobAccount, *, is_wanted: bool) -> None:
         """Record that a job has succeeded or has finally failed."""
+        life = node.life or Life()
         job = self.latest.get(_task_of(node))
         undone = self._by_id.get(job.replaces) if job and not job.began_at else None
         if undone and (life.version or self._is_of(undone, node)):
@@ -239,12 +268,11 @@ class JobRecords:
         is_last_try = job and job.began_at and self._is_open(job) and not life.has_succeeded
         if job is None or not (is_last_try or self._is_of(job, node)):
             job = self._new(node, life, self._known_of(node, life))
-        self._update(job, node, result, is_over=True)
+        self._update(replace(job, is_outdated=False), node, account, is_over=True)
 
-    def _without_result(
-        self, node: ManagedNode, life: Life, *, is_wanted: bool, is_over: bool
-    ) -> None:
-        """Record the progress of an unfinished job, or that a successful job must run again."""
+    def _without_result(self, node: ManagedNode, *, is_wanted: bool, is_over: bool) -> None:
+        """Record the progress of an unfinished job, or that a finished job must run again."""
+        life = node.life or Life()
         job = self.latest.get(_task_of(node))
         if job is None and (life.saved_to or life.fetched_to):  # An older release started it.
             job = self._new(node, life, self._known_of(node, life))
@@ -252,41 +280,41 @@ class JobRecords:
             blank = self._blank(job.group, job.node, job.values)
             self.put(replace(blank, attempt=node.attempt, replaces=job.id))
             return
+        elif job and job.outcome == "failed" and is_wanted:
+            self.put(replace(job, is_outdated=True))  # The next try continues from its files.
+            return
         elif not (job and job.began_at and self._is_open(job)):
             return
+        if self.desired.shape.groups:
+            job = replace(job, is_outdated=is_wanted and not is_current(node, self.desired))
         is_over = is_over or node.record.stage is DESTROYED or node.attempt != job.attempt
-        self._update(job, node, None, is_over=is_over)
+        self._update(job, node, account_of(node, None), is_over=is_over)
 
     def _update(
-        self, job: JobRecord, node: ManagedNode, result: Result | None, *, is_over: bool
+        self, job: JobRecord, node: ManagedNode, account: JobAccount, *, is_over: bool
     ) -> None:
-        life, before = node.life or Life(), job
-        if result is not None:
-            job = replace(
-                job,
-                outcome="succeeded" if result.outcome is JobResult.SUCCEEDED else "failed",
-                cause=error_of(result) or "",
-                attempt=node.attempt,
-                life=life.number,
-            )
-        elif job.outcome == "cancelled" or self.desired.is_cancelled(node.record.logical_node_id):
+        """Store `account` in the job's record.  `is_over` says that the command will not go on."""
+        life = node.life or Life()
+        name = node.record.logical_node_id
+        before = job
+        if account.result:
+            job = replace(job, outcome=account.outcome, cause=account.cause)
+            job = replace(job, attempt=account.attempt, life=life.number)
+        elif job.outcome == "cancelled" or self.desired.is_cancelled(name):
             job = job.cancelled()
         elif is_over:
             job = replace(job, outcome="stopped")
         if job.outcome != before.outcome:
             job = _with_output_entries(job, node)
-        if is_over:
-            cost = self._costs.get(node.record.logical_node_id)
-            job = replace(job, cost=job.cost if cost is None else cost)
+        if is_over and (cost := self._costs.get(name)) is not None:
+            job = replace(job, cost=cost)
         if is_over and life.end and self._is_of(job, node):
-            if life.duration is not None and (life.end.ran or not job.ended_at):
-                job = replace(job, duration=life.duration.total_seconds())
+            if account.duration is not None and (life.end.ran or not job.ended_at):
+                job = replace(job, duration=account.duration.total_seconds())
             ended_at = job.ended_at or self._to_wall_time(life.end.at)
-            job = replace(job, ended_at=ended_at, exit_code=life.exit_code)
-        was_done = life.has_succeeded and (life.result or not lifecycle_of(node).together)
-        runs_again = result is None and job.outcome != "cancelled"
-        # A job that must run again after a success does not continue from that success.
-        job, home = _with_paths(job, node, Life() if was_done and runs_again else life)
+            job = replace(job, ended_at=ended_at, exit_code=account.exit_code)
+        runs_again = account.result is None and job.outcome != "cancelled"
+        job, home = _with_paths(job, without_success(node) if runs_again else node)
         # A job is recorded as cancelled while it still runs, so its end changes no outcome.
         has_ended = job.outcome != before.outcome or (
             job.outcome == "cancelled" and is_over and not (job.outputs or job.numbers)
@@ -296,7 +324,7 @@ class JobRecords:
         self.put(job, home)
 
     def _is_open(self, job: JobRecord) -> bool:
-        """Return whether the job belongs to this `up`, and has neither succeeded nor failed."""
+        """Return whether the job belongs to this `up`, and can still get a result."""
         return job.start == self._start.id and job.outcome not in _FINAL
 
     def _is_of(self, job: JobRecord, node: ManagedNode) -> bool:
@@ -387,6 +415,11 @@ class JobRecords:
         )
 
 
+def is_job(spec: LogicalNodeSpec) -> bool:
+    """Return whether the node is a job, and so gets a record."""
+    return bool(spec.boot.lifecycle and spec.boot.lifecycle.is_job) and not is_pool(spec)
+
+
 def _task_of(node: ManagedNode) -> TaskKey:
     spec = node.record.desired
     return task_key(spec.group_id, spec.logical_node_id, spec.values)
@@ -439,28 +472,30 @@ def _continued_from(
     return made.checkpoint if last in made.checkpoint else (*made.checkpoint, last)
 
 
-def _with_paths(job: JobRecord, node: ManagedNode, life: Life) -> tuple[JobRecord, str]:
+def _with_paths(job: JobRecord, node: ManagedNode) -> tuple[JobRecord, str]:
     """Fill in the relative paths of a job's fetched outputs and checkpoint.
 
     Return the record and the folder that those paths start from, which is "" if it has none.
     """
-    lifecycle = lifecycle_of(node)
+    life = node.life or Life()
+    account = account_of(node, None)
     # `apply` may have changed `outputs_to` since the fetch.
-    home = os.path.dirname(life.fetched_to) or lifecycle.outputs_to
-    outputs, checkpoint = (relative(path, home) for path in (life.outputs, life.saved_to))
+    home = os.path.dirname(life.fetched_to) or lifecycle_of(node).outputs_to
+    outputs = relative(account.outputs, home)
+    checkpoint = relative(account.checkpoint, home)
     if "/" in outputs:  # Only a copy of checkpoints was put back.
-        outputs, checkpoint = "", checkpoint or outputs
+        checkpoint = checkpoint or outputs
+        outputs = ""
     usable = life.copies if life.goes_on_from else ()
     copies = (replace(copy, folder=relative(copy.folder, home)) for copy in usable)
-    missing = life.fetch.missing if type(life.fetch) is Fetched else ()
     job = replace(
         job,
         outputs=outputs,
-        fetch=outputs and life.origin,
-        missing_outputs=lifecycle.without_summary(missing),
+        fetch=outputs and account.fetch,
+        missing_outputs=account.missing_outputs,
         checkpoint=checkpoint if is_inside(checkpoint) else "",
-        checkpoint_at=life.saved_at,
-        is_torn=life.is_torn,
+        checkpoint_at=account.checkpoint_at,
+        is_torn=account.is_torn,
         copies=tuple(copy for copy in copies if is_inside(copy.folder)),
         is_suspect=bool(suspect_after(node, life)),
     )

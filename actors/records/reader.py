@@ -32,6 +32,7 @@ from cluster_reconciler.actors.records.holdings import Holding, best_for, holdin
 from cluster_reconciler.actors.records.homes import absolute, logs_folder
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import printable, some
+from cluster_reconciler.messages.accounts import JobAccount, account_in
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
@@ -183,6 +184,15 @@ class Records:
     def home_of(self, job: JobRecord) -> str:
         """Return the folder that the record's paths are relative to."""
         return self._homes[job.id]
+
+    def accounts_of(self, start: RecordedStart) -> dict[TaskKey, JobAccount]:
+        """Return the account of each task of this start, as its last record has it."""
+        return {task: account_in(job, self.home_of(job)) for task, job in start.latest().items()}
+
+    def located(self, job: JobRecord, account: JobAccount) -> JobAccount:
+        """Return the job's account with the present paths of those of its folders that are left."""
+        outputs = self.outputs_of(job) or ""
+        return replace(account, outputs=outputs, fetch="", checkpoint=self.checkpoint_of(job) or "")
 
     def outputs_of(self, job: JobRecord) -> str | None:
         """Return the folder with the job's outputs or what is left of them, or else None."""

@@ -7,7 +7,7 @@ data, and before the file drops finished jobs.  These waits are limited, in case
 
 import os
 import threading
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache, partial
@@ -24,15 +24,14 @@ from cluster_reconciler.actors.records.format import StartRecord, start_name
 from cluster_reconciler.actors.records.groups import group_record
 from cluster_reconciler.actors.records.homes import recorded_names
 from cluster_reconciler.actors.records.job_inputs import Inputs, JobInputs
-from cluster_reconciler.actors.records.job_records import Describe, JobRecords
+from cluster_reconciler.actors.records.job_records import Describe, JobRecords, is_job
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import KEPT, noted_start
-from cluster_reconciler.actors.reports.life_status import why_skipped
+from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import spend_of
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, ManagedNode, expand_shape
-from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.named_inputs import left_out_of
@@ -46,6 +45,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
     StartBootstrap,
 )
+from cluster_reconciler.messages.accounts import JobAccount
 from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.records import (
     Fingerprints,
@@ -113,31 +113,45 @@ class Recorder:
         self._work: SimpleQueue[Callable[[], object] | _Waiter] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="recorder", daemon=True)
         self._is_stuck = self._is_closed = False
-        self._ends_since: datetime | None = None
-        """When this reconciler began, if its only task is to take the run down."""
+        self._to_wall_time = to_wall_time
+        self._began_at = driver.now
+        self._stopping_at: datetime | None = None
+        """When the run's shutdown began, perhaps under an earlier reconciler."""
 
-    def begin(self) -> None:
+    def begin(self, now: datetime) -> None:
         """Record the run's initial jobs.  Call this before the state file is first written."""
+        self._began_at = now
         stored = None
         if self._store and not self._desired.shape.groups:
             with suppress(StoreRefused):
                 stored = RunStore(self._store).read()
         if stored is not None:
-            self._desired, self._ends_since = expand_shape(stored.shape), self._driver.now
+            self._desired = expand_shape(stored.shape)
+            self._stopping_at = self._start.stopping_at or now
         self._work.put(partial(self._open, self._desired.shape))
         if stored is not None:
             costs = {entry.node: entry.cost for entry in (*stored.resting, *stored.attempts)}
-            nodes = stored.nodes_with_lives(self._driver.now).items()
+            nodes = stored.nodes_with_lives(now).items()
             self._observe([(node, costs.get(name)) for name, node in nodes if _is_job(node)])
         self._inputs.begin()
         self.look(self._driver.state.nodes)
         if self._start.groups or _job_groups(self._desired.shape):
             self._observe([])
+            if stored is not None:
+                self._note_shutdown(self._driver.state.nodes, self._until())
             self.flush(syncs=stored is not None)
 
     def latest(self) -> dict[TaskKey, JobRecord]:
         """Return each task's latest job record.  Call `flush` first to include recent changes."""
         return self._jobs.latest.copy()
+
+    def accounts(self) -> dict[TaskKey, JobAccount]:
+        """Return the accounts in the records that have an end, even if those are unwritable.
+
+        While the disk hangs, the records are out of date, and none is returned.
+        """
+        self.flush()
+        return {} if self._is_stuck else self._jobs.accounts()
 
     def scalars(self) -> dict[str, dict[str, str]]:
         """Return the patterns of each group that has `scalars`, also during the shutdown."""
@@ -206,13 +220,22 @@ class Recorder:
         is_new_shape = driver.desired is not self._desired and bool(driver.desired.shape.groups)
         if is_new_shape:
             is_new_shape = bool(self._thread.ident or _job_groups(driver.desired.shape))
-            self._desired, self._ends_since = driver.desired, None
+            self._desired = driver.desired
+            self._stopping_at = None
         if is_new_shape:
             self._describe_if_due()
         for job in kept:  # Only now does a new group have a folder for its records.
             self._work.put(partial(self._jobs.put, job))
         if changed or is_new_shape:
             self._observe(changed)
+        if (before := driver.before_drain) and self._stopping_at is None:
+            self._note_shutdown(before.nodes, before.at)
+
+    def _note_shutdown(self, nodes: Mapping[LogicalNodeId, ManagedNode], at: datetime) -> None:
+        """Queue what only the state from before the shutdown can tell, in case that is killed."""
+        self._stopping_at = at
+        state = replace(self._driver.state, nodes=dict(nodes))
+        self._work.put(partial(self._stop, state, self._desired, at))
 
     def _describe_if_due(self) -> None:
         """Queue the new shape for the start's record, unless it has only gained a few rows.
@@ -287,6 +310,7 @@ class Recorder:
         if self._desired.added_since(self._described):
             self._work.put(partial(self._describe, self._desired.shape))
         if is_over:
+            self.look(())  # A run without nodes has ended without a change.
             self._work.put(partial(self._end, state))
         waiter = _Waiter(threading.Event(), True, is_last=True)
         if is_over:  # Parsing the summaries of many jobs can take minutes on a healthy disk.
@@ -317,7 +341,10 @@ class Recorder:
     def _until(self) -> datetime:
         """Return when the shutdown began, or the present time if there is no shutdown."""
         before = self._driver.before_drain
-        return self._ends_since or (before.at if before else self._driver.now)
+        if self._stopping_at:
+            return self._stopping_at
+        # The driver knows the time only once it has had a message.
+        return before.at if before else max(self._driver.now, self._began_at)
 
     def _wait(
         self, waiter: _Waiter, seconds: float, progress: Callable[[], object] = lambda: None
@@ -396,8 +423,9 @@ class Recorder:
         self._describe(shape)
         self._files = StartFiles(self._store, self._start)
         jobs, faults = self._files.load()
+        homes = {job.id: home for job, home in self._files.jobs()}
         for job in jobs:
-            self._jobs.put(job)
+            self._jobs.put(job, homes.get(job.id, ""))
         self._jobs.changed.clear()
         for fault in faults:
             self._warn(fault, fault)
@@ -417,20 +445,15 @@ class Recorder:
         self._start = start
 
     def _end(self, state: ClusterState) -> None:
-        desired, before = self._desired, self._driver.before_drain
+        desired = self._desired
         self._jobs.observe((), desired, self._until(), is_over=True)
-        if before is not None:
-            self._skip(replace(state, nodes=dict(before.nodes)), desired, before.at)
         spend = spend_of(state, desired.shape, self._driver.now)
         start = replace(self._start, ended_at=datetime.now(UTC))
         self._use(replace(start, spent=spend.total, is_spent=spend.is_spent) if spend else start)
 
-    def _skip(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:
-        groups = Groups.of(state, desired, at)
-        skipped = groups.skipped(desired)
-        for name in (group.group_id for group in _job_groups(desired.shape)):
-            if name in skipped:
-                self._jobs.skip(name, why_skipped(skipped[name], groups))
+    def _stop(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:
+        self._jobs.skip(Lives(state, desired, at, {}).why_skipped)
+        self._use(replace(self._start, stopping_at=self._to_wall_time(at)))
 
 
 def wait_unless_stalled(
@@ -446,8 +469,7 @@ def wait_unless_stalled(
 
 
 def _is_job(node: ManagedNode) -> bool:
-    spec = node.record.desired
-    return bool(spec.boot.lifecycle and spec.boot.lifecycle.is_job) and not is_pool(spec)
+    return is_job(node.record.desired)
 
 
 def _job_groups(shape: ClusterShape) -> list[RunNodeGroupSpec]:
@@ -473,6 +495,7 @@ def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:
         noted = replace(start, is_continuation=os.path.exists(f"{store.path}{KEPT}"))
     return replace(
         noted,
+        stopping_at=None,
         run_id=shape.run_id,
         is_named=bool(store.run),
         project=store.project,

@@ -4,12 +4,11 @@ from collections.abc import Collection, Mapping
 from datetime import datetime
 from typing import Any
 
+from cluster_reconciler.actors.reports.accounts import account_of, without_success
 from cluster_reconciler.actors.reports.gangs import wait_of_released
 from cluster_reconciler.actors.reports.life_events import (
-    lost_outputs,
     progress_text,
 )
-from cluster_reconciler.actors.reports.reasons import cause_of
 from cluster_reconciler.actors.reports.versions import Versions
 from cluster_reconciler.actors.reports.waits import NO_WAIT, Wait, wait_to_restart
 from cluster_reconciler.actors.system.text import listed
@@ -17,7 +16,7 @@ from cluster_reconciler.decider import ClusterState, ExpandedShape, JobResult, L
 from cluster_reconciler.decider.lives.gathering import ASKS, ends_at, members_with
 from cluster_reconciler.decider.lives.groups import Condition, GangStep, Groups
 from cluster_reconciler.decider.lives.pools import idle_until
-from cluster_reconciler.decider.lives.results import Result, results_of
+from cluster_reconciler.decider.lives.results import results_of
 from cluster_reconciler.decider.lives.rules import LifeRules
 from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
@@ -31,11 +30,9 @@ from cluster_reconciler.decider.state import (
     owes_outputs,
 )
 from cluster_reconciler.messages import (
-    Fetched,
     Fetching,
     LogicalNodeId,
     NodeGroupId,
-    NotFetched,
     RunNodeGroupSpec,
     WaitKind,
 )
@@ -97,33 +94,46 @@ class Lives:
             fields = {"is_pool": True, "ready": Condition.WARM in conditions}
         elif life.place is not None:
             fields["runs_on"] = life.place.node
-        if result := self._results.get(node_id):
-            fields["result"], fields["verdict"] = str(result.outcome), error_of(result)
-            fields["last_error"], fields["cost"] = None, self._costs.get(node_id)
-        elif self._is_skipped(group, conditions):
-            fields |= {"result": "skipped", "verdict": self._why_skipped(self._skipped[group])}
+        result = self._results.get(node_id)
+        if result:
+            fields["last_error"] = None
+            fields["cost"] = self._costs.get(node_id)
+        elif cause := self.why_skipped(node_id, group):
+            fields |= {"result": "skipped", "verdict": cause}
         else:
             fields["phase"] = self._phase(node, life, group, conditions)
-        if life.result is JobResult.SUCCEEDED and self._desired.is_cancelled(node_id):
-            return fields  # It was to run again, so its old outputs are out of date.
-        if life.end is not None and "is_pool" not in fields:
-            fields["duration"] = life.duration
-            if (code := life.exit_code) is not None:
-                fields["exit_code"] = code
-        if outputs := life.outputs:
-            fields["outputs"], fields["origin"] = outputs, life.origin or None
-        if life.saved_to:
-            fields["checkpoint"], fields["checkpoint_at"] = life.saved_to, life.saved_at
-        if lifecycle and type(life.fetch) is Fetched:
-            fields["missing_outputs"] = lifecycle.without_summary(life.fetch.missing)
-            fields["is_torn"] = life.is_torn
-        return fields | self._versions.fields(node) if node else fields
+        if node is None:
+            return fields
+        is_undone = life.result is JobResult.SUCCEEDED and self._desired.is_cancelled(node_id)
+        account = account_of(without_success(node) if is_undone else node, result)
+        if result:
+            fields["result"] = account.outcome
+            fields["verdict"] = account.cause or None
+        if "is_pool" not in fields:
+            fields["duration"] = account.duration
+            if account.exit_code is not None:  # Otherwise that of an earlier try stays.
+                fields["exit_code"] = account.exit_code
+        fields["outputs"] = account.outputs or None
+        fields["origin"] = account.fetch or None
+        fields["missing_outputs"] = account.missing_outputs
+        fields["checkpoint"] = account.checkpoint or None
+        fields["checkpoint_at"] = account.checkpoint_at
+        fields["is_torn"] = account.is_torn
+        return fields if is_undone else fields | self._versions.fields(node)
 
-    def _why_skipped(self, blamed: NodeGroupId) -> str:
+    def why_skipped(self, node_id: LogicalNodeId, group: NodeGroupId) -> str:
+        """Return why the job will never run, or "" if it has begun or still can."""
+        conditions = self.groups.members[group].get(node_id, frozenset())
+        return self._blame(self._skipped[group]) if self._is_skipped(group, conditions) else ""
+
+    def _blame(self, blamed: NodeGroupId) -> str:
         if self._desired.pools.get(served_by(blamed)) != blamed:
             return why_skipped(blamed, self.groups)
-        results = filter(None, map(self._results.get, self._desired.members[blamed]))
-        return f"no machine of {blamed} could be set up: {next(map(error_of, results), '')}"
+        failed = (name for name in self._desired.members[blamed] if name in self._results)
+        return f"no machine of {blamed} could be set up: {next(map(self._cause, failed), '')}"
+
+    def _cause(self, name: LogicalNodeId) -> str:
+        return account_of(self._state.nodes[name], self._results[name]).cause
 
     def _is_skipped(self, group: NodeGroupId, conditions: frozenset[Condition]) -> bool:
         return (
@@ -258,7 +268,7 @@ class Lives:
         """Return why the jobs cannot all succeed or be left out, or None if they still can."""
         lives = self._desired.lives
         causes = (
-            self._why_skipped(blamed)
+            self._blame(blamed)
             for group, blamed in self._skipped.items()
             if blamed in self._desired.cancelled and group in lives and _is_job(lives[group])
             if any(self._is_skipped(group, held) for held in self.groups.members[group].values())
@@ -283,7 +293,7 @@ class Lives:
         name = min(failed, key=lambda name: (_failed_at(nodes[name]) or self._now, name))
         result = self._results[name]
         names_its_node = type(result.cause) is str and lifecycle_of(nodes[name]).together
-        return error_of(result) if names_its_node else f"{name}: {error_of(result)}"
+        return self._cause(name) if names_its_node else f"{name}: {self._cause(name)}"
 
 
 _HAS_RESULT = frozenset({Condition.SUCCEEDED, Condition.FAILED})
@@ -313,10 +323,3 @@ def _is_job(group: RunNodeGroupSpec) -> bool:
 def _failed_at(node: ManagedNode) -> datetime | None:
     end = node.life.end if node.life else None
     return end.at if end and end.result is JobResult.FAILED else None
-
-
-def error_of(result: Result) -> str | None:
-    """Return a readable reason for the job's failure, or None if there is none."""
-    if isinstance(cause := result.cause, NotFetched):
-        return lost_outputs(cause.reason)
-    return None if cause is None else cause_of(cause)

@@ -309,7 +309,7 @@ class Assembly:
         if isinstance(self._swarm, SwarmListener):
             self._swarm.report_doubts(self._missing)
         self._swarm.start(self._joined, self.lost)
-        self.recorder.begin()
+        self.recorder.begin(self.clock.now())
         if self._writer is not None and (resumed := self._takeover.resumed) is not None:
             for text in resumed.warnings:
                 self._warn(text, text)

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.runtime.errors import ClusterClosed, DriverDied
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.own_files import OwnFiles
 from cluster_reconciler.actors.service.phase import RunPhase
-from cluster_reconciler.actors.service.run_results import RunResults, at_the_end
+from cluster_reconciler.actors.service.run_results import at_the_end, final_results
 from cluster_reconciler.actors.service.status_view import view_of_run
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.executors.made_from import Fingerprinter
@@ -69,11 +69,11 @@ class ClusterSource:
                 NodeView(name, spec.group_id, spec.provider, "stopped") for name, spec in specs
             )
             return replace(status, nodes=tuple(nodes))
-        outcome = RunResults()
-        outcome.begin(at_the_end(status, before))
         left = {lease.node for lease in cluster.possibly_left()}
-        outcome.settle(left, internals.last_nodes(), internals.before_drain)
-        return outcome.status or status
+        status = at_the_end(status, before)
+        last = internals.last_nodes()
+        recorded = internals.recorder.accounts()
+        return final_results(status, internals.before_drain, last, left, recorded)
 
     def judged(self, status: RunStatus) -> Judged:
         """Add the verdicts and numbers from the records that the cluster has in memory."""

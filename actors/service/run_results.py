@@ -11,17 +11,19 @@ from cluster_reconciler.actors.control.api.costs import view_of
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.killed import as_stored
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
-from cluster_reconciler.actors.control.run_dir.results import with_result
+from cluster_reconciler.actors.control.run_dir.results import Accounts, with_account, with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
+from cluster_reconciler.actors.reports.accounts import account_of, accounts_of, without_success
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.reports.versions import Versions
 from cluster_reconciler.actors.resume.state_file import stored_in
-from cluster_reconciler.decider import ExpandedShape, JobResult, ManagedNode, expand_shape
-from cluster_reconciler.decider.lives.results import Result, is_current, result_of, results_of
-from cluster_reconciler.decider.state import lifecycle_of, owes_outputs
+from cluster_reconciler.decider import ManagedNode, expand_shape
+from cluster_reconciler.decider.lives.results import is_current
+from cluster_reconciler.decider.state import owes_outputs
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NotFetched
 from cluster_reconciler.messages.lifecycle import folder_name
@@ -60,64 +62,86 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
     status = replace(status, nodes=views, converged=False)
     if before is None:
         return status
-    status = _with_lives(status, before.nodes, before)
-    nodes = (before.nodes.get(LogicalNodeId(job.node)) for job in jobs_of(status) if not job.result)
-    outdated = (node for node in nodes if node and not is_current(node, before.desired))
-    return replace(
+    unfinished = {job.node for job in jobs_of(status) if not job.result}
+    outdated = {
+        name
+        for name, node in before.nodes.items()
+        if name in unfinished and not is_current(node, before.desired)
+    }
+    status = replace(
         status,
-        outdated=tuple(node.record.logical_node_id for node in outdated),
-        removed=tuple(_removed(before.desired, before.nodes)),
+        outdated=tuple(view.node for view in views if view.node in outdated),
+        removed=tuple(_removed(before)),
     )
+    return _with_nodes(status, before.nodes, before)
 
 
-def _removed(desired: ExpandedShape, nodes: Nodes) -> Iterator[NodeView]:
-    """Yield the status of each task whose `matrix` row was deleted after the task had started."""
-    versions = Versions(desired)
-    for name in sorted(desired.removed & nodes.keys()):
-        node = nodes[name]
-        spec, life = node.record.desired, node.life
-        if life is None or not spec.values:
-            continue
-        view = NodeView(
-            name, spec.group_id, spec.provider, "stopped", is_job=True, values=spec.values
-        )
-        view = with_result(view, node, result_of(life), versions)
-        is_done = life.is_done and view.result == "succeeded" and not owes_outputs(node)
-        yield replace(view, state="succeeded") if is_done else replace(view, result=None)
+def final_results(
+    status: RunStatus,
+    before: BeforeDrain | None,
+    last: Nodes,
+    left: Collection[str],
+    recorded: Accounts,
+) -> RunStatus:
+    """Complete the results from `at_the_end` after the cluster's shutdown.
 
-
-def _with_lives(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStatus:
-    """Bring a status that was taken before a shutdown up to date with what the jobs did during it.
-
-    Return a copy of `status` with the results, outputs and checkpoints now found in `nodes`.  Jobs
-    that `status` already shows as succeeded or failed are unchanged.
+    Args:
+        before: the cluster when its shutdown began, or None if it had crashed by then.
+        last: the final state of all nodes.
+        left: the nodes whose machines remain.
+        recorded: the accounts in the jobs' records, which have the last word.
     """
-    results = results_of(nodes.values(), before.desired, before.at)
+    if before:
+        status = _with_nodes(status, last, before)
+        status = _with_losses(status, dict(_losses(before.nodes, last)))
+    fetching = {group.group for group in status.groups if group.outputs_to}
+
+    def settled(view: NodeView) -> NodeView:
+        if node := last.get(LogicalNodeId(view.node)):
+            is_owed = owes_outputs(node)
+        else:
+            is_owed = view.node in left and view.group in fetching and not view.outputs
+        return replace(view, state=view.result) if view.result and not is_owed else view
+
+    status = replace(
+        status, nodes=tuple(map(settled, status.nodes)), removed=tuple(map(settled, status.removed))
+    )
+    return with_moves(with_accounts(status, recorded))
+
+
+def _removed(before: BeforeDrain) -> Iterator[NodeView]:
+    """Yield each task whose `matrix` row was deleted after the task had started."""
+    for name in sorted(before.desired.removed & before.nodes.keys()):
+        spec = before.nodes[name].record.desired
+        if before.nodes[name].life and spec.values:
+            yield NodeView(
+                name, spec.group_id, spec.provider, "stopped", is_job=True, values=spec.values
+            )
+
+
+def _with_nodes(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStatus:
+    """Show in `status` the accounts of those `nodes` that it does not show as ended.
+
+    Services have no records, and a job's record gets its result only once the outputs are home.
+    """
+    accounts = accounts_of(nodes.values(), before.desired, before.at)
     versions = Versions(before.desired)
-    # After a killed drain the stored shape is empty, so take the outdated jobs from the status.
-    outdated = set() if before.desired.shape.groups else set(status.outdated)
 
     def updated(view: NodeView) -> NodeView:
         name = LogicalNodeId(view.node)
-        node = nodes.get(name)
-        if view.state == view.result or node is None or (life := node.life) is None:
+        if name not in nodes or view.state == view.result:
             return view
-        result = results.get(name)
-        if view.result == "cancelled":  # The shape of a killed drain no longer says so.
-            result = Result(JobResult.CANCELLED, result_of(life).cause)
-        if result and name not in outdated:
-            return replace(with_result(view, node, result, versions), state="finishing")
-        view = replace(view, checkpoint=life.saved_to or None, checkpoint_at=life.saved_at)
-        view = replace(view, is_torn=life.is_torn)
-        was_done = life.has_succeeded and (life.result or not lifecycle_of(node).together)
-        if was_done and view.result is None:
-            # It was to run again, and `up --resume` must not go on from its old results.
-            return replace(view, outputs=None, origin=None, checkpoint=None, checkpoint_at=None)
-        if life.fetched_to:
-            return replace(view, outputs=life.fetched_to, origin=life.origin or None)
-        return view
+        if name in status.outdated:  # The shape of a killed shutdown no longer says so.
+            view = replace(view, has_old_code=False, has_old_command=False)  # That try is undone.
+            return with_account(view, account_of(without_success(nodes[name]), None))
+        if accounts[name].result is None or view.result == "cancelled":
+            return with_account(view, replace(accounts[name], outcome="started"))
+        view = with_account(view, accounts[name])
+        return replace(view, state="finishing", **versions.fields(nodes[name]))
 
-    return replace(status, nodes=tuple(map(updated, status.nodes)))
+    return replace(
+        status, nodes=tuple(map(updated, status.nodes)), removed=tuple(map(updated, status.removed))
+    )
 
 
 def _with_fetched_folders(status: RunStatus) -> RunStatus:
@@ -180,6 +204,23 @@ def _with_losses(status: RunStatus, reasons: Mapping[LogicalNodeId, str]) -> Run
     return replace(status, nodes=tuple(views), unfetched=tuple(dict.fromkeys(unfetched)))
 
 
+def recovered(folder: RunFolder) -> RunStatus | None:
+    """Return a first version of the results of a run whose reconciler was killed."""
+    status = StoredSource(folder).last_status()
+    stored = stored_in(folder)
+    now = datetime.now(UTC)
+    spend = view_of(stored.spend(now)) if stored else None
+    if not (jobs_of(status) or any(group.outputs_to for group in status.groups) or spend):
+        return None
+    status = replace(status, run=replace(status.run, spend=spend))
+    if stored is None or stored.draining or not stored.shape.groups:
+        status = _with_fetched_folders(at_the_end(status, None))
+        return _with_losses(status, stored.lost_outputs if stored else {})
+    status = replace(status, nodes=as_stored(status.nodes, folder.state_file))
+    before = BeforeDrain(expand_shape(stored.shape), stored.nodes_with_lives(now), now)
+    return at_the_end(status, before)
+
+
 class RunResults:
     """Holds a run's job results while it shuts down, because the cluster forgets the nodes that it
     removes.
@@ -190,37 +231,7 @@ class RunResults:
         """The run's results as known so far.  It is None until the shutdown begins, and for a run
         that has nothing to report.
         """
-        self._stored: BeforeDrain | None = None
-        """The shape and node states from the run's state file.  It is set only if this reconciler
-        was started just to shut the run down.
-        """
         self._resting: set[str] = set()
-
-    def recover(self, folder: RunFolder) -> RunStatus | None:
-        """Rebuild the results of a run whose reconciler was killed, from the run's folder."""
-        saved_results = StoredSource(folder).results()
-        status = StoredSource(folder).last_status()
-        stored = stored_in(folder)
-        now = datetime.now(UTC)
-        spend = view_of(stored.spend(now)) if stored else None
-        if not (jobs_of(status) or any(group.outputs_to for group in status.groups) or spend):
-            return None
-        status = replace(status, run=replace(status.run, spend=spend))
-        if stored is not None:
-            began = status.at if stored.draining else now
-            nodes = stored.nodes_with_lives(now)
-            self._stored = BeforeDrain(expand_shape(stored.shape), nodes, began)
-        if stored is None or stored.draining or not stored.shape.groups:
-            status = _with_fetched_folders(status if saved_results else at_the_end(status, None))
-            return _with_losses(status, stored.lost_outputs if stored else {})
-        resting = {attempt.node for attempt in stored.resting}
-        views = (
-            view
-            if view.result in {"skipped", "cancelled"} or view.node in resting
-            else replace(view, result=None)
-            for view in status.nodes
-        )
-        return at_the_end(replace(status, nodes=tuple(views)), self._stored)
 
     def begin(self, status: RunStatus | None) -> None:
         """Save the run's status at the start of its shutdown, as the basis of the final results.
@@ -236,40 +247,3 @@ class RunResults:
         The user could mistake that event for the job being interrupted.
         """
         return event.kind is EventKind.REAPED and event.node in self._resting
-
-    def settle(self, left: Collection[str], last: Nodes, before: BeforeDrain | None) -> None:
-        """Finalize the job results after the run has shut down.
-
-        `left` names the nodes whose machines remain, and `last` has the final state of all nodes.
-        `before` is the cluster's state when the shutdown began, or None if it had crashed by then.
-        """
-        if (status := self.status) is None:
-            return
-        if before := self._stored or before:
-            status = _with_lives(status, last, before)
-            status = _with_losses(status, dict(_losses(before.nodes, last)))
-            if removed := tuple(_removed(before.desired, {**before.nodes, **last})):
-                # The drain may have fetched the outputs of removed nodes.
-                status = replace(status, removed=removed)
-        gangs = {group.group for group in status.groups if group.together}
-        fetching = {group.group for group in status.groups if group.outputs_to}
-
-        def settled(view: NodeView) -> NodeView:
-            if node := last.get(LogicalNodeId(view.node)):
-                is_owed = owes_outputs(node)
-            else:
-                is_owed = view.node in left and view.group in fetching and not view.outputs
-            return replace(view, state=view.result) if view.result and not is_owed else view
-
-        status = with_moves(replace(status, nodes=tuple(map(settled, status.nodes))))
-        jobs = jobs_of(status)
-        causes = (
-            job.error if job.group in gangs else f"{job.node}: {job.error}"
-            for job in jobs
-            if job.result == "failed"
-        )
-        self.status = replace(
-            status,
-            finished=status.finished or (bool(jobs) and all(j.state == j.result for j in jobs)),
-            failure=status.failure or next(causes, None),
-        )

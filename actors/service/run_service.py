@@ -33,8 +33,10 @@ from cluster_reconciler.actors.service.phase import Phase, RunPhase
 from cluster_reconciler.actors.service.run_results import (
     RunResults,
     at_the_end,
+    final_results,
     has_jobs,
     has_results,
+    recovered,
 )
 from cluster_reconciler.actors.service.status_view import run_status, view_of_run
 from cluster_reconciler.actors.service.stored_run import StoredRun
@@ -196,7 +198,7 @@ class RunService:
             run.find_moved_project(self._report)
             file = start = run.to_finish()
             self.phase.advance(Phase.SEALED)
-            self._keep_results(self.outcome.recover(run.folder))
+            self._keep_results(recovered(run.folder))
             run.replace_lost_store()
             self._report("a new reconciler carries out `down`")
             self._down()
@@ -473,8 +475,10 @@ class RunService:
             self.seal(self.desired)  # A program may have closed the cluster at once.
         if self.outcome.status is None or self.desired is None:
             return None
-        self.outcome.settle(left, cluster.internals.last_nodes(), cluster.internals.before_drain)
-        results = self.outcome.status
+        internals = cluster.internals
+        last = internals.last_nodes()
+        recorded = internals.recorder.accounts()
+        results = final_results(self.outcome.status, internals.before_drain, last, left, recorded)
         spend = view_of(cluster.internals.spend())
         if spend is not None and (before := results.run.spend) is not None:
             spend = replace(

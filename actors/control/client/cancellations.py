@@ -8,8 +8,8 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.intake import take_in
-from cluster_reconciler.actors.control.run_dir.judging import with_cancellations
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, records_of
+from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
 from cluster_reconciler.actors.records.homes import homes_for
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
@@ -44,12 +44,12 @@ def _update_status(folder: RunFiles) -> None:
 
     Raises RequestRefused if the run was resumed meanwhile, and so may have missed the change.
     """
-    _, start = _last_start(folder)
+    records, start = _last_start(folder)
     if isinstance(folder, RunFolder) and (
         results := StoredSource(folder).results(finds_outputs=False)
     ):
         with suppress(OSError):  # `status` and `--resume` go by the records.
-            folder.write_results(with_cancellations(results, start.latest()))
+            folder.write_results(with_accounts(results, records.accounts_of(start)))
 
 
 def _last_start(folder: RunFiles) -> tuple[Records, RecordedStart]:

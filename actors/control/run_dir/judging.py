@@ -9,12 +9,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.jobs import with_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, records_of, start_of
+from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.logs.scalars import Printed
@@ -31,7 +31,7 @@ from cluster_reconciler.executors.fingerprints import shape_files
 from cluster_reconciler.executors.made_from import Fingerprinter, Sources
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.text import printable
-from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.records import JobRecord, task_key
 from cluster_reconciler.messages.verdicts import Done, Verdict
 
 _UNKNOWN = Done(("code", "command", "env_file", "inputs"))
@@ -170,7 +170,7 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
         cause = "it was killed, or goes on elsewhere"
         judge.warnings.append(f"the records of run {status.run.name} have no end: {cause}")
     if status.run.state == "ended" and start and start.record.ended_at:
-        status = with_cancellations(status, latest)
+        status = with_accounts(status, records.accounts_of(start))
     nodes: list[NodeView] = []
     summaries, printed = {}, {}
     in_workdir = {group.group for group in status.groups if group.workdir}
@@ -193,23 +193,6 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
     logs = kept_logs(folder) if any(group.scalars for group in groups) else {}
     warnings = *warnings, *judge.warnings
     return Judged(replace(status, groups=groups), summaries, warnings, logs, printed)
-
-
-def with_cancellations(status: RunStatus, latest: dict[TaskKey, JobRecord]) -> RunStatus:
-    """Update an ended run's status with what `cancel` and `start` have recorded since its end."""
-
-    def updated(node: NodeView) -> NodeView:
-        job = latest.get(task_key(node.group, node.node, node.values))
-        if job is None or (job.outcome == "cancelled") == (node.state == "cancelled"):
-            return node
-        result = None if job.outcome == "stopped" else job.outcome
-        return replace(node, state=job.outcome, result=result, error=job.cause or None)
-
-    if (nodes := tuple(map(updated, status.nodes))) == status.nodes:
-        return status
-    finished = all(node.result for node in nodes if node.is_job)
-    run = with_counts(status.run, nodes)
-    return replace(status, run=run, nodes=nodes, finished=finished, failure=None)
 
 
 def _recorded_summary(job: JobRecord, records: Records, *, in_workdir: bool) -> Summary | None:

@@ -11,7 +11,6 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.jobs import with_counts
 from cluster_reconciler.actors.control.api.reports import (
     GroupView,
     NodeView,
@@ -27,6 +26,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     run_folders,
 )
 from cluster_reconciler.actors.control.run_dir.projects import declared, project_of
+from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.logs.journal import output_folder
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord
 from cluster_reconciler.actors.records.homes import absolute, homes_for, state_home
@@ -39,7 +39,6 @@ from cluster_reconciler.messages.records import JobRecord, task_key
 SHAPE_BYTES_MAX = 1_000_000
 """A larger file is taken for data, and is not searched for an `outputs_to`."""
 _SUFFIXES = (".toml", ".yaml", ".yml", ".json")
-_RESULTS = {"succeeded", "failed", "skipped", "cancelled"}
 
 
 class RecordedSource:
@@ -121,45 +120,40 @@ class RecordedSource:
 
     @cached_property
     def _status(self) -> RunStatus:
-        run, latest = self.start.record, self.start.latest()
-        nodes = tuple(
-            _job_view(job, self.records)
-            if (job := latest.get(task_key(group.name, node, values)))
-            else NodeView(node, group.name, group.provider, "stopped", is_job=True, values=values)
-            for group in run.groups
-            for node, values in group.tasks.items()
-        )
-        return RunStatus(
-            with_counts(self.info(), nodes),
+        run = self.start.record
+        latest = self.start.latest()
+        accounts = self.records.accounts_of(self.start)
+        nodes = []
+        for group in sorted(run.groups, key=lambda group: group.name):
+            for node in sorted(group.tasks, key=lambda node: (len(node), node)):
+                values = group.tasks[node]
+                view = NodeView(
+                    node, group.name, group.provider, "stopped", is_job=True, values=values
+                )
+                task = task_key(group.name, node, values)
+                if job := latest.get(task):
+                    view = _with_start_of(view, job)
+                    accounts[task] = self.records.located(job, accounts[task])
+                nodes.append(view)
+        status = RunStatus(
+            self.info(),
             run.ended_at or datetime.now(UTC),
             groups=tuple(_group_view(group, self.start.project) for group in run.groups),
-            nodes=nodes,
-            finished=all(node.result for node in nodes),
+            nodes=tuple(nodes),
+            finished=True,
         )
+        return with_accounts(status, accounts)
 
 
-def _job_view(job: JobRecord, records: Records) -> NodeView:
-    """Return the status of a recorded job, with the present paths of its folders."""
-    return NodeView(
-        job.node,
-        job.group,
-        job.provider,
-        "unknown" if job.outcome == "started" else job.outcome,
-        job.attempt,
+def _with_start_of(view: NodeView, job: JobRecord) -> NodeView:
+    """Return the status of a task whose recorded job has started, and may have ended since."""
+    return replace(
+        view,
+        provider=job.provider or view.provider,
+        state="unknown",
+        attempt=job.attempt,
         started_at=job.began_at,
-        error=job.cause or None,
-        exit_code=job.exit_code,
-        is_job=True,
-        result=job.outcome if job.outcome in _RESULTS else None,
-        duration=job.duration,
-        outputs=records.outputs_of(job),
-        missing_outputs=job.missing_outputs,
         code=job.made_from.code or None,
-        checkpoint=records.checkpoint_of(job),
-        checkpoint_at=job.checkpoint_at,
-        is_torn=job.is_torn,
-        values=job.values,
-        cost=job.cost,
     )
 
 

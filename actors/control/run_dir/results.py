@@ -1,84 +1,85 @@
-"""Updates a stored status with job results that came after it was written."""
+"""Shows the accounts of jobs in the status of a run that is ending, has ended or was killed."""
 
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.api.reports import NodeView
-from cluster_reconciler.actors.reports.life_status import error_of
-from cluster_reconciler.actors.reports.versions import Versions
-from cluster_reconciler.actors.store.file import RunStore, StoreRefused
-from cluster_reconciler.decider import JobResult, Life, ManagedNode, expand_shape
-from cluster_reconciler.decider.lives.results import Result, results_of
-from cluster_reconciler.decider.state import lifecycle_of
-from cluster_reconciler.messages import Fetched, LogicalNodeId
+from cluster_reconciler.actors.control.api.jobs import jobs_of, with_counts
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.messages.accounts import JobAccount
+from cluster_reconciler.messages.records import TaskKey, task_key
+
+Accounts = Mapping[TaskKey, JobAccount]
+_LAST = datetime.max.replace(tzinfo=UTC)
 
 
-def with_result(view: NodeView, node: ManagedNode, result: Result, versions: Versions) -> NodeView:
-    """Return a copy of the job's status with its result, exit code, duration and outputs filled in.
+def task_of(view: NodeView) -> TaskKey:
+    """Return the key under which the job's record and account are found."""
+    return task_key(view.group, view.node, view.values)
 
-    The `state` field is left unchanged.
+
+def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
+    """Return the node's status with what `account` says.
+
+    An account without an end tells only about the node's files.
     """
-    life = node.life
-    assert life is not None, f"{view.node} has a result"
-    if result.outcome is JobResult.CANCELLED and life.result is JobResult.SUCCEEDED:
-        life = Life()  # It was to run again, so its old outputs are out of date.
-    missing = life.fetch.missing if type(life.fetch) is Fetched else ()
+    if account is None:
+        return view
+    is_same_fetch = view.outputs and view.origin == account.fetch
+    view = replace(
+        view,
+        outputs=view.outputs if is_same_fetch else account.outputs or None,  # It may have moved.
+        origin=account.fetch or None,
+        missing_outputs=account.missing_outputs,
+        checkpoint=account.checkpoint or None,
+        checkpoint_at=account.checkpoint_at,
+        is_torn=account.is_torn,
+    )
+    if account.outcome == "started":
+        return view
+    known_cost = view.cost if view.attempt == account.attempt else None
     return replace(
         view,
-        attempt=node.attempt,
-        cost=view.cost if view.attempt == node.attempt else None,
-        result=result.outcome.value,
-        error=error_of(result),
-        duration=None if life.duration is None else life.duration.total_seconds(),
-        exit_code=view.exit_code if life.exit_code is None else life.exit_code,
-        outputs=life.outputs or None,
-        origin=(life.outputs and life.origin) or None,
-        checkpoint=life.saved_to or None,
-        checkpoint_at=life.saved_at,
-        is_torn=life.is_torn,
-        missing_outputs=lifecycle_of(node).without_summary(missing),
-        **versions.fields(node),
+        state=account.outcome,
+        result=account.result,
+        error=account.cause or None,
+        attempt=account.attempt or view.attempt,
+        exit_code=account.exit_code,
+        duration=None if account.duration is None else account.duration.total_seconds(),
+        cost=known_cost if account.cost is None else account.cost,
     )
 
 
-def with_stored_results(views: tuple[NodeView, ...], store: Path) -> tuple[NodeView, ...]:
-    """Return the node statuses `views`, updated with the job results in the state file `store`.
+def with_accounts(status: RunStatus, accounts: Accounts) -> RunStatus:
+    """Return the final status of a run, with these accounts of its jobs and the totals of all."""
 
-    After a reconciler has exited, the last status that it saved may be older than its state file.
-    A newer result is included only if the job's machine has been released, because before that the
-    outputs may not have been fetched.
-    """
-    stored = None
-    with suppress(StoreRefused):
-        stored = RunStore(store).read()
-    if stored is None or not stored.shape.groups:
-        return views
-    now = datetime.now(UTC)
-    nodes = stored.nodes_with_lives(now)
-    resting = {attempt.node for attempt in stored.resting}
-    desired = expand_shape(stored.shape)
-    results = results_of(nodes.values(), desired, now)
-    versions = Versions(desired)
+    def shown(views: Iterable[NodeView]) -> tuple[NodeView, ...]:
+        return tuple(with_account(view, accounts.get(task_of(view))) for view in views)
 
-    def updated(view: NodeView) -> NodeView:
-        name = LogicalNodeId(view.node)
-        if name not in nodes and desired.is_cancelled(name):
-            return replace(view, state="cancelled", result="cancelled", error=None)
-        if name not in nodes and view.result == "cancelled":
-            return replace(view, state="unknown", result=None)
-        if name not in nodes or (view.result == "skipped" and name not in results):
-            return view
-        if name in results and (name in resting or view.result == results[name].outcome):
-            view = with_result(view, nodes[name], results[name], versions)
-            return replace(view, state=view.result, machine=None)
-        # It may have been restarted or changed since the last status.
-        return (
-            replace(view, state="unknown", result=None, error=None, cost=None)
-            if view.result
-            else view
-        )
+    status = replace(status, nodes=shown(status.nodes), removed=shown(status.removed))
+    jobs = jobs_of(status)
+    return replace(
+        status,
+        run=with_counts(status.run, status.nodes),
+        finished=all(job.state == job.result for job in jobs) if jobs else status.finished,
+        failure=_first_failure(status, accounts),
+    )
 
-    return tuple(map(updated, views))
+
+def _first_failure(status: RunStatus, accounts: Accounts) -> str | None:
+    """Return the cause of the job that failed first, or else why some jobs were skipped."""
+
+    def order(job: NodeView) -> tuple[bool, datetime, str]:
+        account = accounts.get(task_of(job))
+        ended_at = account.ended_at if account else None
+        # A job that has exited with 0 has failed only later, when its outputs were lost.
+        return job.exit_code == 0, ended_at or _LAST, job.node
+
+    jobs = jobs_of(status)
+    if failed := [job for job in jobs if job.result == "failed"]:
+        first = min(failed, key=order)
+        gangs = {group.group for group in status.groups if group.together}
+        # The cause of a gang's failure names the member.
+        return first.error if first.group in gangs else f"{first.node}: {first.error}"
+    return next((status.failure or job.error for job in jobs if job.result == "skipped"), None)

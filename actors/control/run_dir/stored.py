@@ -164,11 +164,9 @@ class StoredSource:
             for node in last.nodes
         )
         if any(node.is_job for node in nodes) and self._folder.pid() is None:
-            from cluster_reconciler.actors.control.run_dir.results import (  # noqa: PLC0415  # slow
-                with_stored_results,
-            )
+            from cluster_reconciler.actors.control.run_dir import killed  # noqa: PLC0415  # slow
 
-            nodes = with_stored_results(nodes, self._folder.store)
+            nodes = killed.as_stored(nodes, self._folder.store)
         has_all_results = all(node.result for node in nodes if node.is_job)
         return RunStatus(
             with_counts(replace(info, wanted=last.run.wanted), nodes),

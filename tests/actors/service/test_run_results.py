@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
-from cluster_reconciler.actors.control.run_dir.results import with_stored_results
+from cluster_reconciler.actors.control.run_dir.killed import as_stored
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.life_events import lost_outputs
-from cluster_reconciler.actors.service.run_results import RunResults, at_the_end
+from cluster_reconciler.actors.service.run_results import at_the_end, final_results
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoredAttempt
 from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.decider import Ending, JobResult, Life, expand_shape
@@ -38,10 +38,9 @@ def nodes_with(life):
 def drained(first, last, *, wanted=SHAPE, view=VIEW, left=()):
     group = GroupView("w", "p", 1, 1, 0, outputs_to="/results")
     run = RunInfo("job", "1", "", "stopping", None)
-    before, outcome = BeforeDrain(expand_shape(wanted), nodes_with(first), NOW), RunResults()
-    outcome.begin(at_the_end(RunStatus(run, NOW, groups=(group,), nodes=(view,)), before))
-    outcome.settle(left, nodes_with(last), before)
-    return outcome.status
+    before = BeforeDrain(expand_shape(wanted), nodes_with(first), NOW)
+    status = at_the_end(RunStatus(run, NOW, groups=(group,), nodes=(view,)), before)
+    return final_results(status, before, nodes_with(last), left, recorded={})
 
 
 @pytest.mark.parametrize(
@@ -83,7 +82,8 @@ def test_an_edited_job_waiting_to_rerun_does_not_show_its_old_result_after_shutd
     [
         (None, SHAPE, "resting", DONE, "succeeded"),
         ("failed", SHAPE, "resting", DONE, "succeeded"),
-        (None, SHAPE, "attempts", DONE, None),
+        (None, SHAPE, "attempts", DONE, "succeeded"),
+        (None, SHAPE, "attempts", EXITED, None),
         ("succeeded", SHAPE, "attempts", DONE, "succeeded"),
         ("succeeded", SHAPE, "attempts", RUNS, None),
         ("succeeded", CHANGED, "resting", DONE, None),
@@ -95,6 +95,6 @@ def test_a_jobs_result_in_the_state_file_takes_precedence_over_the_last_status_s
     attempts = {where: (StoredAttempt("w-0", 1, 1, life=life),)}
     RunStore(store := tmp_path / "store.json").write(Stored(wanted, specs={1: SPEC}, **attempts))
 
-    (node,) = with_stored_results((replace(VIEW, state=seen or "unknown", result=seen),), store)
+    (node,) = as_stored((replace(VIEW, state=seen or "unknown", result=seen),), store)
 
     assert (node.state, node.result) == (result or "unknown", result)

@@ -1,0 +1,93 @@
+"""Turns the state of a node into the account of its job.
+
+This is the only such derivation.  A job's record stores the account, and the live status and the
+events show it.
+"""
+
+from collections.abc import Collection
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.reports.life_events import lost_outputs
+from cluster_reconciler.actors.reports.reasons import cause_of
+from cluster_reconciler.decider import ExpandedShape, JobResult, Life, ManagedNode
+from cluster_reconciler.decider.lives.results import Result, result_of, results_of
+from cluster_reconciler.decider.state import lifecycle_of
+from cluster_reconciler.messages import Fetched, LogicalNodeId, NotFetched
+from cluster_reconciler.messages.accounts import JobAccount
+from cluster_reconciler.messages.records import Outcome
+
+_OUTCOMES: dict[JobResult, Outcome] = {
+    JobResult.SUCCEEDED: "succeeded",
+    JobResult.FAILED: "failed",
+    JobResult.CANCELLED: "cancelled",
+}
+
+
+def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
+    """Return the account of a node's command, which has this result or has none yet."""
+    life = node.life or Life()
+    outcome = _OUTCOMES[result.outcome] if result else "started"
+    if outcome == "cancelled" and life.result is JobResult.SUCCEEDED:
+        life = Life()  # It was to run again, so its old outputs are out of date.
+    missing = life.fetch.missing if type(life.fetch) is Fetched else ()
+    return JobAccount(
+        outcome=outcome,
+        cause=_cause_text(result),
+        attempt=node.attempt,
+        exit_code=life.exit_code,
+        ended_at=life.end.at if life.end else None,
+        duration=life.duration,
+        outputs=life.outputs,
+        fetch=life.outputs and life.origin,
+        missing_outputs=lifecycle_of(node).without_summary(missing),
+        checkpoint=life.saved_to,
+        checkpoint_at=life.saved_at,
+        is_torn=life.is_torn,
+    )
+
+
+def accounts_of(
+    nodes: Collection[ManagedNode], desired: ExpandedShape, until: datetime
+) -> dict[LogicalNodeId, JobAccount]:
+    """Return the account of each node, as it stands if the run ends now.
+
+    `nodes` must have all members of each gang.  Failures after `until` are blamed on the shutdown.
+    """
+    results = results_of(nodes, desired, until)
+    accounts = {}
+    for node in nodes:
+        name = node.record.logical_node_id
+        result = results.get(name)
+        if not (name in desired.nodes or name in desired.stopped):
+            result = result or _result_of_removed(node)
+        accounts[name] = account_of(node if result else without_success(node), result)
+    return accounts
+
+
+def without_success(node: ManagedNode) -> ManagedNode:
+    """Return a job that must run again, without the files of its earlier success, if it had one."""
+    return replace(node, life=Life()) if _has_finished_well(node) else node
+
+
+def _result_of_removed(node: ManagedNode) -> Result | None:
+    """Return the result of a job that has left the shape.  Removing a row undoes nothing."""
+    life = node.life
+    if life and lifecycle_of(node).is_job and (life.result or _has_finished_well(node)):
+        return result_of(life)
+    return None
+
+
+def _has_finished_well(node: ManagedNode) -> bool:
+    """Return whether the command has exited with 0, and no member of its gang is still awaited."""
+    life = node.life or Life()
+    return life.has_succeeded and (life.result is not None or not lifecycle_of(node).together)
+
+
+def _cause_text(result: Result | None) -> str:
+    if result is None or result.cause is None:
+        return ""
+    if isinstance(result.cause, NotFetched):
+        return lost_outputs(result.cause.reason)
+    return cause_of(result.cause)

@@ -1,0 +1,56 @@
+"""What every view shows about the end of a job.
+
+`actors/reports/accounts.py` derives an account from a node's state, and a job's record stores it.
+"""
+
+from datetime import datetime, timedelta
+
+from msgspec import Struct
+
+from cluster_reconciler.messages.records import JobRecord, Outcome
+
+
+class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
+    """A job's outcome, with its cause and its files.  Paths are absolute, or empty if unknown."""
+
+    outcome: Outcome
+    """It is "started" for as long as the job may still get a result."""
+    cause: str = ""
+    attempt: int = 0
+    exit_code: int | None = None
+    ended_at: datetime | None = None
+    duration: timedelta | None = None
+    cost: float | None = None
+    outputs: str = ""
+    """The folder that the outputs were fetched to.  A later run may have moved it."""
+    fetch: str = ""
+    """The id by which that folder is found after a move."""
+    missing_outputs: tuple[str, ...] = ()
+    checkpoint: str = ""
+    checkpoint_at: datetime | None = None
+    is_torn: bool = False
+
+    @property
+    def result(self) -> str | None:
+        """Return the outcome if it is final, or None if the job is unfinished."""
+        return None if self.outcome in {"started", "stopped"} else self.outcome
+
+
+def account_in(job: JobRecord, home: str) -> JobAccount:
+    """Return the account that a record stores.  `home` is the folder that its paths start from."""
+    is_undone = job.is_outdated and job.outcome == "failed"
+    return JobAccount(
+        outcome="stopped" if is_undone else job.outcome,
+        cause="" if is_undone else job.cause,
+        attempt=job.attempt,
+        exit_code=job.exit_code,
+        ended_at=job.ended_at,
+        duration=None if job.duration is None else timedelta(seconds=job.duration),
+        cost=job.cost,
+        outputs=job.outputs and f"{home}/{job.outputs}",
+        fetch=job.fetch,
+        missing_outputs=job.missing_outputs,
+        checkpoint=job.checkpoint and f"{home}/{job.checkpoint}",
+        checkpoint_at=job.checkpoint_at,
+        is_torn=job.is_torn,
+    )
