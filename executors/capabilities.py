@@ -26,6 +26,7 @@ from cluster_reconciler.executors.provider import (
     LimitsStopTime,
     ListsRuns,
     LocksRuns,
+    NotesTurns,
     Provider,
     RunsLives,
 )
@@ -87,6 +88,7 @@ class Capabilities(Struct, frozen=True):
     syncs: SyncsNodes | None = None
     takeover: KeepsNodes | None = None
     timers: HasTimers | None = None
+    turns: NotesTurns | None = None
     usage: MeasuresNodes | None = None
 
     boot_options: Collection[str] = ()

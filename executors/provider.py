@@ -474,6 +474,16 @@ class LendsMachines(Protocol):
 
 
 @runtime_checkable
+class NotesTurns(Protocol):
+    """Optional for built-in providers: one that records on this computer which task it has lent a
+    machine to.  A takeover asks it when the machines cannot be listed.
+    """
+
+    def noted_turn(self, machine: AttemptIdentity, lease_id: str) -> Turn | None:
+        """Return which task occupies the machine, or None if none does.  This must not block."""
+
+
+@runtime_checkable
 class HearsAmendments(Protocol):
     """Optional: a provider that is notified when settings that need no restart, such as `outputs`
     or `fetch_timeout`, change for a running node.

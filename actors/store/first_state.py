@@ -79,6 +79,15 @@ class Listing(Struct, frozen=True):
     ends_after: Callable[[LogicalNodeSpec], timedelta | None] = lambda _spec: None
     """A function that returns how long a rented machine lasts without a reconciler."""
     finishes_jobs: bool = False
+    noted_turns: tuple[Turn, ...] = ()
+    """The provider's own records of the tasks on the machines that the state file names."""
+
+    @property
+    def turns(self) -> tuple[Turn, ...]:
+        """Return which tasks occupy reused machines, even if the provider did not answer."""
+        if self.leases is None:
+            return self.noted_turns
+        return tuple(lease.turn for lease in self.leases if lease.turn is not None)
 
 
 class FoundMachines(Struct, frozen=True):
@@ -176,7 +185,7 @@ def first_state(
     expanded = expand_shape(shape)
     wanted = expanded.nodes
     listed = [lease for listing in listings.values() for lease in listing.leases or ()]
-    turns = [lease.turn for lease in listed if lease.turn is not None]
+    turns = [turn for listing in listings.values() for turn in listing.turns]
     every = _in_turns(_earlier(stored or Stored(shape), listings, expanded), turns, expanded)
     every.sort(key=lambda earlier: (earlier.node.ending, -earlier.identity.attempt))
     slots: dict[LogicalNodeId, InheritedNode] = {}
@@ -357,9 +366,9 @@ def _earlier(
     for kind, listing in listings.items():
         for lease in listing.leases or ():
             listed.setdefault((kind, lease.identity), []).append(lease)
-            if (turn := lease.turn) is not None:
-                task_lease = turn.place.lease_of(kind, turn.task.attempt)
-                listed[kind, turn.task] = [ListedLease(turn.task, task_lease, digest=turn.digest)]
+        for turn in listing.turns:
+            task_lease = turn.place.lease_of(kind, turn.task.attempt)
+            listed[kind, turn.task] = [ListedLease(turn.task, task_lease, digest=turn.digest)]
     used = {
         (kind, machine.lease.lease_id) for (kind, _), leases in listed.items() for machine in leases
     }

@@ -46,6 +46,7 @@ _WITHHELD = {
     "rescues",
     "slots",
     "syncs",
+    "turns",
 }
 """The optional provider features, such as `credit`, that only built-in providers may offer.  A
 plug-in might have an unrelated method of the same name, which must not be called.

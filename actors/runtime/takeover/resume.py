@@ -59,7 +59,7 @@ from cluster_reconciler.messages import (
     ProviderKind,
     RunId,
 )
-from cluster_reconciler.messages.pools import is_pooled
+from cluster_reconciler.messages.pools import Turn, is_pooled
 
 SHORT_TIMEOUT = timedelta(seconds=5)
 """The timeout for listing a provider's machines at startup if the state file records them too.  It
@@ -69,6 +69,9 @@ MAY_BE_FOREIGN = (
     "taking over {}, which {} does not list; such nodes and their results may be another "
     "program's that has the default run_id too, so give each program its own `run_id`"
 )
+
+_Announced = Mapping[AttemptIdentity, tuple[LogicalNodeSpec, LeaseFacts | None]]
+"""The attempts in the state file, each with its spec and its machine, if it has one."""
 
 
 def unattended_of(provider: Provider) -> timedelta | None:
@@ -114,7 +117,7 @@ def resume(
         _expect(providers, ((identity, *known) for identity, known in announced.items()))
         unused = set() if aside else {*standby} - {spec.provider for spec, _ in announced.values()}
         asked = [provider for provider in providers if provider.kind not in unused]
-        listings = _listings(asked, run_id, are_needed=not announced)
+        listings = _listings(asked, run_id, announced)
         listed = tuple(lease for listing in listings.values() for lease in listing.leases or ())
         beyond = tuple(lease for lease in listed if lease.out_of_reach)
         for lease in beyond:
@@ -197,14 +200,14 @@ def refuse_other_run(stored: Stored | None, path: Path, run_id: RunId) -> None:
 
 
 def _listings(
-    providers: Sequence[Provider], run_id: RunId, *, are_needed: bool
+    providers: Sequence[Provider], run_id: RunId, announced: _Announced
 ) -> dict[ProviderKind, Listing]:
     """Ask all providers, in parallel, which machines they have for the run.
 
-    If a provider fails to answer, raise StartFailed when `are_needed` is true, and otherwise only
-    log a warning.  The answers are needed when there is no state file, because nothing else then
-    prevents creating the same machines twice.
+    If a provider fails to answer, only log a warning.  But raise StartFailed if no state file has
+    `announced` any attempts, because nothing else then prevents creating the same machines twice.
     """
+    are_needed = not announced
     timeout = LISTING_TIMEOUT if are_needed else SHORT_TIMEOUT
     answers = [begin_listing(provider, run_id, timeout) for provider in providers]
     listings = {}
@@ -216,10 +219,29 @@ def _listings(
                 raise
             leases = None
             logger.warning("{}; each of its known machines is looked for directly", failed)
-        alone = unattended_of(provider), partial(ends_after, provider), finishes_jobs(provider)
-        listing = Listing(leases, *alone)
-        listings[ProviderKind(provider.kind)] = listing
+        listings[ProviderKind(provider.kind)] = Listing(
+            leases,
+            unattended_of(provider),
+            partial(ends_after, provider),
+            finishes_jobs(provider),
+            _noted_turns(provider, announced),
+        )
     return listings
+
+
+def _noted_turns(provider: Provider, announced: _Announced) -> tuple[Turn, ...]:
+    """Return which tasks the provider has put on the machines in the state file.
+
+    The file may lack them, because a task starts even while the file cannot be written.
+    """
+    if (notes := Capabilities.of(provider).turns) is None:
+        return ()
+    turns = (
+        notes.noted_turn(identity, lease.lease_id)
+        for identity, (spec, lease) in announced.items()
+        if lease is not None and spec.provider == provider.kind
+    )
+    return tuple(filter(None, turns))
 
 
 def _expect(

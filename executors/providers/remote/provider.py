@@ -284,6 +284,10 @@ class MachinesProvider:
         """
         self._runner.lend(Turn(identity, digest_of(spec), place))
 
+    def noted_turn(self, machine: AttemptIdentity, lease_id: str) -> Turn | None:
+        """Return which task occupies a reused machine, without contacting anybody."""
+        return self._task_machines.noted(machine, lease_id)
+
     def find_lease(self, identity: AttemptIdentity) -> LeaseCreated | None:
         """Return the details of the node's machine, or None if it has no machine."""
         created = self._source.find_lease(self._task_machines.machine(identity))

@@ -76,11 +76,12 @@ class TaskMachines:
             finally:
                 os.close(folder)
 
-    def _noted(self, machine: ListedLease) -> Turn | None:
-        if POOL in machine.identity.node:
+    def noted(self, machine: AttemptIdentity, lease_id: str) -> Turn | None:
+        """Read which task is assigned to this machine.  Return None if there is no such record."""
+        if POOL in machine.node:
             with suppress(OSError, msgspec.DecodeError):
-                turn = msgspec.json.decode(self._file(machine.identity).read_bytes(), type=Turn)
-                return turn if turn.place.lease_id == machine.lease.lease_id else None
+                turn = msgspec.json.decode(self._file(machine).read_bytes(), type=Turn)
+                return turn if turn.place.lease_id == lease_id else None
         return None
 
     def _file(self, machine: AttemptIdentity) -> Path:
@@ -128,7 +129,7 @@ class TaskMachines:
         assignments = self._assignments.copy()
         tasks = self.tasks.copy()
         for machine in machines:
-            turn = self._noted(machine)
+            turn = self.noted(machine.identity, machine.lease.lease_id)
             yield replace(machine, turn=turn) if turn else machine
             task = tasks.get(machine.identity, machine.identity)
             assignment = assignments.get(task)

@@ -1,10 +1,12 @@
 """The next process of a run finds the nodes on its hosts, also on those that do not answer."""
 
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
-from cluster_reconciler import ClusterShape, Group
+from cluster_reconciler import ClusterShape, Group, ProviderError, SshProvider
+from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.ssh.pings import SILENCE_S, STEPPED_PYTHON, host_clock
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
@@ -35,6 +37,20 @@ def refusing(lab):
     return other
 
 
+def task_with_reuse(began):
+    """Its setup and its command each add a line to the file `began`."""
+    tasks = Group(
+        "trial",
+        provider="ssh",
+        reuse=True,
+        parallel=1,
+        setup=f"echo setup >>{began}",
+        command=f"echo task >>{began}; exec sleep 1000",
+        restart="on-failure",
+    )
+    return ClusterShape(run_id=1, groups=[tasks])
+
+
 def test_a_new_reconciler_does_not_restart_a_node_whose_host_is_briefly_unreachable(
     lab, resume, tmp_path
 ):
@@ -58,17 +74,7 @@ def test_a_new_reconciler_waits_for_the_unreachable_host_of_a_task_on_a_reused_m
     lab, resume, tmp_path
 ):
     host, began = lab.host(), tmp_path / "began"
-    tasks = Group(
-        "trial",
-        provider="ssh",
-        reuse=True,
-        parallel=1,
-        setup=f"echo setup >>{began}",
-        command=f"echo task >>{began}; exec sleep 1000",
-        restart="on-failure",
-    )
-    shape = ClusterShape(run_id=1, groups=[tasks])
-    leave(resume(shape))
+    leave(resume(shape := task_with_reuse(began)))
     await_commands([host], [1])
     before = host.processes("sleep")
 
@@ -78,6 +84,30 @@ def test_a_new_reconciler_waits_for_the_unreachable_host_of_a_task_on_a_reused_m
 
     cluster.wait_converged(DEADLINE_S)
     await_commands([host], [1])
+    assert began.read_text().split() == ["setup", "task"]
+    assert (host.processes("sleep"), restarts(cluster)) == (before, 0)
+
+
+def test_a_task_that_the_state_file_lacks_is_found_on_its_machine_although_the_listing_fails(
+    lab, resume, tmp_path, monkeypatch
+):
+    host, began = lab.host(), tmp_path / "began"
+
+    def write_until_a_turn(store, stored, write=RunStore.write):
+        if any(attempt.life and attempt.life.place for attempt in stored.attempts):
+            raise OSError("the disk is full")
+        write(store, stored)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(RunStore, "write", write_until_a_turn)
+        leave(resume(shape := task_with_reuse(began)))
+    await_commands([host], [1])
+    before = host.processes("sleep")
+    monkeypatch.setattr(SshProvider, "list_leases", Mock(side_effect=ProviderError("no answer")))
+
+    cluster = resume(shape)
+
+    cluster.wait_converged(DEADLINE_S)
     assert began.read_text().split() == ["setup", "task"]
     assert (host.processes("sleep"), restarts(cluster)) == (before, 0)
 
