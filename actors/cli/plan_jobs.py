@@ -15,7 +15,7 @@ from cluster_reconciler.actors.resume.carry_over import check_budget
 from cluster_reconciler.actors.resume.progress import Inform, Progress
 from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.start.earlier_run import progress_to_plan
+from cluster_reconciler.actors.start.forecast import progress_to_plan
 from cluster_reconciler.actors.system.text import counted, printable
 from cluster_reconciler.decider.freshness import Running
 from cluster_reconciler.messages.records import task_key

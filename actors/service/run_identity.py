@@ -138,25 +138,23 @@ def earlier_names(loaded: LoadedShape) -> list[str]:
     ]
 
 
-def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) -> None:
-    """Raise RequestRefused if starting the shape file `loaded` would take over an unrelated run
-    that has the same id.
+def why_foreign(loaded: LoadedShape, folder: RunFolder, named: str | None) -> str | None:
+    """Return a refusal if starting the shape file `loaded` would take over an unrelated run that
+    has the same id, or else None.
 
     `folder` is the state folder that the start would use.  `named` is the value of `--run`, with
     which the user can ask for such a takeover on purpose.
     """
     if why := folder.why_too_new():
-        raise RequestRefused(why)
+        return why
     for other in folders_with_id(loaded.shape.run_id):
         if (record := other.record()) and not record.file:  # Its machines may be anywhere.
-            raise RequestRefused(selection.id_taken(other, "give this file a `name` of its own"))
+            return selection.id_taken(other, "give this file a `name` of its own")
     if named is not None:
         if named != loaded.name and not selection.is_called(folder, named):
             declared = loaded.name or loaded.shape.run_id
-            raise RequestRefused(
-                f"{loaded.file} describes run {declared}, not {named}; check `--run`"
-            )
-        return
+            return f"{loaded.file} describes run {declared}, not {named}; check `--run`"
+        return None
     record = folder.record()
     is_kept = folder.pid() is not None and not folder.is_held
     has_nodes = record is None or record.leaves_nodes or record.background or is_kept
@@ -166,7 +164,8 @@ def refuse_other_run(loaded: LoadedShape, folder: RunFolder, named: str | None) 
     is_abandoned = not has_nodes and not is_claimed
     belongs_to_other = is_of_another_project(loaded.file, folder) and not is_abandoned
     if belongs_to_other or (record is not None and has_nodes and is_foreign(loaded, record)):
-        raise RequestRefused(selection.belongs_elsewhere(folder, loaded.file))
+        return selection.belongs_elsewhere(folder, loaded.file)
+    return None
 
 
 def settled(loaded: LoadedShape) -> LoadedShape:

@@ -12,17 +12,14 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.costs import view_of
 from cluster_reconciler.actors.control.api.jobs import is_cut_short
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
-from cluster_reconciler.actors.control.api.wording import FLAGS
-from cluster_reconciler.actors.control.client.selection import hint, start_hint
+from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.event_kinds import EventKind
-from cluster_reconciler.actors.resume.carry_over import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
-from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service import spent_budget
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_edits import old_code_warnings
 from cluster_reconciler.actors.service.control_handler import ControlHandler
@@ -42,13 +39,12 @@ from cluster_reconciler.actors.service.status_view import run_status, view_of_ru
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.start import earlier_run
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, Unattended
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.outages import Unchecked
-from cluster_reconciler.executors.provider import LeaseState, Provider, ProviderError
+from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.messages.start_mode import Mode
 
 
@@ -119,7 +115,10 @@ class RunService:
         self, settings: RunSettings, warn: Callable[[str], None], down: Callable[[], None]
     ) -> None:
         """Create the service.  `down` is called, on any thread, when the run should end."""
-        self._settings, self._warn, self._down = settings, warn, down
+        self.settings = settings
+        self.tell = warn
+        """A function that shows a text to the user, without adding it to the run's events."""
+        self._down = down
         self._run: StoredRun | None = None
         self._handler: ControlHandler | None = None
         self.phase = RunPhase()
@@ -137,7 +136,7 @@ class RunService:
         """
         self._late_readers: set[str] = set()
         """The providers that can read a node's last output even after its machine has ended."""
-        self._repeats: str | None = None
+        self.repeats: str | None = None
         """A warning that the previous run already spent this same budget, or None.  If it is set,
         the user must confirm the start explicitly.
         """
@@ -176,55 +175,43 @@ class RunService:
         """
         return self.phase.now is Phase.SEALED
 
-    def start(self, loaded: LoadedShape | None, start_cluster: Start) -> DesiredShape:
-        """Lock the run's folder, and call `start_cluster` to start the run or resume it from its
-        saved state.
+    def start_draining(self, start_cluster: Start) -> DesiredShape:
+        """Start a cluster that only removes the machines of the run that this service holds."""
+        run = self.stored
+        run.find_moved_project(self.report)
+        file = run.to_finish()
+        self.phase.advance(Phase.SEALED)
+        self._keep_results(recovered(run.folder))
+        run.replace_lost_store()
+        self.report("a new reconciler carries out `down`")
+        self._down()
+        return self.start(file, file, start_cluster)
 
-        Pass `loaded=None` to start a cluster that only removes the machines of an existing run.
-        `RunSettings.finish` then says which run.
+    def start(self, file: LoadedShape, start: LoadedShape, start_cluster: Start) -> DesiredShape:
+        """Start the cluster of the run that this service holds, by calling `start_cluster`.
 
-        Raises RequestRefused, and whatever `start_cluster` raises.
+        `file` is what the run's shape file says, and `start` is what to run.
         """
-        settings = self._settings
-        if (run := self._locked(loaded)) is None:
-            assert loaded is not None, "`finish` needs its folder"
-            # Nobody could take the nodes over.
-            alone = replace(loaded, unattended=None, finishes_jobs=False)
-            return self.start_unstored(start_cluster(alone, None), loaded)
-        handler = self._hold(run)
-        if loaded is not None:  # Again, because another start may have come before the lock.
-            run_identity.refuse_other_run(loaded, run.folder, settings.takes_over)
-        if loaded is None or run.folder.is_ending():
-            run.find_moved_project(self._report)
-            file = start = run.to_finish()
-            self.phase.advance(Phase.SEALED)
-            self._keep_results(recovered(run.folder))
-            run.replace_lost_store()
-            self._report("a new reconciler carries out `down`")
-            self._down()
-        elif settings.once and run.record is not None and run.record.background:
-            raise RequestRefused(
-                "`up --once` would end the nodes that this run has in the background; "
-                f"keep them with {start_hint(run.folder)}, or end them with {self.hint('down')}"
-            )
-        else:
-            file, start = self._to_start(run, loaded)
+        settings = self.settings
+        run = self.stored
+        handler = self._handler
+        assert handler is not None, "the run is held"
         if not settings.is_slurm_job:  # No client may make the job hold its CPU for longer.
-            handler.listen(self._report)
+            handler.listen(self.report)
         cluster = start_cluster(start, run.folder)
         self.desired = DesiredShape(cluster, self.phase, file, start, run.folder)
         providers = cluster.internals.providers
         if start.finishes_jobs and not (settings.background or self._is_sealed):
             # A background run says so in its answer on leaving.
             for kind in (p.kind for p in providers if Capabilities.of(p).finishing is None):
-                self._report(f'provider {kind} ignores unattended = "finish"; its jobs may stop')
+                self.report(f'provider {kind} ignores unattended = "finish"; its jobs may stop')
         self._search = Search(start.shape.run_id, providers, is_named=bool(start.name))
         if not self._is_sealed:
             run.folder.forget_results()
             if run.record is not None:
-                earlier_run.forget_spent(run.record)
+                spent_budget.forget_spent(run.record)
         if cluster.found and not settings.pass_of:
-            self._report(str(cluster.found))
+            self.report(str(cluster.found))
         self._note_leftovers(cluster, handler)
         return self.desired
 
@@ -238,7 +225,7 @@ class RunService:
                 handler.unread.add(leftover.identity)
             elif leftover.state is LeaseState.DEAD or self._is_sealed:
                 handler.note_unread(leftover.identity)
-            if leftover.state is LeaseState.DEAD and not self._settings.pass_of:
+            if leftover.state is LeaseState.DEAD and not self.settings.pass_of:
                 why = (
                     leftover.detail
                     or f"its machine with the id {leftover.lease.lease_id} no longer runs"
@@ -253,8 +240,10 @@ class RunService:
         self.desired = DesiredShape(cluster, self.phase, loaded)
         return self.desired
 
-    def _hold(self, run: StoredRun) -> ControlHandler:
-        settings, self._run = self._settings, run
+    def hold(self, run: StoredRun) -> ControlHandler:
+        """Take charge of a locked run, which `end` will release."""
+        settings = self.settings
+        self._run = run
         self._handler = ControlHandler(
             run,
             self.phase,
@@ -267,18 +256,18 @@ class RunService:
 
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
         """Return the price quote for the start, or None if it is free.  Raises RequestRefused."""
-        reruns, background = self._settings.mode.resumes, self._settings.background
+        reruns, background = self.settings.mode.resumes, self.settings.background
         folder = self._run.folder if self._run else None
         stored = stored_in(folder) if folder else None
         self._has_worked = bool(stored and stored.resting) and not reruns
         try:
             quote = quote_start(loaded, providers, stored, reruns=reruns, background=background)
         except RequestRefused as refused:
-            if not self._repeats:
+            if not self.repeats:
                 raise
             # Only its exit code keeps a service manager from trying again and again.
-            raise BudgetUsedUp(f"{self._repeats}; change budget.total\n{refused}") from None
-        return quote and replace(quote, repeats=self._repeats)
+            raise BudgetUsedUp(f"{self.repeats}; change budget.total\n{refused}") from None
+        return quote and replace(quote, repeats=self.repeats)
 
     def keep_unread(self, providers: Sequence[Provider]) -> None:
         """Ask the providers to add to the run's logs any output that nodes printed while no
@@ -294,35 +283,9 @@ class RunService:
                 if can.reads_ended_machines:
                     self._late_readers.add(provider.kind)
 
-    def _to_start(self, run: StoredRun, loaded: LoadedShape) -> tuple[LoadedShape, LoadedShape]:
-        settings, mode, history = self._settings, self._settings.mode, None
-        for text in run_identity.earlier_names(loaded):
-            self._warn(printable(text))
-        if mode in {Mode.PLAIN, Mode.FAILED}:  # Only the other flags carry results across a move.
-            earlier_run.refuse_other_provider(loaded, run.folder)
-        if mode.resumes and not run.folder.store.exists():
-            history = checked_history(loaded, mode, FLAGS)
-        file, start = run.to_start(
-            loaded, settings.unattended, self._report, background=settings.background
-        )
-        is_stored = run.folder.store.exists()
-        if run.record is not None and not is_stored and not (history and history.starts):
-            self._repeats = earlier_run.why_repeated(run.record, start.shape)
-        if settings.in_program:
-            if file.has_passes:
-                self._report('reconciler = "job" has no effect in a `Cluster`; use `up(...)`')
-            if self._repeats:
-                raise BudgetUsedUp(f"{self._repeats}; change budget.total to start it")
-            run.update(program=str(run.folder.store))
-        if settings.keep or settings.once:
-            run.update(keep=settings.keep)
-        history = None if is_stored else history
-        shape = with_earlier_work(run.folder, start, mode, history, self._report, FLAGS)
-        return file, replace(start, shape=shape)
-
     def start_unfiled(self, run: StoredRun, start: Callable[[], RunningCluster]) -> DesiredShape:
         """Start and serve a cluster whose shape comes from a Python program, not from a file."""
-        self._hold(run).listen(self._report)
+        self.hold(run).listen(self.report)
         cluster = start()
         no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
         self.desired = DesiredShape(cluster, self.phase, no_file)
@@ -336,34 +299,9 @@ class RunService:
         """
         return hint(self._run.folder, verb, *words, anywhere=True) if self._run else f"`{verb}`"
 
-    def _locked(self, loaded: LoadedShape | None) -> StoredRun | None:
-        settings = self._settings
-        try:
-            if settings.pass_of is not None:
-                return StoredRun(RunFolder(settings.pass_of), create=False)
-            if loaded is None:
-                assert settings.finish is not None, "there is neither a file nor a folder"
-                return StoredRun(RunFolder(settings.finish), create=False)
-            run_identity.refuse_other_run(
-                loaded, run_identity.folder_of(loaded), settings.takes_over
-            )
-            if not settings.background:
-                earlier_run.finish_down(run_identity.folder_of(loaded), self._warn)
-            folder = run_identity.folder_of(loaded)
-            if folder.has_passes() and StoredSource(folder).info().state == "running":
-                ways = f"{hint(folder, 'wait')} gives its results, {hint(folder, 'down')} ends it"
-                raise RequestRefused(f"the run is up already, in Slurm's hands; {ways}")
-            return StoredRun(folder, create=not settings.only_takes_over)
-        except (OSError, ProviderError) as error:
-            cause = f"the run cannot be stored: {error}"
-            if settings.background or settings.in_program or settings.mode.resumes:
-                raise RequestRefused(f"{cause}; set XDG_STATE_HOME to another folder") from None
-            if not settings.once:
-                self._report(f"{cause}; other terminals do not see it")
-            return None
-
-    def _report(self, text: str) -> None:
-        self._warn(printable(text))
+    def report(self, text: str) -> None:
+        """Tell the user something about the start or the end, and add it to the run's events."""
+        self.tell(printable(text))
         if self._handler is not None:
             self._handler.note(text)
 
@@ -374,7 +312,7 @@ class RunService:
 
     def begin(self, desired: DesiredShape) -> None:
         """Start serving control requests and sending notifications for the started cluster."""
-        settings = self._settings
+        settings = self.settings
         record = self._run and self._run.record
         is_kept = settings.keep or bool(record and record.keep)
         desired.ends_with_jobs = not (settings.in_program or is_kept)
@@ -390,7 +328,7 @@ class RunService:
             is_takeover = (desired.cluster.found or self._has_worked) and not settings.pass_of
             if is_takeover and not self._is_sealed:
                 for text in old_code_warnings(desired, self._run.folder):
-                    self._report(text)
+                    self.report(text)
         self.machines_last = record.machines_last if record else None
         if not self._is_sealed:
             desired.changed = partial(self._note_change, desired)
@@ -425,7 +363,7 @@ class RunService:
 
     def warn(self, text: str) -> None:
         """Print a warning, and add it to the run's events."""
-        self._warn(printable(text))
+        self.tell(printable(text))
         self.note_warning(text)
 
     def silent_hosts(self) -> tuple[str, ...]:
@@ -462,7 +400,7 @@ class RunService:
             self._keep_results(at_the_end(status, before))
         if self._run is not None and (status.finished or is_cut_short(status)):
             self._run.folder.mark_ending()
-            if status.finished and not (self._settings.in_program or self._settings.background):
+            if status.finished and not (self.settings.in_program or self.settings.background):
                 self._run.folder.mark_unreported()
 
     def settle(self, cluster: RunningCluster, left: Collection[str]) -> RunStatus | None:
@@ -501,11 +439,11 @@ class RunService:
             try:
                 spend = results.run.spend
                 if spend and spend.is_spent and self._run.record:
-                    earlier_run.remember_spent(self._run.record, spend)
+                    spent_budget.remember_spent(self._run.record, spend)
                 self._run.folder.write_results(results)
             except OSError as error:
                 where = f"{self._run.folder.path}: {error.strerror}"
-                self._report(f"the results cannot be stored in {where}; a later `up` runs all jobs")
+                self.report(f"the results cannot be stored in {where}; a later `up` runs all jobs")
 
     def keep_trying(self, left: Sequence[object], error: str) -> None:
         """Record, and send a notification, that the machines in `left` were not removed within the
@@ -515,7 +453,7 @@ class RunService:
             self._notifier.keep_trying(left, self.outcome.status, self.machines_last)
         if self._run is not None:
             names = tuple(map(str, left))
-            is_detached = self._settings.is_detached
+            is_detached = self.settings.is_detached
             self._run.update(left=names, error=error, keeps_trying=True, is_detached=is_detached)
 
     def leave(self, why: str | None) -> None:
@@ -523,7 +461,7 @@ class RunService:
         if self._handler is not None:
             self._handler.leave()
         if why or not (self._run and self._run.folder.has_passes()):
-            self._report(f"the reconciler ends and leaves the nodes for the next one: {why}")
+            self.report(f"the reconciler ends and leaves the nodes for the next one: {why}")
 
     def remains(self, cluster: RunningCluster) -> tuple[tuple[Unchecked, ...], tuple[str, ...]]:
         """Report the loose ends of a run that has shut down, as a pair.
@@ -562,7 +500,7 @@ class RunService:
             try:
                 self.desired.cluster.internals.recorder.keep_logs()
             except OSError as fault:
-                self._warn(printable(f"the logs are not kept with the results: {fault}"))
+                self.tell(printable(f"the logs are not kept with the results: {fault}"))
             self._run.end(left, error)
         elif self._run is not None:
             self._run.abandon()

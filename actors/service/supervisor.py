@@ -21,7 +21,7 @@ from cluster_reconciler.actors.control.api.costs import billing_text, unattended
 from cluster_reconciler.actors.control.api.jobs import NOTHING_TO_RUN, warm_machines
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
 from cluster_reconciler.actors.control.client.repeated_failures import Failures
-from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError, RequestRefused
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
@@ -34,15 +34,12 @@ from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.service.phase import Phase
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
-from cluster_reconciler.actors.service.run_service import RunService, RunSettings
+from cluster_reconciler.actors.service.run_service import RunService, RunSettings, Start
 from cluster_reconciler.actors.service.start_cluster import start_cluster, start_guarded, store_of
 from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.start import idle_run
-from cluster_reconciler.actors.start.all_done import results_if_done
-from cluster_reconciler.actors.start.earlier_run import complete_ending
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, format_duration
@@ -52,7 +49,6 @@ from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.messages import ClusterShape, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 from cluster_reconciler.messages.ids import POOL
-from cluster_reconciler.messages.start_mode import Mode
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.service.passes import Passes
@@ -104,6 +100,12 @@ class Caller(Protocol):
 
     def stopped(self) -> None:
         """Clean up after the cluster has stopped, while the run is still locked."""
+
+
+OpenRun = Callable[[RunService, LoadedShape | None, Start], DesiredShape | RunStatus]
+"""A function that deals with the last run, and then has the service start the cluster.  It may
+return the last run's results instead.  It gets no shape file if `RunSettings.finish` is set.
+"""
 
 
 class _StartInterrupted(Exception):
@@ -210,7 +212,7 @@ class Supervisor:
 
     # -- in a process of its own ------------------------------------------------------------------
 
-    def run(self, caller: Caller) -> RunEnd:
+    def run(self, caller: Caller, open_run: OpenRun) -> RunEnd:
         """Start the run, supervise it, and shut it down.  Block until then, and return how it
         ended.
 
@@ -218,7 +220,7 @@ class Supervisor:
         afterwards.
         """
         try:
-            ending = self._start(caller) or self._follow()
+            ending = self._start(caller, open_run) or self._follow()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a drain must follow any error
             ending = self._ending_after(error)
         if self.service.desired is not None:
@@ -318,8 +320,10 @@ class Supervisor:
 
     # -- the start --------------------------------------------------------------------------------
 
-    def _start(self, caller: Caller) -> RunEnd | None:
-        settings, service, loaded = self._settings, self.service, None
+    def _start(self, caller: Caller, open_run: OpenRun) -> RunEnd | None:
+        settings = self._settings
+        service = self.service
+        loaded = None
         if settings.watch:
             self._watcher = FileWatcher(settings.file, self._listener, service.note_warning)
         if settings.pass_of is not None:
@@ -332,9 +336,10 @@ class Supervisor:
                 return RunEnd.REFUSED
             if settings.once and settings.timeout is None:
                 self._limit = TimeLimit(once_timeout(loaded.shape), is_default=True)
-            if self._completes_earlier_run(loaded):
-                return RunEnd.COMPLETED
-        service.start(loaded, partial(self._start_cluster, caller))
+        outcome = open_run(service, loaded, partial(self._start_cluster, caller))
+        if isinstance(outcome, RunStatus):
+            self.results = outcome
+            return RunEnd.COMPLETED
         service.begin(self._desired)
         caller.started(self._desired)
         # Do not print the leftover machines: the log has already reported them.
@@ -364,25 +369,6 @@ class Supervisor:
         else:
             self.reporter.note(run_id=loaded.shape.run_id, generation=loaded.shape.generation)
         return loaded
-
-    def _completes_earlier_run(self, loaded: LoadedShape) -> bool:
-        """Finish shutting down the shape file's previous run.
-
-        Return True if that run has unseen results, or has left nothing to resume.  Its results are
-        then shown instead of starting a new run.
-        """
-        settings = self._settings
-        if settings.mode is Mode.FAILED and not has_jobs(loaded.shape):
-            raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
-        if not settings.background and (idle := idle_run.idle_run(loaded, settings.takes_over)):
-            idle_run.end(idle, "this start has a reconciler of its own", self._listener.warn)
-        self.results = complete_ending(
-            loaded, settings.takes_over, self._listener.warn, mode=settings.mode
-        )
-        needs_cluster = settings.keep or settings.watch or settings.trace or settings.is_detached
-        if self.results is None and not needs_cluster:
-            self.results = results_if_done(loaded, settings.mode, self._listener.warn)
-        return self.results is not None
 
     def _start_cluster(
         self, caller: Caller, loaded: LoadedShape, folder: RunFolder | None

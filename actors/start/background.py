@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import UnionType
 from typing import Literal, TypeVar
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
-from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
@@ -29,23 +30,22 @@ from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource
-from cluster_reconciler.actors.control.run_dir.stored import RunFiles
+from cluster_reconciler.actors.control.run_dir.stored import RunFiles, as_folder
 from cluster_reconciler.actors.resume.progress import history_of
-from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
 from cluster_reconciler.actors.service.command_file import python_file
 from cluster_reconciler.actors.service.python_shape import PythonShape, Tables, content_of, keys_of
 from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, Notice, ShapeFileError
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
-from cluster_reconciler.actors.start import idle_run
-from cluster_reconciler.actors.start.detached import DetachedStart, settle_last_run
-from cluster_reconciler.actors.start.earlier_run import mark_reported
+from cluster_reconciler.actors.start.advice import end_it
+from cluster_reconciler.actors.start.detached import DetachedStart, folder_for
+from cluster_reconciler.actors.start.endings import mark_reported
+from cluster_reconciler.actors.start.last_run import LastRun, Request
 from cluster_reconciler.actors.start.program_run import inform, mode_of
+from cluster_reconciler.actors.start.table import Step, Way
 from cluster_reconciler.executors.durations import duration
-from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.start_mode import Mode
 
 _Finding = TypeVar("_Finding", Fault, Caution)
@@ -97,16 +97,18 @@ def up(
     limit = None if timeout is None else duration("timeout", timeout)
     caller = _Caller(accept_price, progress or (lambda _: None))
     with _loaded(shape, name, providers, provider) as loaded:
-        try:
-            folder = run_identity.folder_of(loaded)
-        except ProviderError as error:
-            raise RequestRefused(str(error)) from None
-        news = Run(folder).news()
-        files: RunFiles = folder
-        if not _attach(loaded, folder, caller, apply=apply, restart=restart, keep=keep):
-            files = _start(loaded, caller, limit, mode, keep=keep)
-        elif mode is Mode.STALE:
-            inform("the run is still up, and --stale repeats jobs only after its end")
+        request = Request(
+            way=Way.FUNCTION,
+            mode=mode,
+            loaded=loaded,
+            inform=inform,
+            wording=ARGUMENTS,
+            timeout=limit,
+            needs_cluster=keep,
+            applies=apply,
+        )
+        news = Run(folder_for(loaded)).news()
+        files = _start(request, caller, restart=restart)
     run = Run(files, progress)
     if wait and not run.has_ended():
         try:
@@ -116,7 +118,7 @@ def up(
             if not (failed.status.finished and failed.status.ends_with_jobs):
                 raise
     if caller.has_launched:
-        _warn_of_leaving(folder)
+        _warn_of_leaving(as_folder(files))
     return run
 
 
@@ -142,9 +144,12 @@ class _Caller:
     def __init__(
         self, accept_price: bool | Callable[[Quote], bool], progress: Callable[[RunEvent], None]
     ) -> None:
-        self._accept_price, self.progress = accept_price, progress
-        self.inform: Callable[[str], None] = inform
+        self._accept_price = accept_price
+        self.progress = progress
         self.has_launched = False
+
+    def note(self, text: str) -> None:
+        inform(text)
 
     def agree(self, quote: Quote) -> None:
         warnings = filter(None, (*quote.warnings, quote.repeats))
@@ -163,11 +168,14 @@ class _Caller:
             raise RequestRefused(f"accept_price returned {answer!r}; expected True or False")
         return answer
 
+    def launching(self) -> None:
+        """Do nothing, since an interrupt of a program is an exception."""
+
     def launched(self) -> None:
         self.has_launched = True
 
-    def found(self, folder: RunFolder, run: RunInfo) -> None:
-        logger.info("run {} is up already; {} ends it", run.name, hint(folder, "down"))
+    def found(self, last: LastRun, run: RunInfo) -> None:
+        logger.info("run {} is up already; {} ends it", run.name, hint(last.folder, "down"))
 
 
 @contextmanager
@@ -210,89 +218,61 @@ def _valid(loading: Loading) -> LoadedShape:
     return loading.loaded
 
 
-def _attach(
-    loaded: LoadedShape,
-    folder: RunFolder,
-    caller: _Caller,
-    *,
-    apply: bool,
-    restart: bool,
-    keep: bool,
-) -> bool:
-    """Return whether a reconciler is working on this run, after applying the shape if asked to.
-
-    Without `apply`, refuse another shape even if the reconciler has died, because a new reconciler
-    would apply it.
-    """
-    record = folder.record()
-    if record is None or folder.is_ending() or idle_run.idle_run(loaded, None):
-        return False
-    is_up = folder.is_up()
-    if not (is_up or record.background or record.leaves_nodes):
-        return False
-    run_identity.refuse_other_run(loaded, folder, None)
-    run, end = Run(folder), f"end it with {hint(folder, 'down', anywhere=True)}"
-    if run_identity.has_other_provider(loaded, folder):
-        where = record.default_provider or DEFAULT
-        raise RequestRefused(f"run {run.name} is up on {where}, and cannot move; {end}")
-    stored = run_identity.stored_file(record)
-    if not (apply or (stored and run_identity.is_same(stored, loaded))):
+def _start(request: Request, caller: _Caller, *, restart: bool) -> RunFiles:
+    """Start the run, and return its folder, or that of the ended run if nothing is left to do."""
+    loaded = request.loaded
+    mode = request.mode
+    options = {
+        FLAGS.get(mode, ""): mode.resumes,
+        "--keep": request.needs_cluster,
+        f"--provider={loaded.default_provider}": bool(loaded.default_provider),
+    }
+    start = DetachedStart(request, caller, [*filter(options.get, options), "--", loaded.file])
+    start.actions[Step.ATTACH] = partial(_attach, caller=caller, restart=restart)
+    outcome = start.open()
+    if isinstance(outcome, RunFolder):
+        # `start.folder` stays None after `_attach`.  A client judges its own rows.
+        if start.folder and mode is Mode.RESUME and not loaded.shape.added_rows():
+            _warn_of_stale(outcome)
+        return outcome
+    mark_reported(outcome.results)
+    if not mode.resumes:  # The caller would take those results for the results of this shape.
         raise RequestRefused(
-            f"run {run.name} is up with another shape; pass apply=True to change it, "
-            f"use connect({run.name!r}) to leave it as it is, or {end}"
+            "the last run has results that nobody has seen, so nothing was started; "
+            "pass resume=True to keep them, or repeat the call to run all jobs anew"
         )
-    if not is_up:
-        return False
+    return _folder_of_ended(loaded, outcome.results)
+
+
+def _attach(last: LastRun, caller: _Caller, *, restart: bool) -> RunFolder | None:
+    """Apply the shape to a run that is up, if asked to.  Return None if the run has just ended."""
+    request = last.request
+    folder = last.folder
+    run = Run(folder)
     try:
-        plan = run.plan(loaded.file, restart=restart)
-        if apply and plan.needs_restart:
-            raise RequestRefused(f"this needs a new run: {plan.needs_restart[0]}; first {end}")
-        if apply and plan.quote:
-            caller.agree(plan.quote)
-        if apply:
-            run.apply(plan, wait=False, keep=keep)
+        plan = run.plan(last.loaded.file, restart=restart)
+        if request.applies:
+            if plan.needs_restart:
+                cause = f"this needs a new run: {plan.needs_restart[0]}"
+                raise RequestRefused(f"{cause}; first {end_it(folder)}")
+            if plan.quote:
+                caller.agree(plan.quote)
+            run.apply(plan, wait=False, keep=request.needs_cluster)
         elif plan.edited_code:
             inform(f"run {run.name} keeps the code it has; apply=True sends the edited code")
     except (NoAnswer, RequestRefused):
         if folder.pid() is not None and not folder.is_ending():
             raise
-        return False
-    return True
+        return None
+    if request.mode is Mode.STALE:
+        inform(f"the run is still up, and {ARGUMENTS[Mode.STALE]} repeats jobs only after its end")
+    return folder
 
 
-def _start(
-    loaded: LoadedShape,
-    caller: _Caller,
-    timeout: timedelta | None,
-    mode: Mode,
-    *,
-    keep: bool,
-) -> RunFiles:
-    """Start the run, and return its folder, or that of the ended run if nothing is left to do."""
-    ended, _ = settle_last_run(
-        loaded, caller.agree, inform, mode=mode, timeout=timeout, needs_cluster=keep
-    )
-    if ended:
-        mark_reported(ended)
-        if not mode.resumes:  # The caller would take those results for the results of this shape.
-            raise RequestRefused(
-                "the last run has results that nobody has seen, so nothing was started; "
-                "pass resume=True to keep them, or repeat the call to run all jobs anew"
-            )
-        return _folder_of_ended(loaded, ended)
-    start = DetachedStart(loaded, caller, takes_over=None, mode=mode, timeout=timeout)
-    provider = loaded.default_provider
-    options = {
-        FLAGS.get(mode, ""): mode.resumes,
-        "--keep": keep,
-        f"--provider={provider}": bool(provider),
-    }
-    start.run([*filter(options.get, options), "--", loaded.file], timeout, wait=False)
-    if mode is Mode.RESUME and not loaded.shape.added_rows():  # A client judges its own rows.
-        with suppress(NoAnswer):
-            for line in stale_lines(Run(start.folder).status().nodes):
-                inform(f"{line}; --stale repeats such jobs")
-    return start.folder
+def _warn_of_stale(folder: RunFolder) -> None:
+    with suppress(NoAnswer):
+        for line in stale_lines(Run(folder).status().nodes):
+            inform(f"{line}; {ARGUMENTS[Mode.STALE]} repeats such jobs")
 
 
 def _folder_of_ended(loaded: LoadedShape, status: RunStatus) -> RunFiles:

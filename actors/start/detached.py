@@ -6,145 +6,183 @@ providers are created only once.
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from time import monotonic
-from typing import Protocol
+from typing import Protocol, TypeVar
+
+from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunInfo, RunStatus
-from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import ANSWER_S
 from cluster_reconciler.actors.control.client.launch import Launch
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.actors.resume.carry_over import checked_history
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start import idle_run
-from cluster_reconciler.actors.start.all_done import results_if_done
-from cluster_reconciler.actors.start.earlier_run import complete_ending, finish_down
+from cluster_reconciler.actors.start.endings import ENDINGS, end_idle
+from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.loop import follow_table
+from cluster_reconciler.actors.start.table import Fact, Step
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.messages.start_mode import Mode
+
+T = TypeVar("T")
 
 
 class DetachedCaller(Protocol):
     """The callbacks through which a background start talks to the user."""
 
-    inform: Callable[[str], None]
     progress: Callable[[RunEvent], None]
+
+    def note(self, text: str) -> None:
+        """Show a text that `--quiet` leaves out."""
 
     def agree(self, quote: Quote) -> None:
         """Ask for consent to the quoted price.  Raise RequestRefused to decline."""
 
+    def launching(self) -> None:
+        """Raise RequestRefused if the user no longer wants the run."""
+
     def launched(self) -> None:
         """Report that a new reconciler has started for the run."""
 
-    def found(self, folder: RunFolder, run: RunInfo) -> None:
+    def found(self, last: LastRun, run: RunInfo) -> None:
         """Report that a reconciler is already managing this run, so no new one was launched."""
 
 
-def settle_last_run(
-    loaded: LoadedShape,
-    ask: Callable[[Quote], None],
-    inform: Callable[[str], None],
-    *,
-    mode: Mode,
-    timeout: timedelta | None,
-    needs_cluster: bool,
-    takes_over: str | None = None,
-    sets_unattended: bool = False,
-    is_quiet: bool = False,
-) -> tuple[RunStatus | None, bool]:
-    """Deal with what is left of this shape file's previous run, before a new run starts.
+class Shown(Struct, frozen=True):
+    """The results of the last run, which take the place of a new run.
 
-    That run may have kept idle machines.  If they are reusable, the jobs are started on them, and
-    otherwise they are removed.  `ask` is called to confirm a price.  `needs_cluster` says that an
-    option such as `--keep` needs a new reconciler, even if no job is left to run.
-
-    Return the previous run's final status if that takes the place of a new run, and whether the
-    jobs were started on idle machines.
+    The caller must show them, and call `mark_reported`.
     """
-    if idle := idle_run.idle_run(loaded, takes_over):
-        note = (lambda _: None) if is_quiet else inform
-        why = "the options need a new reconciler" if needs_cluster or sets_unattended else None
-        why = why or idle_run.repeat(idle, loaded, note, ask, mode=mode)
-        if not why:
-            return None, True
-        idle_run.end(idle, why, inform)
-    ended = complete_ending(loaded, takes_over, inform, mode=mode, timeout=timeout)
-    if not (ended or needs_cluster):
-        ended = results_if_done(loaded, mode, inform)
-    return ended, False
+
+    results: RunStatus
 
 
 class DetachedStart:
-    """Starts a run in the background, as `up -d` does.  Its methods raise ControlError."""
+    """Takes the steps of the table for a start that leaves the run to a background reconciler.
+
+    Its methods raise ControlError.
+    """
 
     def __init__(
         self,
-        loaded: LoadedShape,
+        request: Request,
         caller: DetachedCaller,
+        arguments: Sequence[str],
         *,
-        takes_over: str | None,
-        mode: Mode,
-        timeout: timedelta | None,
+        has_own_options: bool = False,
     ) -> None:
-        """Prepare to start a run in the background.  If an earlier `down` of that run was
-        interrupted, finish it first.
+        """Prepare the start.  `arguments` are those of a new reconciler's `up` command.
 
-        The keyword arguments mean the same as the fields of `RunSettings` with those names.
+        `has_own_options` says that the reconciler of an idle run cannot follow them.
         """
-        self._loaded, self._caller, self._takes_over = loaded, caller, takes_over
-        try:
-            run_identity.refuse_other_run(loaded, run_identity.folder_of(loaded), takes_over)
-            finish_down(run_identity.folder_of(loaded), caller.inform, timeout)
-            self.folder = run_identity.folder_of(loaded)
-        except ProviderError as error:
-            raise RequestRefused(str(error)) from None
-        for text in run_identity.earlier_names(loaded):
-            caller.inform(printable(f"warning: {text}"))
-        if mode.resumes and not self.folder.store.exists():
-            # The reconciler's refusal would lose its exit code.
-            checked_history(loaded, mode, FLAGS)
+        self._request = request
+        self._caller = caller
+        self._arguments = arguments
+        self._may_reuse = not (has_own_options or request.needs_cluster)
+        self._began = monotonic()
+        self._was_up = False
+        self._news: Cursor[RunEvent] | None = None
+        """The place in the run's events from which the user is to see them."""
+        self.folder: RunFolder | None = None
+        """The run's folder, once the last run has been dealt with."""
+        self.actions: dict[Step, Callable[[LastRun], RunFolder | RunStatus | None]] = {
+            **ENDINGS,
+            Step.REUSE: self._reuse,
+            Step.LAUNCH: self._launch,
+            Step.JOIN: self._join,
+        }
 
-    def run(
-        self, arguments: Sequence[str], timeout: timedelta | None, *, wait: bool = True
-    ) -> RunStatus:
-        """Launch a background reconciler unless the run has one, and wait for the run to start.
+    def open(self) -> RunFolder | Shown:
+        """See to it that the run has a reconciler, and return its folder."""
+        return self._with_second_try(self._open)
 
-        `arguments` are the command-line arguments for its `up` command.  Without `wait`, return as
-        soon as the reconciler is up.
-        """
-        was_up = self.folder.pid() is not None
+    def run(self, *, wait: bool) -> RunStatus | Shown:
+        """Do as `open`, but return the run's status, with `wait` only when the run has started."""
+        return self._with_second_try(partial(self._run, wait=wait))
+
+    def _with_second_try(self, start: Callable[[], T]) -> T:
         try:
-            return self._start(arguments, timeout, wait=wait)
+            return start()
         except NoAnswer:
-            if not was_up or self.folder.pid() is not None:
+            if not (self._was_up and self.folder) or self.folder.pid() is not None:
                 raise
-        self._caller.inform("that reconciler has just ended, so a new one starts")
-        return self._start(arguments, timeout, wait=wait)
+        self._request.inform("that reconciler has just ended, so a new one starts")
+        return start()
 
-    def _start(
-        self, arguments: Sequence[str], timeout: timedelta | None, *, wait: bool
-    ) -> RunStatus:
-        folder, news, began = self.folder, Run(self.folder).news(), monotonic()
+    def _open(self) -> RunFolder | Shown:
+        find_folder = partial(folder_for, self._request.loaded)
+        outcome = follow_table(self._request, find_folder, self.actions)
+        return Shown(outcome) if isinstance(outcome, RunStatus) else outcome
 
-        def ask(quote: Quote) -> None:
-            nonlocal began
-            self._caller.agree(quote)
-            began = monotonic()
-
-        if not folder.is_up() and launch_in(folder, arguments, ask):
-            self._caller.launched()
-        elif (info := Run(folder).status(details=False).run).pid is not None or info.next_pass:
-            run_identity.refuse_other_run(self._loaded, folder, self._takes_over)
-            self._caller.found(folder, info)
-        limit = timeout and timeout - timedelta(seconds=monotonic() - began)
+    def _run(self, *, wait: bool) -> RunStatus | Shown:
+        if isinstance(folder := self._open(), Shown):
+            return folder
         run = Run(folder, self._caller.progress)
         if not wait:
             return run.status(details=False)
-        return run.wait_after(news, limit, once_timeout(self._loaded.shape))
+        assert self._news is not None, "each step that returns a folder has set it"
+        timeout = self._request.timeout
+        limit = timeout and timeout - timedelta(seconds=monotonic() - self._began)
+        return run.wait_after(self._news, limit, once_timeout(self._request.loaded.shape))
+
+    def _agree(self, quote: Quote) -> None:
+        asked_at = monotonic()
+        self._caller.agree(quote)
+        self._began += monotonic() - asked_at  # The user's time does not count.
+
+    def _follow(self, folder: RunFolder) -> None:
+        """Note the run's folder, and the end of its events."""
+        if self.folder is None:
+            for text in run_identity.earlier_names(self._request.loaded):
+                self._request.inform(printable(f"warning: {text}"))
+        self.folder = folder
+        self._news = Run(folder).news()
+
+    def _reuse(self, last: LastRun) -> RunFolder | None:
+        why_not: str | None = "the options need a new reconciler"
+        if self._may_reuse:
+            why_not = idle_run.repeat(last, self._caller.note, self._agree)
+        if why_not:
+            end_idle(last, why_not)
+            return None
+        self._follow(last.folder)
+        self._was_up = True
+        return last.folder
+
+    def _launch(self, last: LastRun) -> RunFolder | None:
+        request = self._request
+        self._follow(last.folder)
+        if request.mode.resumes and Fact.STORED not in last:
+            # The reconciler's refusal would lose its exit code.
+            checked_history(request.loaded, request.mode, request.wording)
+        self._caller.launching()
+        if not launch_in(last.folder, self._arguments, self._agree):
+            return None
+        self._caller.launched()
+        return last.folder
+
+    def _join(self, last: LastRun) -> RunFolder:
+        self._follow(last.folder)
+        self._was_up = True
+        run = Run(last.folder).status(details=False).run
+        if run.pid is not None or run.next_pass:
+            self._caller.found(last, run)
+        return last.folder
+
+
+def folder_for(loaded: LoadedShape) -> RunFolder:
+    """Return the folder of the file's run.  Raises RequestRefused without a state directory."""
+    try:
+        return run_identity.folder_of(loaded)
+    except ProviderError as error:
+        raise RequestRefused(str(error)) from None
 
 
 def launch_in(folder: RunFolder, arguments: Sequence[str], ask: Callable[[Quote], None]) -> bool:

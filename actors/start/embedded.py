@@ -40,7 +40,6 @@ from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
 from cluster_reconciler.actors.start import program_run
-from cluster_reconciler.actors.start.earlier_run import complete_ending
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTooNew
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
@@ -116,16 +115,14 @@ def _serve_file(
     start: Callable[..., RunningCluster], loaded: LoadedShape, mode: Mode
 ) -> RunningCluster:
     def start_in(file: LoadedShape, folder: RunFolder | None) -> RunningCluster:
-        if not mode.resumes and folder and not folder.store.exists():
-            program_run.warn_of_repeats(file)
         stored = partial(start, store=store_of(file, folder), serve=file)
         return start_cluster(file, stored, folder=folder)
 
     def begin(service: "RunService") -> "DesiredShape":
-        with suppress(ProviderError):  # The start refuses this, and also a run that is up.
-            if mode.resumes and folder_of(loaded).pid() is None:
-                complete_ending(loaded, None, program_run.inform, mode=mode)
-        return service.start(loaded, start_in)
+        from cluster_reconciler.actors.start.reconciler import open_run  # noqa: PLC0415 - slow
+
+        # No row shows results to a served file.
+        return cast("DesiredShape", open_run(service, loaded, start_in))
 
     return _serve(begin, mode)
 

@@ -28,7 +28,8 @@ from cluster_reconciler.actors.service.chosen_provider import load_for_run, reme
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import Loading
-from cluster_reconciler.actors.start.earlier_run import mark_reported
+from cluster_reconciler.actors.start.endings import mark_reported
+from cluster_reconciler.actors.start.reconciler import open_run
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 
@@ -149,7 +150,7 @@ class UpSession:
             self._reporter.crashed(error, option="--log")
             code = exit_codes.INVALID
         else:
-            code = self._code_of(self._supervisor.run(self))
+            code = self._code_of(self._supervisor.run(self, open_run))
         if (status := self._supervisor.results) is not None:
             print_results(status, self._reporter, self._screen, self._rerun)
             code = code or results.exit_code_of(status)

@@ -2,9 +2,7 @@
 
 import sys
 from collections.abc import Callable
-from datetime import timedelta
 from functools import partial
-from time import monotonic
 
 from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.exit_codes import DONE
@@ -14,6 +12,7 @@ from cluster_reconciler.actors.cli.running.tables import leaving_lines
 from cluster_reconciler.actors.cli.up.consent import agree
 from cluster_reconciler.actors.cli.up.metrics import metrics_address, print_address
 from cluster_reconciler.actors.control.api.reports import Quote, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.client.waiting import successful
@@ -23,8 +22,10 @@ from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
-from cluster_reconciler.actors.start.detached import DetachedStart, launch_in, settle_last_run
-from cluster_reconciler.actors.start.earlier_run import mark_reported
+from cluster_reconciler.actors.start.detached import DetachedStart, Shown, launch_in
+from cluster_reconciler.actors.start.endings import mark_reported
+from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.table import Fact, Way
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
 from cluster_reconciler.executors.providers import started_files
@@ -50,30 +51,30 @@ def up(options: Options, output: Output) -> int:
         output.inform(str(caution))
     if (loaded := loading.loaded) is None:
         raise RequestRefused("\n".join(format_faults(loading.faults, sources=sys.stderr.isatty())))
-    began = monotonic()
-    timeout = options.timeout
-    caller = _Caller(loaded, options, output)
-    if ended := caller.settle_last_run(caller.agree):
-        return reporting.print_success(successful(ended), options, output)
-    start = DetachedStart(
-        loaded, caller, takes_over=options.run, mode=mode_of(options), timeout=timeout
-    )
-    if timeout:  # The end of an earlier run may have used a part of it.
-        timeout -= timedelta(seconds=monotonic() - began)
-    folder = start.folder
+    start = _start(Way.DETACHED, loaded, options, output, _Caller(options, output))
     try:
-        status = start.run(_arguments(options, loaded), timeout, wait=not options.no_wait)
-        if not options.detach:  # On a controller, `wait` follows for this run.
-            options.run = folder.path.name
-            return DONE
-        code = reporting.print_summary(status, options, output)
+        status = start.run(wait=not options.no_wait)
     except NotReady as late:
-        output.inform_escaped(*() if options.quiet else leaving_lines(late.status))
+        if start.folder and not options.quiet:
+            output.inform_escaped(*leaving_lines(late.status))
         raise
     except KeyboardInterrupt:
-        if folder.pid() is not None:  # Ctrl-C at the price prompt has cancelled the start instead.
-            output.inform(f"Ctrl-C ends only the wait; {_next_steps(folder)}")
+        # Ctrl-C at the price prompt has cancelled the start instead.
+        if start.folder and start.folder.pid() is not None:
+            output.inform(f"Ctrl-C ends only the wait; {_next_steps(start.folder)}")
         raise
+    if isinstance(status, Shown):
+        output.last_step = partial(mark_reported, status.results)
+        return reporting.print_success(successful(status.results), options, output)
+    assert start.folder is not None, "the run has a status"
+    return _report_start(start.folder, status, options, output)
+
+
+def _report_start(folder: RunFolder, status: RunStatus, options: Options, output: Output) -> int:
+    if not options.detach:  # On a controller, `wait` follows for this run.
+        options.run = folder.path.name
+        return DONE
+    code = reporting.print_summary(status, options, output)
     if not options.quiet:
         output.inform_escaped(*leaving_lines(status))
     if status.run.jobs and not options.quiet:
@@ -103,24 +104,29 @@ def launch(
     `ask` is called to confirm the price.  `is_over()` says whether the user has interrupted the
     command.  Raises ControlError if the start fails or the run is already active.
     """
-    caller = _Caller(loaded, options, output)
-    if ended := caller.settle_last_run(ask):
-        return ended
-    folder = DetachedStart(
-        loaded,
-        caller,
-        takes_over=options.run,
+    caller = _Caller(options, output, ask, is_over)
+    outcome = _start(Way.FOLLOWING, loaded, options, output, caller).open()
+    if isinstance(outcome, Shown):
+        output.last_step = partial(mark_reported, outcome.results)
+        return outcome.results
+    return Connection(outcome, None)
+
+
+def _start(
+    way: Way, loaded: LoadedShape, options: Options, output: Output, caller: "_Caller"
+) -> DetachedStart:
+    request = Request(
+        way=way,
         mode=mode_of(options),
+        loaded=loaded,
+        inform=output.inform,
+        wording=FLAGS,
         timeout=options.timeout,
-    ).folder
-    if not caller.has_repeated:
-        if is_over():
-            raise RequestRefused("interrupted, so nothing was started")
-        if folder.pid() is not None or not launch_in(folder, _arguments(options, loaded), ask):
-            ways = f"{hint(folder, 'wait')} gives its results, {hint(folder, 'down')} ends it"
-            raise RequestRefused(f"the run is up already, and nothing was changed; {ways}")
-        caller.launched()
-    return Connection(folder, None)
+        named=options.run,
+        needs_cluster=bool(options.keep or options.watch or options.trace),
+    )
+    arguments = _arguments(options, loaded)
+    return DetachedStart(request, caller, arguments, has_own_options=bool(options.unattended))
 
 
 def take_over_to_wait(folder: RunFolder, options: Options, output: Output) -> None:
@@ -182,59 +188,45 @@ class _Caller:
     It implements the `DetachedCaller` protocol.
     """
 
-    def __init__(self, loaded: LoadedShape, options: Options, output: Output) -> None:
-        self._loaded, self._options, self._output = loaded, options, output
-        self.inform: Callable[[str], None] = output.inform
+    def __init__(
+        self,
+        options: Options,
+        output: Output,
+        ask: Callable[[Quote], None] | None = None,
+        is_over: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._options = options
+        self._inform = output.inform
+        self._ask = ask or (lambda quote: agree(quote, options, output))
+        self._is_over = is_over
         self.progress = reporting.progress(options, output)
-        self.has_repeated = False
-        """Whether this `up` has rerun the jobs on the previous run's idle machines, instead of
-        starting a new run.
-        """
 
-    def settle_last_run(self, ask: Callable[[Quote], None]) -> RunStatus | None:
-        """Call `settle_last_run` with the options, and return the results to show, if any."""
-        options = self._options
-        ended, self.has_repeated = settle_last_run(
-            self._loaded,
-            ask,
-            self.inform,
-            takes_over=options.run,
-            mode=mode_of(options),
-            timeout=options.timeout,
-            needs_cluster=bool(options.keep or options.watch or options.trace),
-            sets_unattended=bool(options.unattended),
-            is_quiet=options.quiet,
-        )
-        if ended:
-            self._output.last_step = partial(mark_reported, ended)
-        return ended
+    def note(self, text: str) -> None:
+        if not self._options.quiet:
+            self._inform(text)
 
     def agree(self, quote: Quote) -> None:
-        agree(quote, self._options, self._output)
+        self._ask(quote)
+
+    def launching(self) -> None:
+        if self._is_over():
+            raise RequestRefused("interrupted, so nothing was started")
 
     def launched(self) -> None:
         if address := metrics_address(self._options):
-            print_address(address, None if self._options.quiet else self.inform, self.inform)
+            print_address(address, self.note, self._inform)
 
-    def found(self, folder: RunFolder, run: RunInfo) -> None:
-        if self.has_repeated:
-            return
+    def found(self, last: LastRun, run: RunInfo) -> None:
         options = self._options
-        record = folder.record()
-        if run_identity.has_other_provider(self._loaded, folder):
-            raise RequestRefused(
-                f"--provider: run {run.name} is up elsewhere, and cannot move; end it with "
-                f"{hint(folder, 'down')}, and add --resume to keep the results of its jobs"
-            )
+        record = last.record
         where = "" if run.background else ", in a terminal"
         where = ", a Python program" if record and record.program else where
         keeper = "Slurm runs its reconciler" if run.next_pass else f"process {run.pid}{where}"
-        self.inform(printable(f"run {run.name} is up already ({keeper})"))
-        last = run_identity.stored_file(record) if record else None
-        if last and not run_identity.is_same(last, self._loaded):
+        self._inform(printable(f"run {run.name} is up already ({keeper})"))
+        if last.last_file and Fact.OTHER_SHAPE in last:
             file = printable(options.file)
-            apply = printable(hint(folder, "apply", options.file))
-            self.inform(f"{file} differs from what runs, and is not used; {apply} changes the run")
+            apply = printable(hint(last.folder, "apply", options.file))
+            self._inform(f"{file} differs from what runs, and is not used; {apply} changes the run")
         given = options.watch, options.trace, options.log_file, options.keep, options.metrics
         if any(given) or options.unattended is not None:
-            self.inform("its options stay as they are until the reconciler is started again")
+            self._inform("its options stay as they are until the reconciler is started again")

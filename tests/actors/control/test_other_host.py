@@ -10,7 +10,7 @@ from cluster_reconciler import RequestRefused
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir import folder as folders
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.start import earlier_run
+from cluster_reconciler.actors.start import endings
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_stopping_a_reconciler_that_runs_on_another_host_is_refused_without_sign
     monkeypatch.setattr(os, "kill", lambda *_: pytest.fail("a signal was sent"))
 
     with pytest.raises(RequestRefused, match="log in to login1"):
-        earlier_run._stop_retrying(on_login1, on_login1.pid())
+        endings._stop_retrying(on_login1, on_login1.pid())
 
 
 def test_a_run_lock_from_another_host_is_respected_until_it_is_stale(on_login1, tmp_path):

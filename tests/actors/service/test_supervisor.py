@@ -8,6 +8,7 @@ from cluster_reconciler.actors.service.phase import Phase, RunPhase
 from cluster_reconciler.actors.service.report import RunListener
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
+from cluster_reconciler.actors.start.reconciler import open_run
 
 JOB = '[groups.w]\ncommand = "exit 3"\nrestart = "never"\n'
 SERVICE = '[groups.w]\ncommand = "exec sleep 60"\n'
@@ -43,7 +44,7 @@ def supervisor_of(tmp_path, monkeypatch):
 def test_supervising_a_run_ends_silently_when_its_jobs_finish(supervisor_of, capfd):
     supervisor, caller = supervisor_of(JOB), Caller()
 
-    ending = supervisor.run(caller)
+    ending = supervisor.run(caller, open_run)
     supervisor.release()
 
     assert (ending, caller.steps) == (RunEnd.COMPLETED, ["starting", "started", "stopped"])
@@ -59,7 +60,7 @@ def test_a_run_stopped_for_several_reasons_reports_the_first_reason(supervisor_o
         supervisor.interrupt("SIGTERM")
         supervisor.stop(RunEnd.UNREAD)
 
-    assert supervisor.run(Caller(stop_twice)) is RunEnd.INTERRUPTED
+    assert supervisor.run(Caller(stop_twice), open_run) is RunEnd.INTERRUPTED
     assert (supervisor.report().signal, supervisor.left()) == ("SIGTERM", ())
 
 
@@ -67,7 +68,7 @@ def test_a_run_stopped_for_several_reasons_reports_the_first_reason(supervisor_o
 def test_sys_exit_in_a_startup_callback_fails_the_run_and_removes_its_nodes(supervisor_of):
     supervisor = supervisor_of(SERVICE)
 
-    assert supervisor.run(Caller(lambda: sys.exit(0))) is RunEnd.FAILED
+    assert supervisor.run(Caller(lambda: sys.exit(0)), open_run) is RunEnd.FAILED
     assert (supervisor.report().error, supervisor.left()) == ("SystemExit: 0", ())
 
 

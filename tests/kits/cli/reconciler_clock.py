@@ -47,7 +47,6 @@ _DATED = (
     ".api.costs",
     ".costs.quotes",
     ".takeover.resume",
-    ".resume.earlier_run",
     ".resume.stored_run",
     ".machines.orders",
     ".machines.records",

@@ -12,6 +12,7 @@ from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.start.reconciler import open_run
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.store.rerun import EarlierJob, continued
 from tests.kits.waiting import DEADLINE_S, until
@@ -42,7 +43,7 @@ def run_after(count):
     ended, caller = SimpleQueue(), Mock()
     listener = Mock(event=lambda event: event.kind == "destroyed" and ended.put(event.node))
     supervisor = Supervisor(RunSettings(file=str(file), background=True), listener)
-    thread = threading.Thread(target=supervisor.run, args=[caller])
+    thread = threading.Thread(target=supervisor.run, args=[caller, open_run])
     thread.start()
 
     def one_more(value):

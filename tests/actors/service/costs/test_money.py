@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.errors import OutOfBudget
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
 from cluster_reconciler.actors.service.costs import uploads
-from cluster_reconciler.actors.start import earlier_run
+from cluster_reconciler.actors.start import endings
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.control.customer import JOB, SERVICE, shop
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
@@ -304,7 +304,7 @@ def test_watch_mode_reports_the_price_of_an_edit_and_refuses_an_edit_over_budget
 def test_up_command_takes_over_a_run_whose_shutdown_is_stuck_on_machines_that_cannot_be_destroyed(
     user, shop, monkeypatch
 ):
-    monkeypatch.setattr(earlier_run, "RETRY_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(endings, "RETRY_TIMEOUT_S", 1.0)
     user("up -d --drain-timeout 1s")
     shop.knobs(undeletable="w")
     user("down", 1)

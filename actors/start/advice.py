@@ -1,0 +1,99 @@
+"""Puts the table's refusals into words.  Nothing is decided here."""
+
+from collections.abc import Callable, Mapping
+
+from cluster_reconciler.actors.control.client.selection import hint, start_hint
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.service.stored_run import RunKept
+from cluster_reconciler.actors.start.last_run import LastRun
+from cluster_reconciler.actors.start.table import Fact, Refusal, Way
+from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.messages.start_mode import Mode
+
+
+def error_for(refusal: Refusal, last: LastRun) -> RequestRefused:
+    """Return the error that gives the cause of a refusal, and what the user can do."""
+    kind = RequestRefused
+    if refusal is Refusal.SAME_BUDGET:
+        kind = BudgetUsedUp
+    elif refusal is Refusal.STILL_UP and last.request.way is Way.SERVED_FILE:
+        kind = RunKept  # A program gets `RunLocked`, in every mode.
+    return kind(_TEXTS[refusal](last))
+
+
+def end_it(folder: RunFolder) -> str:
+    """Return the advice to end the run, with a command that works in any directory."""
+    return f"end it with {hint(folder, 'down', anywhere=True)}"
+
+
+def _still_up(last: LastRun) -> str:
+    folder = last.folder
+    mode = last.request.mode
+    if Fact.OTHER_PROVIDER in last:
+        ways = f"to move it, end it with {hint(folder, 'down')}, and repeat this command"
+        return f"the run is still up; {ways}"
+    ways = f"{hint(folder, 'restart --failed')} runs its failed jobs again"
+    if mode is not Mode.FAILED:
+        ways += f", {hint(folder, 'apply')} adds new ones"
+        if mode is Mode.STALE:
+            ways += f", {hint(folder, 'restart GROUP')} repeats a stale group"
+        ways += f", and {last.request.wording[mode]} works after its end"
+    return f"the run is still up; {ways}"
+
+
+def _wait_or_end(folder: RunFolder) -> str:
+    return f"{hint(folder, 'wait')} gives its results, {hint(folder, 'down')} ends it"
+
+
+def _way_to_move(last: LastRun) -> str:
+    resume = last.request.wording[Mode.RESUME]
+    return f"{end_it(last.folder)}, and add {resume} to keep the results of its jobs"
+
+
+def _cannot_move(last: LastRun) -> str:
+    where = last.folder.origin().default_provider or DEFAULT
+    return f"run {StoredSource(last.folder).info().name} is up on {where}, and cannot move; {_way_to_move(last)}"
+
+
+def _started_elsewhere(last: LastRun) -> str:
+    was = last.folder.origin().default_provider
+    how = f"with --provider {was}" if was else "without --provider"
+    return (
+        f"the run was started {how} and has not ended, so take it over that way; "
+        f"to move it, {_way_to_move(last)}"
+    )
+
+
+def _other_shape(last: LastRun) -> str:
+    name = StoredSource(last.folder).info().name
+    return (
+        f"run {name} is up with another shape; pass apply=True to change it, "
+        f"use connect({name!r}) to leave it as it is, or {end_it(last.folder)}"
+    )
+
+
+def _would_end_nodes(last: LastRun) -> str:
+    down = hint(last.folder, "down", anywhere=True)
+    return (
+        "`up --once` would end the nodes that this run has in the background; "
+        f"keep them with {start_hint(last.folder)}, or end them with {down}"
+    )
+
+
+_TEXTS: Mapping[Refusal, Callable[[LastRun], str]] = {
+    Refusal.FOREIGN: lambda last: str(last.why_foreign),
+    Refusal.STILL_UP: _still_up,
+    Refusal.UP_ALREADY: lambda last: (
+        f"the run is up already, and nothing was changed; {_wait_or_end(last.folder)}"
+    ),
+    Refusal.IN_SLURM: lambda last: (
+        f"the run is up already, in Slurm's hands; {_wait_or_end(last.folder)}"
+    ),
+    Refusal.CANNOT_MOVE: _cannot_move,
+    Refusal.STARTED_ELSEWHERE: _started_elsewhere,
+    Refusal.OTHER_SHAPE: _other_shape,
+    Refusal.WOULD_END_NODES: _would_end_nodes,
+    Refusal.SAME_BUDGET: lambda last: f"{last.why_same_budget}; change budget.total to start it",
+}

@@ -1,0 +1,185 @@
+"""Gathers the facts about the last run that the table asks for.  It changes nothing."""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from functools import cached_property
+from pathlib import Path
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.api.wording import Wording
+from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.resume.progress import Inform, history_of
+from cluster_reconciler.actors.resume.state_file import stored_in
+from cluster_reconciler.actors.service import run_identity, spent_budget
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start.all_done import AllDone, all_done
+from cluster_reconciler.actors.start.table import Fact, Way
+from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.messages.start_mode import Mode
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """Describes a start: what the user has asked for, and how to talk to them."""
+
+    way: Way
+    mode: Mode
+    loaded: LoadedShape
+    inform: Inform
+    wording: Wording
+    timeout: timedelta | None = None
+    """The longest wait for the end of the last run."""
+    named: str | None = None
+    """The run that the user wants to take over, even if it was started from another file."""
+    needs_cluster: bool = False
+    """Whether an option such as `--keep` needs a new reconciler, even if no job is left to run."""
+    is_once: bool = False
+    applies: bool = False
+    """Whether a run that is up may be changed to the shape in `loaded`."""
+
+
+class LastRun:
+    """One look at the run in `folder`, which need not exist.  `fact in last` tests a `Fact`.
+
+    Some facts cost a request to the reconciler or to Slurm, or a reading of all records.  So each
+    is looked up when it is first needed.  Make a new object after anything has changed.
+    """
+
+    def __init__(self, request: Request, folder: RunFolder) -> None:
+        self.request = request
+        self.loaded = request.loaded
+        self.folder = folder
+        self.record = folder.record()
+        self._known: dict[Fact, bool] = {}
+
+    def __contains__(self, fact: object) -> bool:
+        assert isinstance(fact, Fact)
+        if fact not in self._known:
+            self._known[fact] = bool(_LOOKUPS[fact](self))
+        return self._known[fact]
+
+    @cached_property
+    def stored(self) -> Stored | None:
+        """Return the content of the state file, or None if that is missing or damaged."""
+        return stored_in(self.folder)
+
+    @cached_property
+    def results(self) -> RunStatus | None:
+        """Return the results that the run has saved at the beginning of its end."""
+        return StoredSource(self.folder).results()
+
+    @cached_property
+    def last_file(self) -> LoadedShape | None:
+        """Return the shape file that was last applied to the run."""
+        return run_identity.stored_file(self.record) if self.record else None
+
+    @cached_property
+    def why_foreign(self) -> str | None:
+        """Return why this start must leave the run alone, or None if it need not."""
+        return run_identity.why_foreign(self.loaded, self.folder, self.request.named)
+
+    @cached_property
+    def archived(self) -> RunFolder | None:
+        """Return the folder of the latest run of this shape file that has ended."""
+        loaded = self.loaded
+        for past in ended_runs():
+            if id_of(past) != self.folder.path.name or (record := past.record()) is None:
+                continue
+            has_its_name = bool(loaded.name) and loaded.name == record.name
+            # An archived record has no `files`.
+            is_of_file = has_its_name or full_name(loaded.file) in {record.file, record.first_file}
+            if is_of_file and not run_identity.is_of_another_project(loaded.file, past):
+                return past
+        return None
+
+    @cached_property
+    def unreported(self) -> RunStatus | None:
+        """Return the results of the archived run, if they are complete and nobody has seen them."""
+        if Fact.RECORDED in self or Fact.STORED in self:
+            return None
+        if self.archived is None or not self.archived.is_unreported():
+            return None
+        results = StoredSource(self.archived).results()
+        return results if results and results.finished else None
+
+    @cached_property
+    def all_done(self) -> AllDone | None:
+        """Return the recorded results, if they leave this start nothing to do."""
+        return all_done(self.loaded, self.request.mode, self.request.inform)
+
+    @cached_property
+    def why_same_budget(self) -> str | None:
+        """Return a warning if a new run would spend the budget that the last one has used up."""
+        why = spent_budget.why_repeated(self.loaded)
+        if why and self.request.mode.resumes and history_of(self.loaded).starts:
+            return None  # The new run goes on counting from the records.
+        return why
+
+
+def _leaves_nodes(last: LastRun) -> bool:
+    return last.record is not None and (last.record.leaves_nodes or last.record.background)
+
+
+def _is_cut_off(last: LastRun) -> bool:
+    if last.record is None or _leaves_nodes(last) or not start_id(last.folder.store):
+        return False
+    # Only a takeover follows a project that has moved.
+    return Path(full_name(last.loaded.file)) in last.folder.origin().files
+
+
+def _is_idle(last: LastRun) -> bool:
+    groups = last.last_file.shape.groups if last.last_file else ()
+    if not any(group.idle_timeout for group in groups):
+        return False
+    if not last.folder.pid():
+        return StoredSource(last.folder).last_status().is_warm
+    with suppress(RequestRefused):  # It has just ended.
+        return Connection(last.folder, None).status().is_warm
+    return False
+
+
+def _has_other_shape(last: LastRun) -> bool:
+    if last.request.applies:
+        return False
+    return last.last_file is None or not run_identity.is_same(last.last_file, last.loaded)
+
+
+_LOOKUPS: Mapping[Fact, Callable[[LastRun], object]] = {
+    Fact.FOREIGN: lambda last: last.why_foreign,
+    Fact.UNRELATED: lambda last: (
+        not last.record or run_identity.is_foreign(last.loaded, last.record)
+    ),
+    Fact.RECORDED: lambda last: last.record,
+    Fact.STORED: lambda last: last.folder.state_file.exists(),
+    Fact.UP: lambda last: last.folder.is_up(),
+    Fact.IN_SLURM: lambda last: (
+        last.folder.has_passes() and StoredSource(last.folder).info().state == "running"
+    ),
+    Fact.BACKGROUND: lambda last: last.record and last.record.background,
+    Fact.ALIVE: lambda last: last.record and (_leaves_nodes(last) or Fact.UP in last),
+    Fact.CUT_OFF: _is_cut_off,
+    Fact.IDLE: _is_idle,
+    Fact.ENDING: lambda last: last.folder.is_ending(),
+    # The reconciler begins `down` itself, but may have been killed first.
+    Fact.SPENT: lambda last: last.stored and last.stored.used_up and last.stored.draining,
+    Fact.DRAINING: lambda last: last.stored and last.stored.draining,
+    Fact.SEALED: lambda last: last.results,
+    Fact.FINISHED: lambda last: last.results and last.results.finished,
+    Fact.UNREPORTED: lambda last: last.unreported,
+    Fact.ALL_DONE: lambda last: last.all_done,
+    Fact.SAME_BUDGET: lambda last: last.why_same_budget,
+    Fact.OTHER_PROVIDER: lambda last: (
+        last.record and run_identity.has_other_provider(last.loaded, last.folder)
+    ),
+    Fact.OTHER_SHAPE: _has_other_shape,
+    Fact.NEEDS_CLUSTER: lambda last: last.request.needs_cluster,
+    Fact.ONCE: lambda last: last.request.is_once,
+}

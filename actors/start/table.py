@@ -1,0 +1,320 @@
+"""Decides what a start does about the last run.  The rules are data; docs/design.md prints them.
+
+A start goes down `ROWS` once, and takes the step of the first row that fits.  If that step does not
+end the start, the facts are gathered anew, and the search goes on below that row.  So no step is
+repeated, and the rows below `Step.LOCK` see facts that no other start can change.
+"""
+
+from collections.abc import Container
+from enum import Enum
+
+from msgspec import Struct
+
+from cluster_reconciler.messages.start_mode import Mode
+
+
+class Way(Enum):
+    """Says who starts the run.  The values are the names in docs/design.md."""
+
+    FOREGROUND = "`up`"
+    """The command `up` or `run` is the reconciler."""
+    SERVICE = "service"
+    """This process is a background reconciler: `up --service`, or one from `Step.LAUNCH`."""
+    SLURM = "Slurm"
+    """This process is a pass: it continues a run whose reconciler Slurm runs."""
+    DETACHED = "`-d`"
+    """The command `up -d` or `run -d`, also on a controller, needs a background reconciler."""
+    FOLLOWING = "following"
+    """A foreground command follows a new background reconciler, for the sake of `idle_timeout`."""
+    FUNCTION = "`up()`"
+    """The function `up` needs a background reconciler, also for `ClusterExecutor`."""
+    SERVED_FILE = "served file"
+    """A program is the reconciler of a shape file's run, by `Cluster.from_file(serve=True)`."""
+
+
+class Fact(Enum):
+    """Names something that may be true of the last run.  The values are for docs/design.md."""
+
+    FOREIGN = "it belongs to another project or program, or to a newer release"
+    UNRELATED = "it has neither this file's name nor its path, but may be replaced"
+    RECORDED = "its folder has a `run.json`"
+    STORED = "it has a state file"
+    UP = "a reconciler runs, or Slurm has one queued"
+    IN_SLURM = "no reconciler runs, but Slurm has one queued"
+    BACKGROUND = "it was started in the background"
+    ALIVE = "it is up, or its nodes outlive their reconciler"
+    CUT_OFF = "it has jobs, which end with their reconciler"
+    IDLE = "its jobs have ended, and its machines wait for `idle_timeout`"
+    ENDING = "`down` was begun"
+    SPENT = "its budget has stopped it"
+    DRAINING = "its state file says that all nodes are to go"
+    SEALED = "its results are saved, but its folder is not archived yet"
+    FINISHED = "it is sealed, and all its jobs had ended"
+    UNREPORTED = "it is archived, all its jobs had ended, and nobody has seen the results"
+    ALL_DONE = "it is archived, and the records leave no job to run"
+    SAME_BUDGET = "it is archived, and a new run would spend the budget that it has used up"
+    OTHER_PROVIDER = "it has another `--provider`"
+    OTHER_SHAPE = "it has another shape, and the start was not told to apply its own"
+    NEEDS_CLUSTER = "this start has an option, such as `--keep`, that needs a cluster"
+    ONCE = "this start ends as soon as its nodes run"
+
+
+class Step(Enum):
+    """Names what a start does next.  The values are for docs/design.md."""
+
+    ATTACH = "attach, and apply the shape if told to"
+    REUSE = "run the jobs on its machines, or else end it"
+    END_IDLE = "end it"
+    FINISH = "finish it first"
+    FINISH_AND_SHOW = "finish it, and show its results"
+    SHOW_UNREPORTED = "show its results"
+    SHOW_RECORDS = "show the recorded results"
+    FINISH_DOWN = "finish `down` first, if that is possible"
+    WARN = "warn of the work that is repeated"
+    LAUNCH = "launch a service"
+    JOIN = "attach"
+    LOCK = "lock the run"
+    DRAIN = "carry out `down`"
+    RECORD = "follow a moved folder, repair the state file, and write `run.json`"
+    TAKE_OVER = "take over"
+    BEGIN = "begin"
+
+
+class Refusal(Enum):
+    """Names a reason for which nothing is started.  `advice.py` has the texts."""
+
+    FOREIGN = "foreign"
+    STILL_UP = "still up"
+    UP_ALREADY = "up already"
+    IN_SLURM = "in Slurm"
+    CANNOT_MOVE = "cannot move"
+    STARTED_ELSEWHERE = "started elsewhere"
+    OTHER_SHAPE = "other shape"
+    WOULD_END_NODES = "would end nodes"
+    SAME_BUDGET = "same budget"
+
+
+class Row(Struct, frozen=True):
+    """One rule of the table.  It fits the starts of `ways` and `modes` whose facts are as given."""
+
+    ways: frozenset[Way]
+    step: Step | Refusal
+    why: str
+    modes: frozenset[Mode] = frozenset(Mode)
+    all_of: tuple[Fact, ...] = ()
+    any_of: tuple[Fact, ...] = ()
+    none_of: tuple[Fact, ...] = ()
+
+    def fits(self, way: Way, mode: Mode, facts: Container[Fact]) -> bool:
+        """Return whether this row applies.  It asks for no more facts than it needs."""
+        if way not in self.ways or mode not in self.modes:
+            return False
+        if any(fact in facts for fact in self.none_of):
+            return False
+        if not all(fact in facts for fact in self.all_of):
+            return False
+        return not self.any_of or any(fact in facts for fact in self.any_of)
+
+
+def next_row(way: Way, mode: Mode, facts: Container[Fact], after: Row | None = None) -> Row:
+    """Return the first row that fits, or the first one below `after`."""
+    first = 0 if after is None else ROWS.index(after) + 1
+    return next(row for row in ROWS[first:] if row.fits(way, mode, facts))
+
+
+LAUNCHERS = frozenset({Way.DETACHED, Way.FOLLOWING, Way.FUNCTION})
+"""The ways that leave the run to a reconciler in another process."""
+RECONCILERS = frozenset({Way.FOREGROUND, Way.SERVICE, Way.SLURM, Way.SERVED_FILE})
+"""The ways in which this process locks the folder of a shape file's run."""
+_REPORTERS = LAUNCHERS | {Way.FOREGROUND, Way.SERVICE}
+"""The ways that can answer with the results of an ended run."""
+_NEWCOMERS = _REPORTERS | {Way.SERVED_FILE}
+"""The ways that have to look for the last run, which a pass is given."""
+
+_PLAIN = frozenset({Mode.PLAIN})
+_RESUMING = frozenset(Mode) - _PLAIN
+_BY_RECORDS = frozenset({Mode.RESUME, Mode.STALE})
+_OVER = (Fact.ENDING, Fact.SPENT)
+
+ROWS = (
+    Row(
+        _NEWCOMERS,
+        Refusal.FOREIGN,
+        "its machines and results are somebody else's",
+        all_of=(Fact.FOREIGN,),
+    ),
+    Row(
+        LAUNCHERS,
+        Step.REUSE,
+        "the machines were kept for this",
+        all_of=(Fact.IDLE,),
+    ),
+    Row(
+        frozenset({Way.FOREGROUND}),
+        Step.END_IDLE,
+        "this process has to be the reconciler",
+        all_of=(Fact.IDLE,),
+    ),
+    Row(
+        frozenset({Way.FUNCTION}),
+        Refusal.CANNOT_MOVE,
+        "a move would repeat the running jobs",
+        all_of=(Fact.ALIVE, Fact.OTHER_PROVIDER),
+        none_of=_OVER,
+    ),
+    Row(
+        frozenset({Way.FUNCTION}),
+        Refusal.OTHER_SHAPE,
+        "even a takeover would apply the new shape",
+        all_of=(Fact.ALIVE, Fact.OTHER_SHAPE),
+        none_of=_OVER,
+    ),
+    Row(
+        frozenset({Way.FUNCTION}),
+        Step.ATTACH,
+        "a script may be run again at any time",
+        all_of=(Fact.RECORDED, Fact.UP),
+        none_of=_OVER,
+    ),
+    Row(
+        _NEWCOMERS,
+        Refusal.STILL_UP,
+        "`restart` and `apply` do this for a run that is up",
+        modes=_RESUMING,
+        all_of=(Fact.UP,),
+        none_of=_OVER,
+    ),
+    Row(
+        _REPORTERS,
+        Step.FINISH_AND_SHOW,
+        "a restart after a kill must neither repeat the jobs nor spend the budget again",
+        modes=_PLAIN,
+        any_of=(Fact.SPENT, Fact.FINISHED),
+        none_of=(Fact.UNRELATED,),
+    ),
+    Row(
+        _NEWCOMERS,
+        Step.FINISH,
+        "its outputs and records must be complete before they are judged",
+        modes=_RESUMING,
+        any_of=(Fact.SPENT, Fact.SEALED),
+        none_of=(Fact.UNRELATED,),
+    ),
+    Row(
+        _NEWCOMERS,
+        Step.FINISH,
+        "a takeover would count the jobs that died with the reconciler as failed",
+        modes=_BY_RECORDS,
+        all_of=(Fact.CUT_OFF,),
+        none_of=(Fact.UNRELATED,),
+    ),
+    Row(
+        _REPORTERS,
+        Step.SHOW_UNREPORTED,
+        "the command that was to print them was killed",
+        modes=_PLAIN,
+        all_of=(Fact.UNREPORTED,),
+    ),
+    Row(
+        _REPORTERS,
+        Step.SHOW_RECORDS,
+        "no cluster is needed; `--failed` still starts one, for its notification",
+        modes=_BY_RECORDS,
+        all_of=(Fact.ALL_DONE,),
+        none_of=(Fact.NEEDS_CLUSTER,),
+    ),
+    Row(
+        _NEWCOMERS - {Way.SERVICE},
+        Step.FINISH_DOWN,
+        "the user wants a new run; what cannot be removed is taken over",
+        any_of=_OVER,
+    ),
+    Row(
+        _NEWCOMERS,
+        Step.WARN,
+        "a new run begins with no results",
+        modes=_PLAIN,
+        none_of=(Fact.RECORDED, Fact.STORED),
+    ),
+    Row(
+        _NEWCOMERS - {Way.DETACHED, Way.FUNCTION},
+        Refusal.IN_SLURM,
+        "the lock is free between two passes",
+        all_of=(Fact.IN_SLURM,),
+    ),
+    Row(
+        LAUNCHERS,
+        Step.LAUNCH,
+        "the service goes down this table too; if another one is faster, the start goes on",
+        none_of=(Fact.UP,),
+    ),
+    Row(
+        RECONCILERS,
+        Step.LOCK,
+        "a run has one reconciler, so a second one is refused here",
+    ),
+    Row(
+        LAUNCHERS | RECONCILERS,
+        Refusal.FOREIGN,
+        "another start may have come in between",
+        all_of=(Fact.FOREIGN,),
+    ),
+    Row(
+        frozenset({Way.FOLLOWING}),
+        Refusal.UP_ALREADY,
+        "Ctrl-C would end a run that this command has not started",
+    ),
+    Row(
+        frozenset({Way.DETACHED}),
+        Refusal.CANNOT_MOVE,
+        "the option would be ignored",
+        all_of=(Fact.OTHER_PROVIDER,),
+    ),
+    Row(
+        frozenset({Way.DETACHED, Way.FUNCTION}),
+        Step.JOIN,
+        "the run is up, as was asked",
+    ),
+    Row(
+        RECONCILERS,
+        Step.DRAIN,
+        "`down` outlasts a kill and a reboot",
+        all_of=(Fact.ENDING,),
+    ),
+    Row(
+        RECONCILERS,
+        Refusal.WOULD_END_NODES,
+        "the nodes were meant to stay",
+        all_of=(Fact.ONCE, Fact.BACKGROUND),
+    ),
+    Row(
+        RECONCILERS,
+        Refusal.STARTED_ELSEWHERE,
+        "only the other modes carry results to another provider",
+        modes=frozenset(Mode) - _BY_RECORDS,
+        all_of=(Fact.OTHER_PROVIDER,),
+        none_of=(Fact.UNRELATED, Fact.DRAINING),
+    ),
+    Row(
+        RECONCILERS,
+        Step.RECORD,
+        "`down` must be able to find every machine that is made from now on",
+    ),
+    Row(
+        RECONCILERS,
+        Step.TAKE_OVER,
+        "its nodes and results are still there",
+        all_of=(Fact.STORED,),
+    ),
+    Row(
+        frozenset({Way.SERVED_FILE}),
+        Refusal.SAME_BUDGET,
+        "the other ways ask with the price, which a program cannot",
+        all_of=(Fact.SAME_BUDGET,),
+    ),
+    Row(
+        RECONCILERS,
+        Step.BEGIN,
+        "the mode says which recorded results the new run keeps",
+    ),
+)
