@@ -54,7 +54,8 @@ def _way_to_move(last: LastRun) -> str:
 
 def _cannot_move(last: LastRun) -> str:
     where = last.folder.origin().default_provider or DEFAULT
-    return f"run {StoredSource(last.folder).info().name} is up on {where}, and cannot move; {_way_to_move(last)}"
+    name = StoredSource(last.folder).info().name
+    return f"run {name} is up on {where}, and cannot move; {_way_to_move(last)}"
 
 
 def _started_elsewhere(last: LastRun) -> str:

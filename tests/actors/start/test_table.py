@@ -1,0 +1,146 @@
+"""The table of starts, without any folder or process."""
+
+from functools import cache
+
+import pytest
+
+from cluster_reconciler.actors.start.table import ROWS, Fact, Refusal, Step, Way, next_row
+from cluster_reconciler.messages.start_mode import Mode
+
+FINAL = {
+    *Refusal,
+    Step.FINISH_AND_SHOW,
+    Step.SHOW_UNREPORTED,
+    Step.SHOW_RECORDS,
+    Step.JOIN,
+    Step.DRAIN,
+    Step.TAKE_OVER,
+    Step.BEGIN,
+}
+"""The steps after which a start never goes on."""
+STARTS_CLUSTER = {Step.DRAIN, Step.TAKE_OVER, Step.BEGIN}
+
+
+class Undecided(Exception):
+    pass
+
+
+class Assumed(dict):
+    """Facts that raise when the table asks for one that has no value yet."""
+
+    def __contains__(self, fact):
+        if self.get(fact) is None:
+            raise Undecided(fact)
+        return self[fact]
+
+
+@cache
+def next_rows(way, mode, after):
+    """Return each row that can follow `after` under any facts, with the facts that lead to it."""
+    found = []
+    open_cases = [Assumed()]
+    while open_cases:
+        facts = open_cases.pop()
+        try:
+            found.append((next_row(way, mode, facts, after), facts))
+        except Undecided as undecided:
+            open_cases += (Assumed({**facts, undecided.args[0]: value}) for value in (True, False))
+    return found
+
+
+def reachable(way, mode, stops_at=FINAL):
+    """Return the rows that a start can come to, however the facts change between its steps."""
+    seen = set()
+    last_rows = [None]
+    while last_rows:
+        for row, _ in next_rows(way, mode, last_rows.pop()):
+            if row not in seen and row.step not in stops_at:
+                last_rows.append(row)
+            seen.add(row)
+    return seen
+
+
+@pytest.mark.parametrize("way", Way)
+@pytest.mark.parametrize("mode", Mode)
+def test_every_start_comes_to_an_end_and_can_reach_each_of_its_rows(way, mode):
+    # `next_row` raises if it runs out of rows.
+    assert reachable(way, mode) == {row for row in ROWS if way in row.ways and mode in row.modes}
+
+
+@pytest.mark.parametrize("way", Way)
+@pytest.mark.parametrize("mode", Mode)
+def test_no_cluster_starts_before_the_run_is_locked(way, mode):
+    before_lock = reachable(way, mode, FINAL | {Step.LOCK})
+
+    assert not {row.step for row in before_lock} & STARTS_CLUSTER
+
+
+def test_every_fact_step_and_refusal_has_a_row():
+    facts = {fact for row in ROWS for fact in (*row.all_of, *row.any_of, *row.none_of)}
+
+    assert (facts, {row.step for row in ROWS}) == ({*Fact}, {*Step, *Refusal})
+    assert len({*ROWS}) == len(ROWS)
+
+
+KILLED = {Fact.RECORDED, Fact.STORED}
+ENDED = {Fact.UNRELATED}
+SITUATIONS = {
+    "none": ENDED,
+    "done": ENDED | {Fact.ALL_DONE},
+    "unreported": ENDED | {Fact.ALL_DONE, Fact.UNREPORTED},
+    "budget used up": ENDED | {Fact.SAME_BUDGET},
+    "foreign": KILLED | {Fact.FOREIGN, Fact.ALIVE, Fact.UP},
+    "up": KILLED | {Fact.ALIVE, Fact.UP},
+    "in Slurm": KILLED | {Fact.ALIVE, Fact.UP, Fact.IN_SLURM},
+    "idle": KILLED | {Fact.ALIVE, Fact.UP, Fact.IDLE},
+    "left": KILLED | {Fact.ALIVE},
+    "left, edited": KILLED | {Fact.ALIVE, Fact.OTHER_SHAPE},
+    "left elsewhere": KILLED | {Fact.ALIVE, Fact.OTHER_PROVIDER},
+    "cut off": KILLED | {Fact.CUT_OFF},
+    "ending": KILLED | {Fact.ALIVE, Fact.ENDING},
+    "finished": KILLED | {Fact.ALIVE, Fact.ENDING, Fact.SEALED, Fact.FINISHED},
+    "spent": KILLED | {Fact.ALIVE, Fact.SPENT, Fact.DRAINING},
+}
+WAYS = Way.FOREGROUND, Way.SERVICE, Way.DETACHED, Way.FOLLOWING, Way.FUNCTION, Way.SERVED_FILE
+FIRST_DECISIONS = """
+                       | up              service         -d              following       up()            served file
+none            PLAIN  | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          BEGIN
+done            RESUME | SHOW_RECORDS    SHOW_RECORDS    SHOW_RECORDS    SHOW_RECORDS    SHOW_RECORDS    BEGIN
+done            FAILED | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          BEGIN
+unreported      PLAIN  | SHOW_UNREPORTED SHOW_UNREPORTED SHOW_UNREPORTED SHOW_UNREPORTED SHOW_UNREPORTED BEGIN
+budget used up  PLAIN  | BEGIN           BEGIN           LAUNCH          LAUNCH          LAUNCH          SAME_BUDGET
+foreign         PLAIN  | FOREIGN         FOREIGN         FOREIGN         FOREIGN         FOREIGN         FOREIGN
+up              PLAIN  | LOCK            LOCK            JOIN            UP_ALREADY      ATTACH          LOCK
+up              STALE  | STILL_UP        STILL_UP        STILL_UP        STILL_UP        ATTACH          STILL_UP
+in Slurm        PLAIN  | IN_SLURM        IN_SLURM        JOIN            IN_SLURM        ATTACH          IN_SLURM
+idle            PLAIN  | END_IDLE        LOCK            REUSE           REUSE           REUSE           LOCK
+left            RESUME | TAKE_OVER       TAKE_OVER       LAUNCH          LAUNCH          LAUNCH          TAKE_OVER
+left, edited    PLAIN  | TAKE_OVER       TAKE_OVER       LAUNCH          LAUNCH          OTHER_SHAPE     TAKE_OVER
+left elsewhere  RESUME | TAKE_OVER       TAKE_OVER       LAUNCH          LAUNCH          CANNOT_MOVE     TAKE_OVER
+cut off         PLAIN  | TAKE_OVER       TAKE_OVER       LAUNCH          LAUNCH          LAUNCH          TAKE_OVER
+cut off         RESUME | FINISH          FINISH          FINISH          FINISH          FINISH          FINISH
+cut off         FAILED | TAKE_OVER       TAKE_OVER       LAUNCH          LAUNCH          LAUNCH          TAKE_OVER
+ending          PLAIN  | FINISH_DOWN     DRAIN           FINISH_DOWN     FINISH_DOWN     FINISH_DOWN     FINISH_DOWN
+finished        PLAIN  | FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_DOWN
+finished        RESUME | FINISH          FINISH          FINISH          FINISH          FINISH          FINISH
+spent           PLAIN  | FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_DOWN
+"""
+
+
+def first_decision(way, mode, facts):
+    """Return the first step that is no routine.  That is the lock only if another process has it."""
+    routine = {Step.WARN, Step.RECORD} if Fact.UP in facts else {Step.WARN, Step.RECORD, Step.LOCK}
+    row = next_row(way, mode, facts)
+    while row.step in routine:
+        row = next_row(way, mode, facts, row)
+    return row.step.name
+
+
+@pytest.mark.parametrize("line", FIRST_DECISIONS.splitlines()[2:], ids=lambda line: line[:22])
+def test_each_way_to_start_decides_as_it_was_released(line):
+    case, expected = line.split("|")
+    situation, mode = case.rsplit(maxsplit=1)
+
+    decisions = [first_decision(way, Mode[mode], SITUATIONS[situation]) for way in WAYS]
+
+    assert decisions == expected.split()
