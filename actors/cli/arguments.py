@@ -6,13 +6,15 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cluster_reconciler.actors.cli.output import Output
 from cluster_reconciler.actors.cli.usage import PROGRAM, SHELLS, Parser
 from cluster_reconciler.actors.control import PARALLEL, PROJECT_FILE
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH, Unattended, parse_text
-from cluster_reconciler.messages.start_mode import Mode
+
+if TYPE_CHECKING:
+    from cluster_reconciler.messages.start_mode import Mode
 
 BENCH_NODES = (1_000, 10_000, 100_000)
 BENCH_NODES_MAX = 1_000_000
@@ -238,8 +240,11 @@ def _add_resuming(parser: Parser, does: str) -> None:
     add("--stale", action="store_true", help="like --resume, plus the jobs that are out of date")
 
 
-def mode_of(options: Options) -> Mode:
+def mode_of(options: Options) -> "Mode":
     """Return the mode of a start that the options of `up` or `run` select."""
+    # Every command imports this file, and `messages` is slow to import.
+    from cluster_reconciler.messages.start_mode import Mode  # noqa: PLC0415
+
     if options.stale:
         return Mode.STALE
     if options.failed:

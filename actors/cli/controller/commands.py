@@ -29,7 +29,6 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     why_not_at,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
-from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.controller import requests
 from cluster_reconciler.actors.controller.dial import connected
 from cluster_reconciler.actors.controller.link import Link
@@ -365,6 +364,7 @@ def _project(file: str, earlier: Controlled | None, provider: str, *, starts: bo
     """
     from cluster_reconciler.actors.control.client.selection import hint
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
+    from cluster_reconciler.actors.control.run_dir.stored import StoredSource
     from cluster_reconciler.actors.controller.project import project_of
     from cluster_reconciler.actors.shapes.faults import format_faults
     from cluster_reconciler.actors.shapes.shape_file import load

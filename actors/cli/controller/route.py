@@ -23,7 +23,6 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     why_not_at,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
-from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
@@ -210,6 +209,7 @@ def _is_of_local_group(word: str, options: Options) -> bool:
         return False
     from cluster_reconciler.actors.control.client.selection import candidates
     from cluster_reconciler.actors.control.run_dir.folder import run_folders
+    from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 
     nodes = (
         node
