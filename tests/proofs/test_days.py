@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.proofs.days.oracle import HIDDEN, LOST, REPEATED
+from tests.proofs.days.oracle import HIDDEN, LOST, NOT_FRESH, REPEATED
+from tests.proofs.days.planted import FAULTS, planted
+from tests.proofs.days.sources import DISAGREE
 
 pytestmark = pytest.mark.process
 
@@ -22,17 +24,35 @@ def days(*words):
             model.terminate()  # After a timeout, this lets it end its jobs.
 
 
-@pytest.mark.parametrize("seed", [0, 3, 4, 21, 104])
-def test_random_days_repeat_hide_and_lose_no_result(seed):
+@pytest.mark.parametrize("seed", [2, 3, 7, 10])
+def test_random_days_break_no_law(seed):
     said = days(seed)
 
     assert said.endswith("failed: none\n"), said
 
 
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_target_of_a_planted_fault_exists(fault):
+    with planted(fault) as replacement:
+        assert callable(replacement)
+
+
 @pytest.mark.proof
 @pytest.mark.parametrize(
-    ("fault", "seed", "law"),
-    [("copies", 0, REPEATED), ("steps", 41, HIDDEN), ("overwrite", 22, LOST)],
+    ("fault", "steps", "law"),
+    [
+        ("copies", "copy; start --stale up", REPEATED),
+        ("steps", "edit code prepare; look", HIDDEN),
+        ("overwrite", "start '' up; finish", LOST),
+        ("commands", "edit command best; start --stale up; finish", NOT_FRESH),
+        ("dashboard", "edit code best; look", DISAGREE),
+    ],
 )
-def test_a_planted_fault_breaks_its_law(fault, seed, law):
-    assert f"FAILED: {law}" in days(seed, "--plant", fault)
+def test_a_planted_fault_breaks_its_law(fault, steps, law):
+    script = f"start '' up; finish; {steps}"
+
+    with_fault = days(0, "--do", script, "--plant", fault)
+    without = days(0, "--do", script)
+
+    assert f"FAILED: {law}" in with_fault, with_fault
+    assert without.endswith("failed: none\n"), without

@@ -8,29 +8,79 @@ import shutil
 import signal
 import sys
 import tempfile
+import traceback
+from functools import partial
 from pathlib import Path
+
+from msgspec.structs import replace
 
 from tests.proofs.command_line import parser_of
 from tests.proofs.days import computer
-from tests.proofs.days.planted import FAULTS
-from tests.proofs.days.user import User
+from tests.proofs.days.planted import FAULTS, planted
+from tests.proofs.days.user import STEPS, User
+from tests.proofs.days.ways import HABITS, habit_of
 
 
 def passes(seed, options):
-    root, diary = Path(tempfile.mkdtemp(prefix=f"days-{seed}-")).resolve(), []
+    """Live through the days of one seed, and print them if they break a law."""
+    root = Path(tempfile.mkdtemp(prefix=f"days-{seed}-")).resolve()
+    habit = options.habit or habit_of(seed)
+    diary = []
+    report = partial(print, flush=True) if options.verbose else diary.append
+    computer.adopt_orphans()
     try:
-        User(seed, root, print if options.verbose else diary.append).live(options.steps)
-    except AssertionError as error:
-        print(*diary, f"seed {seed} FAILED: {error}\n", sep="\n", flush=True)
+        lacks = HABITS[habit].lacks.union(options.without)
+        user = User(seed, replace(HABITS[habit], lacks=lacks), root, report)
+        if options.do:
+            user.follow(options.do)
+        else:
+            user.live(options.steps)
+    except Exception as error:  # The steps are needed in any case.
+        cause = error if isinstance(error, AssertionError) else traceback.format_exc()
+        print("\n".join([*diary, f"seed {seed} ({habit}) FAILED: {cause}\n"]), flush=True)
         return False
     finally:
         computer.switch_off()
         os.chdir(root.parent)
         if options.keep:
-            print(f"kept {root}")
+            print(f"kept {root}", flush=True)
         else:
             shutil.rmtree(root)
     return True
+
+
+def failures(seeds, options):
+    """Run each seed in a fork, at most `--jobs` at a time, and return those that fail."""
+    waiting = [*reversed(seeds)]
+    running = {}
+    failed = []
+    try:
+        while waiting or running:
+            if waiting and len(running) < options.jobs:
+                seed = waiting.pop()
+                running[_fork(seed, options)] = seed
+                continue
+            pid, status = os.wait()
+            seed = running.pop(pid)
+            if status:
+                failed.append(seed)
+    finally:
+        for pid in running:
+            os.kill(pid, signal.SIGTERM)
+        for pid in running:
+            os.waitpid(pid, 0)
+    return sorted(failed)
+
+
+def _fork(seed, options):
+    if pid := os.fork():
+        return pid
+    try:
+        # Ctrl-C reaches it once, through the parent, so nothing interrupts its cleanup.
+        os.setpgid(0, 0)
+        os._exit(0 if passes(seed, options) else 1)
+    finally:
+        os._exit(1)
 
 
 def main():
@@ -39,6 +89,13 @@ def main():
     parser.add_argument("--seeds", type=int, default=200, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--steps", type=int, default=16, help="random steps for each seed")
+    parser.add_argument("--jobs", type=int, default=1, help="how many seeds to run at a time")
+    parser.add_argument("--habit", choices=HABITS, help="start in these ways, whatever the seed")
+    steps = sorted({step for weights in STEPS.values() for step in weights})
+    parser.add_argument(
+        "--without", action="append", default=[], choices=steps, help="never take this step"
+    )
+    parser.add_argument("--do", metavar="STEPS", help="take these steps in place of random ones")
     parser.add_argument("--verbose", action="store_true", help="print every step")
     parser.add_argument("--keep", action="store_true", help="keep the projects and logs")
     parser.add_argument("--plant", choices=FAULTS, help="put this fault into the product")
@@ -48,9 +105,9 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     computer.prepare()
     if options.plant:
-        FAULTS[options.plant].start()
+        planted(options.plant).start()
     seeds = options.chosen or range(options.first, options.first + options.seeds)
-    failed = [seed for seed in seeds if not passes(seed, options)]
+    failed = failures(seeds, options)
     print(
         f"{len(seeds)} seeds in {sum(os.times()[:4]):.0f} CPU-seconds; failed: {failed or 'none'}"
     )

@@ -2,12 +2,13 @@
 
 from pathlib import Path
 
-from tests.proofs.days.project import GROUPS, ROWS, group_of
+from tests.proofs.days.project import ROWS, Reading, group_of, task_of
 
 REPEATED = "a success repeats unasked"
 HIDDEN = "a stale result is shown as current"
 LOST = "a result is lost"
 REVIVED = "a cancelled task is not left alone"
+NOT_FRESH = "a result after --stale differs from that of a fresh run"
 
 
 def mark_in(folder):
@@ -54,12 +55,17 @@ class Oracle:
 
     def cancel(self, task):
         self.cancelled.add(task)
-        self.asked |= {task, "best"}
-        self._queued -= {task, "best"}
+        self.asked.add(task)
+        self._queued.discard(task)
 
     def undo(self, task):
         self.cancelled.discard(task)
-        self.asked |= {task, "best"}
+        self.restart(task)
+
+    def restart(self, task):
+        self.asked.add(task)
+        if task in ROWS:
+            self.asked |= self._project.after_the_grid()
 
     def _before(self, task):
         return [step for step in self._project.before(task) if step not in self.cancelled]
@@ -71,12 +77,10 @@ class Oracle:
     def is_current(self, task):
         """Return whether the task's last success is what a run from scratch would give."""
         start = self.latest.get(task)
-        return (
-            start is not None
-            and start.versions == {self._project.version_of(task)}
-            and self._has_latest_inputs(start)
-            and all(map(self.is_current, self._before(task)))
-        )
+        if start is None or not all(map(self.is_current, self._before(task))):
+            return False
+        present = Reading(self._project.version_of(task), self._latest_inputs(task))
+        return {start.read, *start.continued} == {present}
 
     def may_run(self, flag):
         """Return the tasks that `up` with this flag may start, according to the manual."""
@@ -94,8 +98,9 @@ class Oracle:
                     tasks.add(task)
                 elif start.mark in self.deleted:
                     tasks.add(task)
-                    remade |= {task} - {*ROWS, *self.asked}
-            elif task == "best" and not self._has_latest_inputs(start):
+                    if not project.has_random_split:
+                        remade |= {task} - {*ROWS, *self.asked}
+            elif task in project.after_the_grid() and not self._has_latest_rows(start):
                 tasks.add(task)
         for task in reversed(project.tasks()):
             needed = set(self._before(task)) - tasks if task in tasks else ()
@@ -114,7 +119,7 @@ class Oracle:
                 is_edited = command != self._commands.get(task)
             if is_edited:
                 self.asked.add(task)
-        self.asked |= self.may_run("--resume") & {"best", *added}
+        self.asked |= self.may_run("--resume") & {*self._project.after_the_grid(), *added}
         self._commands |= commands
 
     def started(self, flag):
@@ -130,14 +135,18 @@ class Oracle:
         self.asked |= tasks
         self._commands = self._present_commands()
 
-    def taken_over(self, flag, uncollected):
-        """Allow what `up` asks of a run without a reconciler, given the successes since the kill."""
-        if flag == "--stale":
-            # It decides before it reaches any node, so these jobs count as still running.  Their
-            # results may differ from the last ones, so it must repeat the steps after them.
-            unseen, project = {start.task for start in uncollected}, self._project
-            self.asked.update(task for task in project.tasks() if unseen & {*project.before(task)})
-        if flag:
+    def submitted(self):
+        """Allow what an executor repeats even with `resume=True`: calls with other data or files."""
+        for task in {*self._project.tasks()} & self.latest.keys():
+            start = self.latest[task]
+            data = f"data{self._project.versions['data', 'trial']}"
+            has_old_data = any(data not in read.version for read in (start.read, *start.continued))
+            if has_old_data or start.mark in self.deleted:
+                self.asked.add(task)
+
+    def taken_over(self, flag):
+        """Allow what `up` asks of a run without a reconciler."""
+        if flag in {"--resume", "--stale"}:
             self._queued.clear()
             self.started(flag)
             self._queued.clear()  # A takeover withdraws the results at once.
@@ -146,35 +155,38 @@ class Oracle:
 
     def check_start(self, start):
         assert start.task not in self.cancelled, f"{REVIVED}: {start}"
-        left_out = self.cancelled & {mark[0] for mark in start.got} if start.task == "best" else ()
+        left_out = self.cancelled & {mark[0] for mark in start.read.got}
         assert not left_out, f"{REVIVED}: {start} got its outputs"
         assert start.task in self.asked or start.task not in self.latest, f"{REPEATED}: {start}"
         tidied = {task for task, success in self.latest.items() if success.mark in self.tidied}
         steps = {*self._before(start.task)} - tidied
-        assert len(start.got) >= len(steps), f"{LOST}: {start} lacks outputs of {steps}"
+        assert len(start.read.got) >= len(steps), f"{LOST}: {start} lacks outputs of {steps}"
         self._queued.discard(start.task)
         if start.task in ROWS:
-            self.asked.add("best")
+            self.asked |= self._project.after_the_grid()
 
     def check_plan(self, jobs):
         """Check the jobs of `plan --stale --json`."""
         allowed = self.may_run("--stale")
         for job in jobs:
-            task = job["values"].get("row", job["group"])
+            task = task_of(job["node"], job["values"])
             assert not job["runs"] or task in allowed, f"{REPEATED}: the plan has {job}"
             if job["state"] == "done":
                 assert self.is_current(task), f"{HIDDEN}: {job} is {self.latest.get(task)}"
 
-    def check_table(self, rows):
-        """Check the rows of `results --json`, and the folders of those that have no note."""
+    def check_table(self, rows, *, knows_shape):
+        """Check the rows of `results --json`.
+
+        `knows_shape` is false after an edit of a program or a command that has not run since.
+        """
         for row in rows:
-            task = row.get("row") or row["node"].partition("-")[0]
+            task = task_of(row["node"], row)
             start = self.latest.get(task)
             assert (row["state"] == "cancelled") == (task in self.cancelled), f"{REVIVED}: {row}"
             if row["state"] != "succeeded" or task not in self._project.tasks():
                 continue
             assert start and row.get("mark") == start.mark, f"{LOST}: {row} should be {start}"
-            if not row.get("note"):
+            if knows_shape and not row.get("note"):
                 assert self.is_current(task), f"{HIDDEN}: {row} is {start}"
 
     def check_history(self, rows):
@@ -187,18 +199,29 @@ class Oracle:
         missing = self.successes.keys() - self.deleted - marks_on_disk()
         assert not missing, f"{LOST}: no folder has {sorted(missing)}"
 
-    def check_all_current(self, rows):
-        """Check the rows of `results --json` after an undisturbed `up --stale`."""
-        for task in self._project.tasks(GROUPS):
-            assert self.is_current(task), f"{HIDDEN}: --stale has kept {self.latest.get(task)}"
-        for row in rows:
-            found = mark_in(f"outputs/{row['node']}")
-            assert found == row["mark"], f"{HIDDEN}: the folder of {row} has {found}"
+    def check_fresh(self, rows):
+        """Check the rows of `results --json`, and their files, after an undisturbed `--stale`."""
+        rows = {task_of(row["node"], row): row for row in rows}
+        for task in self._project.tasks():
+            if task in self.cancelled:
+                continue
+            folder = Path("outputs", rows[task]["node"])
+            value = folder / "value"
+            found = {*value.read_text().split()} if value.exists() else None
+            fresh = self._project.fresh_value(task, self.cancelled)
+            assert found == fresh, f"{NOT_FRESH}: {value} has {found}, and not {fresh}"
+            assert self.is_current(task), f"{NOT_FRESH}: it has kept {self.latest.get(task)}"
+            mark = mark_in(folder)
+            assert mark == rows[task]["mark"], f"{HIDDEN}: the folder of {rows[task]} has {mark}"
 
     def _present_commands(self):
         versions, tasks = self._project.versions, self._project.tasks()
         return {task: f"command{versions['command', group_of(task)]}" for task in tasks}
 
-    def _has_latest_inputs(self, start):
-        steps = map(self.latest.get, self._before(start.task))
-        return start.got == {step and step.mark for step in steps}
+    def _latest_inputs(self, task):
+        steps = map(self.latest.get, self._before(task))
+        return frozenset(step and step.mark for step in steps)
+
+    def _has_latest_rows(self, start):
+        differing = start.read.got ^ self._latest_inputs(start.task)
+        return all(mark and mark.startswith("prepare") for mark in differing)

@@ -1,26 +1,52 @@
-"""Faults to put into the product, one for each law.  The forks of the commands inherit them."""
+"""Faults to put into the product, one for each law.
+
+The forks of commands and programs inherit them, but a background reconciler does not.  Planting
+raises an error if the target has moved.
+"""
 
 import shutil
+from pkgutil import resolve_name
 from unittest.mock import patch
 
-from cluster_reconciler.actors.records.reader import Records
-from cluster_reconciler.decider import freshness
-from cluster_reconciler.executors.providers.common import outputs
-
-_identify = Records._identify
+from cluster_reconciler.messages.start_mode import Mode
+from cluster_reconciler.messages.verdicts import CommandChanged, Stale
 
 
-def _only_labelled(*arguments):
-    return [held for held in _identify(*arguments) if held.labelled_as]
+def _only_labelled(identify, *arguments):
+    return [held for held in identify(*arguments) if held.labelled_as]
 
 
-def _delete(folder, *_):
+def _no_steps(*_):
+    return ()
+
+
+def _delete(_move, folder, *_):
     shutil.rmtree(folder)
     return ""
 
 
+def _keep_old_commands(is_due, verdict, mode, *arguments):
+    is_kept = isinstance(verdict, Stale) and CommandChanged() in verdict.reasons
+    return is_due(verdict, Mode.RESUME if is_kept else mode, *arguments)
+
+
+def _no_findings(_add, status, _judged):
+    return status
+
+
 FAULTS = {
-    "copies": patch.object(Records, "_identify", _only_labelled),
-    "steps": patch.object(freshness._Present, "_changed_steps", lambda *_: ()),
-    "overwrite": patch.object(outputs, "_move_to_earlier", _delete),
+    "copies": ("actors.records.reader.Records._identify", _only_labelled),
+    "steps": ("decider.freshness._Present._changed_steps", _no_steps),
+    "overwrite": ("executors.providers.common.outputs._move_to_earlier", _delete),
+    "commands": ("decider.freshness._is_due", _keep_old_commands),
+    "dashboard": ("actors.web.runs._with_findings", _no_findings),
 }
+"""The function that each fault replaces, and the replacement, which gets the original first."""
+
+
+def planted(name):
+    """Return the patch of a fault."""
+    path, fault = FAULTS[name]
+    target = f"cluster_reconciler.{path}"
+    original = resolve_name(target)
+    return patch(target, lambda *arguments: fault(original, *arguments))

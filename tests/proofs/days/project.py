@@ -1,49 +1,82 @@
 """The user's project, and the witness of what its jobs have really read.  No product code."""
 
+import json
 import os
-from itertools import count
 
 from msgspec import Struct
 
+NAME = "days"
 GROUPS = ("prepare", "trial", "best")
-"""The steps, each after the one before it.  A task of `trial` is named by its row."""
+"""The steps, in the order of their dependencies.  A task of `trial` is named by its row."""
 ROWS = "abcd"
+AFTER = {"trial": [["prepare"], []], "best": [["trial"], ["prepare", "trial"], ["prepare"]]}
+"""The values that the user gives to `after`."""
 
 SCRIPT = """set -e
-task=$1 number=1 got= continued=
+task=$1 number=1 got= used= continued=
 while [ -e "$WITNESS/$task$number" ]; do number=$((number + 1)); done
 mkfifo "$WITNESS/$task$number"
 exec 3<>"$WITNESS/$task$number"
 read data < data
 made=code{code}-command$2-data$data-env$SETTING
 mark=$task$number:$made
-[ $task != prepare ] || mark=$task:$made
-for file in outputs/*/result; do
-    [ ! -e "$file" ] || {{ read line < "$file"; got="$got $line"; }}
+[ $task != {repeatable} ] || mark=$task:$made
+for folder in outputs/*; do
+    [ ! -e "$folder/result" ] || {{ read line < "$folder/result"; got="$got+$line"; }}
+    [ ! -e "$folder/value" ] || {{ read line < "$folder/value"; used="$used $line"; }}
 done
+value="$task:$made $used"
 if [ "$3" ]; then
-    [ ! -e saved ] || read continued < saved
-    echo "$continued $made" > saved
+    [ ! -e saved ] || IFS=, read continued learned < saved
+    value="$learned $value"
+    echo "$continued $made$got,$value" > saved
 fi
-echo "$task,$task$number,$mark,$got,$continued" >> "$WITNESS/starts"
+echo "$task,$task$number,$mark,$made$got,$continued" >> "$WITNESS/starts"
 read status <&3
 [ $status = 0 ] || exit $status
 echo $mark > result
+echo $value > value
 echo '{{"mark": "'$mark'"}}' > summary.json
+"""
+"""The code of every job.  It leaves two files.
+
+`result` tells this execution from others.  `value` is deterministic: as a set of words, it is all
+that went into the result, also through earlier steps and through checkpoints.
 """
 
 
+class Reading(Struct, frozen=True):
+    """What one try of a job has read."""
+
+    version: str
+    """The versions of its own sources."""
+    got: frozenset[str]
+    """The marks of the earlier steps' results."""
+
+    @classmethod
+    def parse(cls, text):
+        version, *got = text.split("+")
+        return cls(version, frozenset(got))
+
+    def __repr__(self):
+        return " + ".join([self.version, *sorted(self.got)])
+
+
 class Start(Struct, frozen=True):
-    """What one start of a job has read, in the job's own words."""
+    """One start of a job, in the job's own words."""
 
     task: str
     gate: str
     mark: str
-    """The content of its result.  Only `prepare` gives the same result when it is repeated."""
-    got: frozenset[str]
-    """The marks of the previous step's results."""
-    versions: frozenset[str]
-    """The versions of its sources, and of those of the tries whose checkpoint it found."""
+    """The content of its result.  Only `prepare` may give the same result when it is repeated."""
+    read: Reading
+    continued: frozenset[Reading]
+    """What the tries have read whose checkpoint it found."""
+
+
+def task_of(node, values):
+    """Return the task of a node, given its settings or its row in the table of results."""
+    return values.get("row") or values.get("function") or node.partition("-")[0]
 
 
 def group_of(task):
@@ -61,9 +94,9 @@ class Witness:
     def starts(self):
         starts = []
         for line in (self.folder / "starts").read_text().split("\n")[:-1]:
-            task, gate, mark, got, continued = line.split(",")
-            versions = frozenset([mark.partition(":")[2], *continued.split()])
-            starts.append(Start(task, gate, mark, frozenset(got.split()), versions))
+            task, gate, mark, read, continued = line.split(",")
+            tries = frozenset(map(Reading.parse, continued.split()))
+            starts.append(Start(task, gate, mark, Reading.parse(read), tries))
         return starts
 
     def waiting(self):
@@ -84,55 +117,114 @@ class Witness:
 
 
 class Project:
-    """Writes the files of three steps into the current folder, and knows their versions."""
+    """Describes the files of a project with these groups, and knows their versions."""
 
-    def __init__(self, random, root):
+    def __init__(self, random, root, groups, *, has_file):
         self._root = root
-        self.folders = (root / f"project-{number}" for number in count())
+        self.groups = groups
+        self.has_file = has_file
+        """Whether the shape is in `cluster.toml`, and not in a program or a command."""
+        self._folders = 0
         self.rows = random.sample(ROWS, 2)
         self.parallel = random.choice([1, 2, 4, 4])
         self.has_checkpoints = random.random() < 0.4
+        self.has_random_split = random.random() < 0.3
+        """Whether `prepare` gives other files each time."""
+        self.after = {group: [] for group in groups}
+        if groups == GROUPS:
+            self.after["trial"] = ["prepare"]
+            self.after["best"] = random.choice(AFTER["best"][:2])
         self.provider = 1
         self.versions = {
-            (part, group): 1 for part in ("code", "command", "data", "env") for group in GROUPS
+            (part, group): 1 for part in ("code", "command", "data", "env") for group in groups
         }
 
-    def tasks(self, groups=GROUPS):
+    def __str__(self):
+        traits = ["checkpoints"] * self.has_checkpoints + ["a random split"] * self.has_random_split
+        return f"rows {self.rows}, parallel {self.parallel}, after {self.after}, with {traits}"
+
+    def new_folder(self):
+        """Return a path for the project that no folder has had."""
+        self._folders += 1
+        return self._root / f"project-{self._folders}"
+
+    def tasks(self):
+        return self._tasks_of(self.groups)
+
+    def _tasks_of(self, groups):
         return [task for group in groups for task in (self.rows if group == "trial" else [group])]
 
     def before(self, task):
         """Return the tasks whose outputs this task gets."""
-        return self.tasks(GROUPS[: GROUPS.index(group_of(task))][-1:])
+        return self._tasks_of(self.after[group_of(task)])
+
+    def after_the_grid(self):
+        """Return the tasks that get the outputs of the grid."""
+        return {group for group in self.groups if "trial" in self.after[group]}
 
     def version_of(self, task):
         """Return what the task would read if it started now."""
         own = (key for key in self.versions if key[1] == group_of(task))
         return "-".join(f"{key[0]}{self.versions[key]}" for key in own)
 
+    def fresh_value(self, task, left_out):
+        """Return the words that a run from scratch writes to the task's file `value`."""
+        steps = (step for step in self.before(task) if step not in left_out)
+        used = (self.fresh_value(step, left_out) for step in steps)
+        return {f"{task}:{self.version_of(task)}"}.union(*used)
+
+    def words_of(self, group, task):
+        """Return the command of a task."""
+        saves = self.has_checkpoints and group == "trial"
+        return ["sh", "job.sh", task, str(self.versions["command", group]), *["save"] * saves]
+
+    def keys_of(self, group):
+        """Return the keys of a group, except for its provider."""
+        keys = {
+            "command": " ".join(self.words_of(group, "$row" if group == "trial" else group)),
+            "copy": group,
+            "inputs": {"data": f"{group}.data"},
+            "env_file": f"{group}.env",
+            "env": {"WITNESS": f"{self._root}/witness"},
+            "after": self.after[group],
+            "restart": "never",
+            "outputs": ["result", "value"],
+            "summary": "summary.json",
+            "shape": {"options": {"join_after": "10ms"}},
+        }
+        if group == "trial":
+            keys["matrix"] = {"row": self.rows}
+            keys["parallel"] = self.parallel
+        if group == "trial" and self.has_checkpoints:
+            keys["checkpoints"] = ["saved"]
+        return keys
+
     def files(self):
         """Return the text of each file by its path."""
         files = {}
-        lines = ["name = 'days'", "unattended = '1h'", f"[providers.place{self.provider}]"]
-        lines += ["kind = 'process'", f"state_dir = '{self._root}/state/place{self.provider}'"]
-        for number, group in enumerate(GROUPS):
-            files[f"{group}/job.sh"] = SCRIPT.format(code=self.versions["code", group])
+        repeatable = "nothing" if self.has_random_split else "prepare"
+        for group in self.groups:
+            code = self.versions["code", group]
+            files[f"{group}/job.sh"] = SCRIPT.format(code=code, repeatable=repeatable)
             files[f"{group}.data"] = f"{self.versions['data', group]}\n"
             files[f"{group}.env"] = f"SETTING={self.versions['env', group]}\n"
-            saves = self.has_checkpoints and group == "trial"
-            task = "$row" if group == "trial" else group
-            lines += [
-                f"[groups.{group}]",
-                f"command = 'sh job.sh {task} {self.versions['command', group]}{' save' * saves}'",
-                f"provider = 'place{self.provider}'",
-                f"copy = '{group}'",
-                f"inputs.data = '{group}.data'",
-                f"env_file = '{group}.env'",
-                f"env.WITNESS = '{self._root}/witness'",
-                f"after = {[*GROUPS[:number][-1:]]}",
-                "restart = 'never'",
-                "outputs = ['result']",
-                "summary = 'summary.json'",
-                *["checkpoints = ['saved']"] * saves,
-                *[f"matrix.row = {self.rows}", f"parallel = {self.parallel}"] * (group == "trial"),
-            ]
-        return files | {"cluster.toml": "\n".join(lines)}
+        if self.has_file:
+            files["cluster.toml"] = "\n".join(self._shape_lines())
+        return files
+
+    def _shape_lines(self):
+        provider = f"place{self.provider}"
+        yield from (f"name = '{NAME}'", "unattended = '1h'", f"[providers.{provider}]")
+        yield from ("kind = 'process'", f"state_dir = '{self._root}/state/{provider}'")
+        for group in self.groups:
+            yield from (f"[groups.{group}]", f"provider = '{provider}'")
+            yield from _assignments(self.keys_of(group))
+
+
+def _assignments(table):
+    """Yield the lines of TOML for a table, with dotted keys for the tables in it."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from (f"{key}.{line}" for line in _assignments(value))
+        else:
+            yield f"{key} = {json.dumps(value)}"

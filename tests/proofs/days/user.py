@@ -1,101 +1,172 @@
 """A user who takes random steps.  Each step ends when every job has ended or waits at its gate."""
 
-import json
 import os
+import shlex
 import shutil
-import signal
 import subprocess
 from pathlib import Path
 from random import Random
 
-from cluster_reconciler.actors.control.client.run import connect
-from cluster_reconciler.actors.control.errors import ControlError
+from cluster_reconciler import Cluster
 from tests.kits.control.jobs import noted_exits
 from tests.kits.waiting import until
-from tests.proofs.days.computer import Command, switch_off
+from tests.proofs.days import sources
+from tests.proofs.days.computer import ask, command, switch_off
 from tests.proofs.days.oracle import Oracle, mark_in
-from tests.proofs.days.project import GROUPS, ROWS, Project, Witness, group_of
+from tests.proofs.days.programs import STORE, Program
+from tests.proofs.days.project import AFTER, NAME, ROWS, Project, Witness, group_of, task_of
+from tests.proofs.days.ways import EXECUTOR, WAYS, Kept, Request
 
 STEPS = {
-    "ended": {"up": 10, "edit": 4, "regrid": 3, "delete": 2, "add_plot": 1, "overwrite": 2}
-    | {"move": 1, "copy": 2, "lose_state": 1, "change_provider": 1},
-    "up": {"work": 5, "finish": 3, "edit": 2, "regrid": 2, "down": 2, "kill": 2},
-    "killed": {"up": 6, "work": 2, "edit": 2, "regrid": 2, "move": 1, "lose_state": 1, "down": 1},
+    "ended": {"start": 11, "edit": 4, "regrid": 3, "edit_after": 2, "delete": 2, "add_plot": 1}
+    | {"overwrite": 2, "move": 1, "copy": 2, "lose_state": 1, "change_provider": 1},
+    "up": {"work": 6, "finish": 3, "edit": 2, "regrid": 2, "edit_after": 1, "down": 2, "kill": 3}
+    | {"restart": 1, "rerun_failed": 1, "move_and_apply": 1},
+    "killed": {"start": 6, "work": 4, "edit": 2, "regrid": 2, "edit_after": 1, "move": 1}
+    | {"lose_state": 1, "down": 2},
 }
 """The weight of each step in each phase of the run."""
 CANCELS = {"ended": {"cancel": 3, "undo": 2}, "up": {"cancel": 4, "undo": 2}}
 """The further steps of every fourth seed: 3, 7, 11 and so on."""
+FLAGS = ("", "", "--resume", "--resume", "--resume", "--stale", "--stale", "--stale")
 
 
 class User:
     """Works on a new project in `root`, and tells `report` about each step."""
 
-    def __init__(self, seed, root, report):
-        self._random, self._root, self._report = Random(seed), root, report
-        self._project, self._witness = Project(self._random, root), Witness(root / "witness")
+    def __init__(self, seed, habit, root, report):
+        self._random = Random(seed)
+        self._habit = habit
+        self._root = root
+        self._report = report
+        self._project = Project(self._random, root, habit.groups, has_file=habit.has_file)
+        self._witness = Witness(root / "witness")
         self._oracle = Oracle(self._project)
-        self._cancels = CANCELS if seed % 4 == 3 else {}
-        self._phase, self._reconciler, self._nodes = "ended", None, ()
-        self._seen, self._uncollected = set(), []
-        self._has_moved = self._has_no_end = False
-        os.environ.update(XDG_STATE_HOME=f"{root}/state", XDG_CACHE_HOME=f"{root}/state/cache")
+        self._cancels = CANCELS if seed % 4 == 3 and "cancel" not in habit.lacks else {}
+        self._phase = "ended"
+        self._run = None
+        self._nodes = {}
+        """The nodes by their tasks, when the run was last at rest."""
+        self._seen = set()
+        self._uncollected = []
+        """The successes that no reconciler has seen yet."""
+        self._has_moved = False
+        self._has_no_end = False
+        """Whether the last run is gone without an end in its records."""
+        self._is_shape_known = True
+        """Whether the product can know the present shape, from a file or from the last start."""
+        self._is_making_fresh = False
+        """Whether the run was started with `--stale`, and only its jobs have acted since."""
+        self._is_as_it_ended = False
+        """Whether the user has left the records and outputs alone since the run has ended."""
         (root / "logs").mkdir()
-        (folder := next(self._project.folders)).mkdir()
+        os.environ.update(XDG_STATE_HOME=f"{root}/state", XDG_CACHE_HOME=f"{root}/state/cache")
+        os.environ.update(TMPDIR=f"{root}/logs")
+        (folder := self._project.new_folder()).mkdir()
         os.chdir(folder)
         self._save()
 
     def live(self, steps):
         """Take this many random steps, and then bring all results up to date."""
-        project = self._project
-        self._report(f"{project.rows}, {project.parallel=}, {project.has_checkpoints=}")
-        self.up()
+        self._report(str(self._project))
+        self.start()
         self._release(self._witness.waiting(), 0)
         for _ in range(steps):
-            weights = STEPS[self._phase] | self._cancels.get(self._phase, {})
-            getattr(self, self._random.choices([*weights], weights.values())[0])()
-            self._oracle.check_disk()
-            if self._random.random() < 0.4:
-                self._look()
+            self._step()
         if self._phase == "killed":
-            self.up()
+            self.start()
         self.finish()
         self._look()
-        self.up(["--stale"])
+        self.start("--stale")
         self.finish()
         while self._cancels and self.undo():
-            self.up(["--stale"])
+            self.start("--stale")
             self.finish()
+        self.look()
         self._oracle.check_disk()
-        self._oracle.check_all_current(self._ask("results")["rows"])
-        self._oracle.check_history(self._ask("results --all")["rows"])
+        self._oracle.check_fresh(ask("results")["rows"])
+        self._oracle.check_history(ask("results --all")["rows"])
 
-    def up(self, flags=("", "--resume", "--resume", "--stale")):
-        flag, takes_over = self._random.choice(flags), self._phase == "killed"
-        words = f"up {flag}" + " -r days" * (takes_over and self._has_moved)
-        self._report(words)
-        uncollected = [*self._uncollected]
+    def follow(self, script):
+        """Take the steps of a script, such as "start; finish; edit data trial; look"."""
+        self._report(str(self._project))
+        for line in script.split(";"):
+            self._take(*shlex.split(line))
+
+    def _step(self):
+        weights = STEPS[self._phase] | self._cancels.get(self._phase, {})
+        steps = [step for step in weights if self._can_take(step)]
+        (step,) = self._random.choices(steps, [weights[step] for step in steps])
+        self._take(step)
+        if self._random.random() < 0.35 or step == "down":
+            self._look()
+
+    def _take(self, step, *arguments):
+        if step not in {"work", "finish", "look"}:
+            self._is_making_fresh = False
+            self._is_as_it_ended = False
+        getattr(self, step)(*arguments)
+        self._oracle.check_disk()
+
+    def _can_take(self, step):
+        run = self._run
+        if step in self._habit.lacks:
+            return False
+        if self._phase == "up" and step in {"edit", "regrid"}:
+            return self._project.has_file or isinstance(run.process, Program)
+        if step == "move_and_apply":
+            return run.is_served
+        if self._phase == "killed" and step in {"move", "down"}:
+            return self._project.has_file and run.kept is Kept.STATE_DIRECTORY
+        return True
+
+    def start(self, flag=None, way_name=None):
+        takes_over = self._phase == "killed"
+        has_moved = takes_over and self._has_moved
+        ways = [WAYS[name] for name in self._habit.ways]
+        if takes_over:
+            ways = [way for way in ways if way.takes_over is self._run.kept]
+        if has_moved:
+            ways = [way for way in ways if way.follows_moves]
+        way = WAYS[way_name] if way_name else self._random.choice(ways)
+        if flag is None:
+            flag = self._random.choice(FLAGS + ("--failed",) * self._accepts_failed(way))
+        self._report(f"{way.name} {flag}")
         self._collect()
         if takes_over:
-            self._oracle.taken_over(flag, uncollected)
+            self._oracle.taken_over(flag)
         else:
             self._oracle.started(flag)
-        self._reconciler = Command(words, self._root / "logs")
-        self._phase, self._has_moved, self._has_no_end = "up", False, False
+        if way is EXECUTOR:
+            self._oracle.submitted()
+        self._run = way.start(Request(self._project, flag, takes_over, has_moved))
+        self._phase = "up"
+        self._has_moved = False
+        self._has_no_end = False
+        self._is_shape_known = True
+        self._is_making_fresh = flag == "--stale"
         self._settle()
 
-    def work(self):
+    def _accepts_failed(self, way):
+        """Return whether `--failed` is sure not to be refused."""
+        return way.is_command and self._run is not None and not self._oracle.deleted
+
+    def work(self, task=None, code=None):
         """Let one job succeed or fail."""
-        if waiting := self._witness.waiting():
-            self._release([self._random.choice(waiting)], self._random.choice([0, 0, 0, 1]))
+        if waiting := [start for start in self._witness.waiting() if task in {None, start.task}]:
+            start = self._random.choice(waiting)
+            self._release([start], int(code or self._random.choice([0, 0, 1])))
 
     def finish(self):
         while self._phase == "up":
             self._release(self._witness.waiting(), 0)
 
-    def edit(self):
+    def edit(self, *part_and_group):
         """Change one source of one group.  With only three versions, some edits undo others."""
         versions = self._project.versions
-        part, group = key = self._random.choice([*versions, *(k for k in versions if "trial" in k)])
+        keys = [key for key in versions if key[0] in self._habit.edits]
+        keys += [key for key in keys if "trial" in key]
+        part, group = key = part_and_group or self._random.choice(keys)
         versions[key] = self._random.choice([new for new in (1, 2, 3) if new != versions[key]])
         self._report(f"edit {group} to {part}{versions[key]}")
         if part == "data":
@@ -105,36 +176,67 @@ class User:
         if part in {"command", "env"} or self._random.random() < 0.5:
             self._apply()
 
-    def regrid(self):
-        self._project.rows = self._random.sample(ROWS, self._random.choice([1, 2, 3, 3]))
+    def regrid(self, *rows):
+        self._project.rows = [*rows] or self._random.sample(ROWS, self._random.choice([1, 2, 3, 3]))
         self._report(f"edit the grid to {self._project.rows}")
         self._save()
         self._apply()
 
+    def edit_after(self, *group_and_steps):
+        after = self._project.after
+        edits = [(group, *new) for group in AFTER for new in AFTER[group] if new != after[group]]
+        group, *steps = group_and_steps or self._random.choice(edits)
+        after[group] = steps
+        self._report(f"edit {group} to after = {steps}")
+        self._save()
+        self._apply()
+
+    def restart(self, task=None):
+        if tasks := self._tasks_in("running", "succeeded", "failed"):
+            task = task or self._random.choice(tasks)
+            self._report(f"restart {task}")
+            self._oracle.restart(task)
+            self._run.restart(self._nodes[task]["node"])
+            self._settle()
+
+    def rerun_failed(self):
+        if self._tasks_in("failed"):
+            self._report("restart --failed")
+            self._run.rerun_failed()
+            self._settle()
+
+    def _tasks_in(self, *states):
+        return sorted(task for task, node in self._nodes.items() if node["state"] in states)
+
     def cancel(self):
         if rows := self._rows_in("running", "queued", "failed", "stopped", "skipped"):
-            self._report(words := f"cancel row={(row := self._random.choice(rows))}")
+            row = self._random.choice(rows)
+            self._report(f"cancel row={row}")
             self._oracle.cancel(row)
-            self._order(words)
+            if self._phase == "up":
+                self._run.cancel(row)
+                self._settle()
+            else:
+                ask(f"cancel row={row}")
 
     def undo(self):
         """Undo a cancellation, and return whether there was any."""
         if rows := self._rows_in("cancelled"):
-            self._report(words := f"start row={(row := self._random.choice(rows))}")
+            row = self._random.choice(rows)
+            self._report(f"start row={row}")
             self._oracle.undo(row)
-            self._order(words)
+            if self._phase == "up":
+                self._run.undo(row)
+                self._settle()
+            else:
+                ask(f"start row={row}")
         return bool(rows)
 
     def _rows_in(self, *states):
         if self._has_no_end:  # Such records cannot be changed.
             return []
-        rows = self._ask("results trial")["rows"]
-        return [row["row"] for row in rows if row["state"] in states]
-
-    def _order(self, words):
-        self._ask(words)
-        if self._phase == "up":
-            self._settle()
+        rows = self._table()["rows"]
+        return sorted(row["row"] for row in rows if row.get("row") and row["state"] in states)
 
     def change_provider(self):
         self._report("change the provider")
@@ -143,38 +245,50 @@ class User:
 
     def down(self):
         self._report("down")
-        self._ask("down -r days")
-        if self._phase == "up":
-            until(self._reconciler.has_ended)
+        self._run.down()
+        self._run.process.wait()
         self._collect()
         self._phase = "ended"
+        self._is_as_it_ended = True
 
     def kill(self):
         self._report("kill the reconciler")
-        os.kill(self._reconciler.pid, signal.SIGKILL)
-        until(self._reconciler.has_ended)
-        self._phase, self._has_moved = "killed", False
+        self._run.process.kill()
+        self._has_moved = False
+        if not self._run.leaves_jobs:
+            until(lambda: not self._witness.waiting(), "the jobs die with their reconciler")
+        self._has_no_end = self._run.kept is Kept.NOWHERE
+        self._phase = "ended" if self._has_no_end else "killed"
 
     def move(self):
         self._report("mv the project")
-        os.chdir(Path.cwd().rename(next(self._project.folders)))
+        os.chdir(Path.cwd().rename(self._project.new_folder()))
         self._has_moved = True
+
+    def move_and_apply(self):
+        self.move()
+        self._report(line := f"apply --yes -r {NAME} cluster.toml")
+        self._oracle.applied()
+        command(line).output(0, 5)
+        self._settle()
 
     def copy(self):
         self._report("cp -r the project")
-        subprocess.run(["cp", "-r", ".", folder := next(self._project.folders)], check=True)
+        subprocess.run(["cp", "-r", ".", folder := self._project.new_folder()], check=True)
         os.chdir(folder)
 
     def lose_state(self):
         """Lose the state directory, with the machines and all that was not fetched from them."""
-        self._report("lose the state directory")
+        self._report("lose the state directory and the store")
         self._has_no_end |= self._phase == "killed"
         switch_off()
         shutil.rmtree(self._root / "state", ignore_errors=True)
-        self._phase, self._uncollected = "ended", []
+        STORE.unlink(missing_ok=True)
+        self._phase = "ended"
+        self._uncollected = []
 
-    def delete(self):
-        if folders := sorted(Path("outputs").glob("*-[0-9]*")):
+    def delete(self, node="*-[0-9]*"):
+        if folders := sorted(Path("outputs").glob(node)):
             folder = self._random.choice(folders)
             is_whole = self._random.random() < 0.5
             self._report(f"{'delete' if is_whole else 'tidy'} {folder}, with {mark_in(folder)}")
@@ -192,7 +306,7 @@ class User:
 
     def overwrite(self):
         """Copy an earlier result over the present folder of the same name."""
-        if results := sorted(Path("outputs/earlier").glob("*/result")):
+        if results := sorted(Path("outputs/earlier").glob("*/result"), key=Path.read_text):
             source = self._random.choice(results).parent
             folder = Path("outputs", "-".join(source.name.split("-")[:2]))
             if mark_in(folder) not in {None, mark_in(source)}:
@@ -211,17 +325,51 @@ class User:
         if self._phase == "up":
             self._report("apply")
             self._oracle.applied()
-            Command("apply --yes", self._root / "logs").output(0, 5)
+            self._run.apply(self._project)
             self._settle()
+        else:
+            self._is_shape_known = self._project.has_file
 
-    def _ask(self, words):
-        return json.loads(Command(f"{words} --json", self._root / "logs").output(0))
+    def _table(self):
+        if self._phase == "up" and not self._run.is_served:
+            return self._run.process.call(Cluster.results)
+        return ask("results")
 
-    def _look(self):
-        self._report("look")
-        self._oracle.check_table(self._ask("results")["rows"])
-        if self._phase == "ended":
-            self._oracle.check_plan(self._ask("plan --stale")["jobs"])
+    def look(self):
+        self._look(by_all=True)
+
+    def _look(self, *, by_all=False):
+        """Check the table of results, and compare it with the other sources, or with some."""
+        readers = self._readers()
+        if not by_all:
+            readers = self._random.sample(readers, min(2, len(readers)))
+        self._report(f"look by results, {', '.join(read.__name__ for read in readers)}")
+        table = self._table()
+        self._oracle.check_table(table["rows"], knows_shape=self._is_shape_known)
+        accounts = [sources.of_table("results", table)]
+        if self._phase == "ended" and self._project.has_file:
+            jobs = ask("plan --stale")["jobs"]
+            self._oracle.check_plan(jobs)
+            accounts.append(sources.of_plan(jobs, table))
+        if self._phase == "up" and isinstance(self._run.process, Program):
+            accounts += sources.own_cluster(self._run.process)
+        for read in readers:
+            accounts += read()
+        copied = sources.copy()
+        if self._phase != "ended":
+            copied = [account.of_records() for account in copied]
+        sources.check_agreement(accounts + copied)
+
+    def _readers(self):
+        """Return the sources that can be read now, besides `results`, `plan` and a copy."""
+        if self._phase == "up" and not self._run.is_served:
+            return []
+        readers = [sources.status, sources.python, sources.dashboard]
+        if self._phase != "killed" and not self._has_no_end:  # `wait` needs a reconciler then.
+            readers.append(sources.wait)
+        if self._is_as_it_ended:
+            readers.append(sources.results_file)
+        return readers
 
     def _release(self, starts, code):
         noted = noted_exits() if self._phase == "killed" else 0
@@ -242,40 +390,52 @@ class User:
             self._oracle.succeeded(self._uncollected.pop())
 
     def _settle(self):
-        until(self._is_at_rest, lambda: f"{self._nodes} of {self._reconciler}")
-        if self._reconciler.has_ended():
-            self._reconciler.output(0, 5)
+        process = self._run.process
+        until(self._is_at_rest, lambda: f"{self._states()} of {process}")
+        if process.has_ended():
+            assert process.code in {0, 5}, str(process)
             self._report("    the run ends")
             self._phase = "ended"
+            self._is_as_it_ended = True
         for start in sorted({*self._witness.starts()} - self._seen, key=lambda start: start.gate):
-            self._report(f"    {start.gate} starts: {sorted(start.versions)} {sorted(start.got)}")
+            continued = "".join(f"; continues {old}" for old in start.continued)
+            self._report(f"    {start.gate} starts: {start.read}{continued}")
             self._seen.add(start)
             self._oracle.check_start(start)
-        if self._reconciler.code == 0:
+        if process.code == 0:
             self._oracle.completed()
+            if self._is_making_fresh:
+                self._oracle.check_fresh(ask("results")["rows"])
+
+    def _states(self):
+        return {task: node["state"] for task, node in self._nodes.items()}
 
     def _is_at_rest(self):
         """Return whether nothing happens until the next step.  No law relies on this status."""
-        if self._reconciler.has_ended():
+        if self._run.process.has_ended():
             return True
         if not (waiting := self._witness.waiting()):
             return False
-        try:
-            status = connect().status(details=False)
-        except ControlError:
+        nodes = self._run.nodes() or ()
+        self._nodes = {task_of(node["node"], node["values"]): node for node in nodes}
+        project, states = self._project, self._states()
+        if states.keys() != {*project.tasks()}:
             return False
-        states = {node.values.get("row", node.group): node.state for node in status.nodes}
-        project, self._nodes = self._project, states
-        if status.run.pid != self._reconciler.pid or states.keys() != {*project.tasks(GROUPS)}:
-            return False
-        running = sorted(task for task, state in states.items() if state == "running")
+        running = self._tasks_in("running")
         is_full = sum(task in ROWS for task in running) >= project.parallel
         for task, state in states.items():
-            before = {states[step] for step in project.before(task)}
-            is_held = bool(before) and before - {"cancelled"} != {"succeeded"}
             if state in {"queued", "skipped"}:
-                if not (is_held or (is_full and task in ROWS)):
+                if not (self._is_held(task, states) or (is_full and task in ROWS)):
                     return False
             elif state not in {"running", "succeeded", "failed", "cancelled"}:
                 return False
         return running == sorted(s.task for s in waiting) and waiting == self._witness.waiting()
+
+    def _is_held(self, task, states):
+        """Return whether a group in the task's `after` keeps it from starting."""
+        steps = self._project.before(task)
+        for group in map(group_of, steps):
+            before = {states[step] for step in steps if group_of(step) == group}
+            if before - {"cancelled"} != {"succeeded"}:
+                return True
+        return False
