@@ -300,12 +300,17 @@ class Watched:
         With `of_all`, it is the table of all runs of this run's project.
         """
 
+        # A reconciler's verdicts are among its details.  Without any, a stale result looks current.
+        await self._detailed.refresh(0 if self._detailed.value else TIMEOUT_S)
+
         def encoded() -> tuple[bytes, bytes]:
             if of_all:
                 table = experiments_table(Path(self._folder.origin().project), wanted=wanted)
             else:
                 files = self._connection().readable()
-                judged = judged_by_records(files, self._known())
+                judged = judged_by_records(
+                    files, _with_details(self._known(), self._detailed.value)
+                )
                 table = self._summaries.table(judged, (), files, wanted)
             return _encoded(table.sorted_by(sort, descending=descending).without_nan())
 

@@ -161,6 +161,23 @@ def test_status_and_the_dashboard_see_an_edit_after_the_reconciler_is_gone(
     assert "1 stale (data/train.csv has changed)" in user("status", code=int(is_killed))
 
 
+def test_the_first_table_that_the_dashboard_shows_of_a_live_run_names_stale_results(
+    user, monkeypatch
+):
+    monkeypatch.setattr(runs, "TIMEOUT_S", DEADLINE_S)
+    write_job()
+    user("up -d --keep")
+    user("wait")
+    write("data/train.csv", "newer")
+
+    async def first_table():
+        watched = runs.Watched(find_run(None))
+        await watched.status()
+        return json.loads((await watched.results("node", (), descending=False, of_all=False))[0])
+
+    assert asyncio.run(first_table())["stale"] == user.json("results")["stale"] != []
+
+
 @pytest.mark.parametrize("line", ["wait", "up"])
 def test_results_that_a_killed_reconciler_did_not_report_are_compared_with_the_edited_file(
     user, line
