@@ -82,7 +82,7 @@ class Reader:
         if node is None:
             return status
         if not (nodes := _named(status, [node])):
-            raise unknown_name(node, [group.group for group in status.groups])
+            raise unknown_name(node, _groups_in(status))
         lines = self._output().stream(node)
         return replace(status, nodes=nodes, output=tuple(_last(lines, LAST_LINES)))
 
@@ -117,10 +117,7 @@ class Reader:
     def _account_of(self, names: Sequence[str]) -> Judged:
         """Return the newest status with its verdicts.  Refuse names of no node or group."""
         judged = self.judged(self.source.status(details=False))
-        groups = [group.group for group in judged.status.groups]
-        for name in names:
-            if not (name in groups or _named(judged.status, [name])):
-                raise unknown_name(name, groups)
+        _refuse_unknown(judged.status, names)
         return judged
 
     def node_values(self, names: Sequence[str]) -> dict[str, dict[str, str]]:
@@ -174,10 +171,7 @@ class Reader:
         """
         status = self.source.last_status()
         reader = self._output()
-        groups = [group.group for group in status.groups]
-        for name in names:
-            if not (name in groups or _named(status, [name]) or reader.attempts(name)):
-                raise unknown_name(name, groups)
+        _refuse_unknown(status, names, reader.attempts)
 
         def nodes() -> list[str]:
             return sorted({*names, *self.node_values(names)})
@@ -244,9 +238,7 @@ class Reader:
             return [x for x in reader.read() if (steps or not is_step(x)) and is_about(x, names)]
 
         past = read()
-        for name in names:
-            if not _named(status, [name]) and not any(name in _names_of(event) for event in past):
-                raise unknown_name(name, [group.group for group in status.groups])
+        _refuse_unknown(status, names, lambda name: any(name in _names_of(event) for event in past))
         shown = _last(past, tail)
         return _waited(self._follow(shown, read), idle) if follow else iter(shown)
 
@@ -268,10 +260,23 @@ def _waited(items: Iterable[T | None], idle: Callable[[], None]) -> Iterator[T]:
             yield item
 
 
+def _refuse_unknown(
+    status: RunStatus, names: Sequence[str], has_past: Callable[[str], object] = lambda _: False
+) -> None:
+    """Raise RequestRefused for a name of no node or group, unless it has left lines or events."""
+    for name in names:
+        if not (name in _groups_in(status) or _named(status, [name]) or has_past(name)):
+            raise unknown_name(name, _groups_in(status))
+
+
 def unknown_name(name: str, groups: Sequence[str]) -> RequestRefused:
     """Return the error for a name that is neither a node nor a group."""
     known = ", ".join(groups) or "none"
     return RequestRefused(f"there is no node or group {name}; the groups are: {known}")
+
+
+def _groups_in(status: RunStatus) -> list[str]:
+    return [group.group for group in status.groups]
 
 
 def _named(status: RunStatus, names: Sequence[str]) -> tuple[NodeView, ...]:

@@ -166,14 +166,13 @@ class Summaries:
     def table(
         self,
         judged: Judged,
-        names: Sequence[str] = (),
-        folder: RunFiles | None = None,
+        names: Sequence[str],
+        folder: RunFiles,
         wanted: Sequence[str] = (),
     ) -> ResultTable:
         """Build the result table for these jobs or groups, as `Run.results` describes.
 
-        An invalid summary file gives a note in its row, never an exception.  Only with the run's
-        `folder` are the logs read, and secrets in the summaries masked.
+        An invalid summary file gives a note in its row, never an exception.
         """
         jobs = _chosen(judged.status, names)
         remarks = stale_lines((job for job in jobs if job.remarks), with_remarks=True)
@@ -182,7 +181,7 @@ class Summaries:
         return table_of(judged.status.run.name, rows, warnings=warnings, wanted=wanted)
 
     def series(
-        self, judged: Judged, names: Sequence[str] = (), folder: RunFiles | None = None
+        self, judged: Judged, names: Sequence[str], folder: RunFiles
     ) -> tuple[JobSeries, ...]:
         """Return the curves of these jobs or groups, as `Run.series` describes."""
         jobs, curves = _chosen(judged.status, names), []
@@ -195,7 +194,7 @@ class Summaries:
         self,
         judged: Judged,
         jobs: Sequence[NodeView],
-        folder: RunFiles | None,
+        folder: RunFiles,
         *,
         with_points: bool = False,
     ) -> list[JobRow]:
@@ -212,7 +211,7 @@ class Summaries:
         logs = {
             job.node: self._printed(judged, job, group.scalars, folder, with_points)
             for job, group in known
-            if group.scalars and folder and job.attempt is not None and job.state not in _WAITING
+            if group.scalars and job.attempt is not None and job.state not in _WAITING
         }
         self._ended_logs = {node: kept for node, kept in self._ended_logs.items() if node in logs}
         # Of a gang, usually one member reports the numbers.
@@ -245,7 +244,7 @@ class Summaries:
         return [*map(row, jobs)]
 
     def _fetched(
-        self, judged: Judged, writers: _Jobs, folder: RunFiles | None, with_points: bool
+        self, judged: Judged, writers: _Jobs, folder: RunFiles, with_points: bool
     ) -> dict[str, Summary]:
         """Return the summary of each ended job, by node name.
 
@@ -259,7 +258,7 @@ class Summaries:
             for job, group in ended
             if job.node not in unread
         }
-        if folder and summaries:
+        if summaries:
             from cluster_reconciler.actors.control.run_dir import masking  # noqa: PLC0415  # slow
 
             summaries |= masking.masked_summaries(folder, (job for job, _ in ended), summaries)
@@ -339,7 +338,7 @@ def _joined(notes: Iterable[str]) -> str:
     return "; ".join(filter(None, dict.fromkeys(notes)))
 
 
-def _from_records(jobs: _Jobs, folder: RunFiles | None) -> dict[str, Summary]:
+def _from_records(jobs: _Jobs, folder: RunFiles) -> dict[str, Summary]:
     """Return the recorded numbers that can spare us parsing a job's files, by node name.
 
     The job must have succeeded, and neither its outputs nor its `summary` key may have changed.
@@ -349,7 +348,7 @@ def _from_records(jobs: _Jobs, folder: RunFiles | None) -> dict[str, Summary]:
         for job, group in jobs
         if job.stale == () and not str(group.summary).endswith(".json")
     }
-    if not (folder and current):
+    if not current:
         return {}
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
@@ -361,14 +360,12 @@ def _from_records(jobs: _Jobs, folder: RunFiles | None) -> dict[str, Summary]:
     }
 
 
-def _interrupted_durations(
-    jobs: Iterable[NodeView], folder: RunFiles | None
-) -> dict[str, float | None]:
+def _interrupted_durations(jobs: Iterable[NodeView], folder: RunFiles) -> dict[str, float | None]:
     """Return for how long stopped and cancelled jobs ran, as their records say."""
     ended = {
         job.node: (job.state, job.values) for job in jobs if job.state in {"stopped", "cancelled"}
     }
-    if not (folder and ended):
+    if not ended:
         return {}
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 

@@ -16,6 +16,7 @@ from cluster_reconciler import ClusterShape, Group, all_results, connect
 from cluster_reconciler.actors.cli.output import as_json
 from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
 from cluster_reconciler.actors.numbers import files
 from cluster_reconciler.actors.records.live import NOT_FETCHED, Label, write_label
@@ -32,6 +33,8 @@ __all__ = ["shop"]
 
 NOW = datetime.now(UTC)
 GROUP = GroupView("t", "process", 1, 1, 0, is_job=True, summary="m.json")
+
+NO_FILES = RunFolder(Path(os.devnull, "run"))
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +56,7 @@ def job(index, content=None, *, fetch="a", state="succeeded", **values):
 
 def table_of(*jobs, group=GROUP, reader=None, wanted=()):
     status = RunStatus(RunInfo("r", "r", "", "running", 1), NOW, groups=(group,), nodes=jobs)
-    return (reader or Summaries()).table(Judged(status), wanted=wanted)
+    return (reader or Summaries()).table(Judged(status), (), NO_FILES, wanted=wanted)
 
 
 def column(table, name):
@@ -171,7 +174,7 @@ def live_status(content, *others, group=GROUP, **changes):
 def test_a_running_jobs_json_object_fills_name_dot_last_and_leaves_the_final_column_empty():
     status = live_status('{"loss": 1}', job(0, '{"loss": 2}'))
 
-    table = Summaries().table(status, wanted=["loss.last"])
+    table = Summaries().table(status, (), NO_FILES, wanted=["loss.last"])
 
     assert (column(table, "loss"), column(table, "loss.last")) == ([2, None], [2, 1])
 
@@ -179,16 +182,16 @@ def test_a_running_jobs_json_object_fills_name_dot_last_and_leaves_the_final_col
 def test_a_running_job_has_its_curve_and_a_large_step_but_no_value_that_may_be_a_secret():
     status = live_status('[{"step": 20000000, "loss": 1, "token": "abc", "pin": 12345678}]')
 
-    [curves] = Summaries().series(status)
+    [curves] = Summaries().series(status, (), NO_FILES)
 
-    assert Summaries().table(status).numbers == ("step", "loss")
+    assert Summaries().table(status, (), NO_FILES).numbers == ("step", "loss")
     assert {name: s.steps for name, s in curves.series.items()} == {"loss": (20_000_000,)}
 
 
 def test_a_job_whose_machine_was_lost_shows_the_numbers_that_were_copied_while_it_ran():
     status = live_status('{"loss": 1}', state="failed", result="failed")
 
-    [row] = Summaries().table(status).rows
+    [row] = Summaries().table(status, (), NO_FILES).rows
 
     assert (row["loss"], row["note"]) == (1, NOT_FETCHED)
 
@@ -196,7 +199,7 @@ def test_a_job_whose_machine_was_lost_shows_the_numbers_that_were_copied_while_i
 def test_a_gang_member_needs_no_summary_if_a_running_member_has_one():
     status = live_status('[{"loss": 1}]', job(0), group=replace(GROUP, together=True))
 
-    assert column(Summaries().table(status), "note") == [None, None]
+    assert column(Summaries().table(status, (), NO_FILES), "note") == [None, None]
 
 
 @pytest.mark.process
