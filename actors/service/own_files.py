@@ -30,38 +30,47 @@ def output_event(of: AttemptIdentity, stream: str, number: int | None, line: str
     return ClusterEvent(*facts, stream=stream, line_number=number, line=line)
 
 
-class PrivateFolder(RunFolder):
-    """The folder of an unserved cluster: beside its store, or else deleted with this object."""
+class PrivateFiles:
+    """Provides the folder of an unserved cluster: beside its store, or else a temporary one."""
 
     def __init__(self, store: Path | None, temporary: Path | None = None) -> None:
-        """`temporary` is the path to use without a store, if the logs have one already."""
-        self.is_temporary = store is None
+        """Without a store, use the path `temporary`, or one that is deleted with this object."""
+        self.store = store
         if store is None:
-            super().__init__(temporary or temporary_folder(self))
+            self.folder = RunFolder(temporary or temporary_folder(self))
         else:
-            super().__init__(Path(f"{store}.logs", "runs", "run"))
-            self.state_file = store
+            self.folder = RunFolder(Path(f"{store}.logs", "runs", "run"))
+            self.folder.state_file = store
 
     def create(self) -> None:
         """Create the folder if that is possible.  Those who write to it report a failure."""
         with suppress(OSError):
-            if not self.is_temporary:
-                self.state_file.parent.mkdir(0o700, parents=True, exist_ok=True)
-            self.path.mkdir(0o700, parents=True, exist_ok=True)
+            self.folder.state_file.parent.mkdir(0o700, parents=True, exist_ok=True)
+            self.folder.path.mkdir(0o700, parents=True, exist_ok=True)
 
     def renew(self) -> None:
         """Set the files of an earlier start aside, and begin with an empty folder."""
         with suppress(OSError):
-            if os.listdir(self.path):
-                archive(self)
+            if os.listdir(self.folder.path):
+                archive(self.folder)
         self.create()
 
 
 class OwnFiles:
     """Follows a cluster to its end, so that its results and logs can be read at any time."""
 
-    def __init__(self, cluster: RunningCluster, loaded: LoadedShape, folder: RunFolder) -> None:
-        self.cluster, self.loaded, self.folder = cluster, loaded, folder
+    def __init__(
+        self,
+        cluster: RunningCluster,
+        loaded: LoadedShape,
+        folder: RunFolder,
+        private: PrivateFiles | None = None,
+    ) -> None:
+        """Follow the cluster.  Pass `private` if `folder` comes from there, not from a service."""
+        self.cluster = cluster
+        self.loaded = loaded
+        self.folder = folder
+        self._private = private
         self.mode: Mode = Mode.PLAIN
         """The command-line option that the cluster's `resume` argument stands for."""
         cluster.internals.hooks.before_update.append(self.keep_earlier_results)
@@ -88,7 +97,7 @@ class OwnFiles:
     def readable(self) -> RunFolder:
         """Return the run's folder, which moves to the archive at the end."""
         folder = self.folder
-        is_temporary = isinstance(folder, PrivateFolder) and folder.is_temporary
+        is_temporary = self._private and self._private.store is None
         if self.has_ended or is_temporary or os.path.exists(folder.path):
             return folder
         return next((past for past in ended_runs(folder) if id_of(past) == id_of(folder)), folder)
@@ -98,12 +107,11 @@ class OwnFiles:
 
         The next start reuses the folder's path.
         """
-        folder = self.folder
-        is_stored = isinstance(folder, PrivateFolder) and not folder.is_temporary
-        if is_stored and self.cluster.is_draining and not self.cluster.possibly_left():
+        store = self._private and self._private.store
+        if store and self.cluster.is_draining and not self.cluster.possibly_left():
             # The next start may have taken the store, and with it this folder.
-            with suppress(BlockingIOError), RunStore(folder.state_file).lock():
-                archive(folder)
+            with suppress(BlockingIOError), RunStore(store).lock():
+                archive(self.folder)
         self.folder = self.readable()
 
 
@@ -114,4 +122,5 @@ def files_in_memory(
     loaded = ProgramShape(
         (), name="", file="", shape=shape, run_id_line=None, is_short=False, project=project
     )
-    return OwnFiles(cluster, loaded, PrivateFolder(None, logs))
+    private = PrivateFiles(None, logs)
+    return OwnFiles(cluster, loaded, private.folder, private)

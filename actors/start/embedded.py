@@ -33,7 +33,7 @@ from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
 from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
 from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
-from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFolder, output_event
+from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFiles, output_event
 from cluster_reconciler.actors.service.run_identity import folder_of, is_of_another_project
 from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
 from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
@@ -237,6 +237,7 @@ class _Start:
         self._is_recorded = bool(loaded.name or loaded.file)
         self._unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
         self._finishes = any(map(finishes_jobs, providers))
+        self._private: PrivateFiles | None = None
 
     def unserved(self) -> RunningCluster:
         """Start the cluster without serving it here.  `from_file` does its own serving."""
@@ -245,10 +246,11 @@ class _Start:
             cluster = self._begin(store, self._loaded.shape)
             self.files = OwnFiles(cluster, self._loaded, RunFolder(store.path.parent))
             return cluster
-        folder = PrivateFolder(store.path if store else None)
+        private = PrivateFiles(store.path if store else None)
+        self._private = private
         if self._is_recorded:
-            folder.create()
-        return self._start(folder, self._prepared(folder, folder.renew))
+            private.create()
+        return self._start(private.folder, self._prepared(private.folder, private.renew))
 
     def served(self, name: str, service: "RunService") -> "DesiredShape":
         """Start the cluster as a run that the subcommands can reach."""
@@ -292,9 +294,9 @@ class _Start:
     ) -> RunningCluster:
         records = program_run.records_in(folder, self._loaded) if self._is_recorded else None
         cluster = self._begin(self._store, shape, records=records, only_drains=only_drains)
-        self.files = OwnFiles(cluster, self._loaded, folder)
+        self.files = OwnFiles(cluster, self._loaded, folder, self._private)
         self.files.mode = self._mode
-        if isinstance(folder, PrivateFolder):
+        if self._private:
             LogWriter(cluster, folder.path)
         return cluster
 
