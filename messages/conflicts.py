@@ -2,17 +2,14 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from cluster_reconciler.messages.addresses import group_of, references_in
+from cluster_reconciler.messages.group import RunNodeGroupSpec
 from cluster_reconciler.messages.ids import POOL, NodeGroupId, pool_of
 from cluster_reconciler.messages.lifecycle import GANG_MAX, Lifecycle
 from cluster_reconciler.messages.matrix import why_no_matrix
-
-if TYPE_CHECKING:  # That module imports this one.
-    from cluster_reconciler.messages.shape import RunNodeGroupSpec
 
 _MAKE_A_JOB = 'restart = "on-failure" or "never"'
 
@@ -28,7 +25,7 @@ class Conflict(Struct, frozen=True, gc=False):
     remedy: str
 
 
-def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
+def conflicts_in(groups: Sequence[RunNodeGroupSpec]) -> Iterator[Conflict]:
     """Yield every combination of settings that cannot work, within groups and between groups."""
     if not any(
         g.boot.lifecycle or g.after or g.parallel is not None or g.gather_timeout or g.has_matrix
@@ -43,14 +40,14 @@ def conflicts_in(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
     yield from _circle(groups)
 
 
-def lifecycle_of(group: "RunNodeGroupSpec") -> Lifecycle:
+def lifecycle_of(group: RunNodeGroupSpec) -> Lifecycle:
     """Return the group's `Lifecycle` settings.  If it has none, return the defaults, which describe
     a service that always restarts.
     """
     return group.boot.lifecycle or Lifecycle()
 
 
-def _within(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
+def _within(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
     lifecycle = lifecycle_of(group)
     if lifecycle.is_job and not group.boot.start_swactor_command.strip():
         yield "restart", "a job needs a command", "add one, or remove restart"
@@ -73,7 +70,7 @@ def _within(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
         yield "count", f"a gang has at most {GANG_MAX} nodes", "lower count, or remove together"
 
 
-def _of_matrix(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
+def _of_matrix(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
     if not group.has_matrix:
         return
     size, key = len(group.matrix), "open_matrix" if group.open_matrix else "matrix"
@@ -91,7 +88,7 @@ def _of_matrix(group: "RunNodeGroupSpec") -> Iterator[tuple[str, str, str]]:
 
 
 def _of_reuse(
-    group: "RunNodeGroupSpec", named: Mapping[NodeGroupId, "RunNodeGroupSpec"]
+    group: RunNodeGroupSpec, named: Mapping[NodeGroupId, RunNodeGroupSpec]
 ) -> Iterator[tuple[str, str, str]]:
     lifecycle, pool = lifecycle_of(group), pool_of(group.group_id)
     if not lifecycle.reuse:
@@ -109,7 +106,7 @@ def _of_reuse(
 
 
 def _between(
-    group: "RunNodeGroupSpec", named: Mapping[NodeGroupId, "RunNodeGroupSpec"]
+    group: RunNodeGroupSpec, named: Mapping[NodeGroupId, RunNodeGroupSpec]
 ) -> Iterator[tuple[str, str, str]]:
     for name in group.after:
         if name not in named:
@@ -128,7 +125,7 @@ def _between(
             yield "env", f"{asks}, a job that may have ended", remedy
 
 
-def _circle(groups: Sequence["RunNodeGroupSpec"]) -> Iterator[Conflict]:
+def _circle(groups: Sequence[RunNodeGroupSpec]) -> Iterator[Conflict]:
     """Yield an error if the dependencies between the groups form a cycle.
 
     A group depends on another if it names that group in `after`, or uses the address of one of its

@@ -24,6 +24,10 @@ from cluster_reconciler.messages.boot import LITERAL, TIMES, expected_time, faul
 from cluster_reconciler.messages.boot import BootSpec as BootSpec  # noqa: PLC0414 - released here
 from cluster_reconciler.messages.boot import ProviderMount as ProviderMount  # noqa: PLC0414
 from cluster_reconciler.messages.conflicts import conflicts_in
+from cluster_reconciler.messages.group import OF_ITS_SHAPE
+from cluster_reconciler.messages.group import DesiredNodeShape as DesiredNodeShape  # noqa: PLC0414
+from cluster_reconciler.messages.group import RunNodeGroupSpec as RunNodeGroupSpec  # noqa: PLC0414
+from cluster_reconciler.messages.group import SwarmJoinTemplate as SwarmJoinTemplate  # noqa: PLC0414
 from cluster_reconciler.messages.ids import (
     LogicalNodeId,
     NodeAttemptId,
@@ -31,7 +35,6 @@ from cluster_reconciler.messages.ids import (
     ProviderKind,
     RoleId,
     RunId,
-    pool_of,
 )
 from cluster_reconciler.messages.matrix import Row, Rows, extended, indexes_in
 from cluster_reconciler.messages.money import Budget, faults_of_budget
@@ -39,19 +42,7 @@ from cluster_reconciler.messages.money import Budget, faults_of_budget
 NODES_MAX = 1_000_000
 """The most nodes in one shape.  A mistyped count is refused before it fills the memory."""
 
-OPEN_TIME = timedelta(minutes=10)
-"""The default `idle_timeout` of a group with an open matrix."""
-
 DEFAULT_IN_FLIGHT = 64
-REPAIR_SHARE = 1 / 3
-
-OF_ITS_SHAPE = RunId(-1)
-"""A placeholder for a group's `run_id`, which is replaced by the `run_id` of the `ClusterShape`
-that contains the group.
-"""
-
-_COUNT_MISSING = -(2**64)  # No written shape can have it: that is beyond 64 bits.
-
 _SECONDS_MAX = -timedelta.min.total_seconds()
 
 
@@ -101,30 +92,6 @@ class ContentChanged(ShapeRefused):
     """
 
 
-class DesiredNodeShape(Struct, frozen=True, gc=False):
-    """The requirements for a node's machine.  Providers ignore fields that they do not know."""
-
-    image: str = ""
-    disk_gb: int = 0
-    gpu_name: str | None = None
-    min_gpu_ram_mb: int | None = None
-    min_down_mbps: float | None = None
-    min_up_mbps: float | None = None
-    min_reliability: float | None = None
-    require_verified: bool = False
-    provider_labels: dict[str, str] = {}
-    options: dict[str, str] = {}
-
-
-class SwarmJoinTemplate(Struct, frozen=True, gc=False):
-    """The address and token with which a group's nodes join the cluster.  An empty address means
-    the reconciler's own listener.  `join_token_ref` names a secret, and is not the secret itself.
-    """
-
-    orch_swactor_addr: str = ""
-    join_token_ref: str = ""
-
-
 class SwarmJoinSpec(Struct, frozen=True, gc=False):
     """What a node needs to join the cluster: the address to contact, the name of the secret that
     authenticates it, and its own node id.
@@ -133,126 +100,6 @@ class SwarmJoinSpec(Struct, frozen=True, gc=False):
     orch_swactor_addr: str = ""
     join_token_ref: str = ""
     expected_logical_node_id: LogicalNodeId = LogicalNodeId("")
-
-
-class RunNodeGroupSpec(Struct, frozen=True, gc=False):
-    """The description of a group: `count` identical nodes that run on one provider.
-
-    `group_id`, `count` and `provider` must be given.
-    """
-
-    run_id: RunId = OF_ITS_SHAPE
-    group_id: NodeGroupId = NodeGroupId("")
-    role: RoleId = RoleId("")
-    count: int = _COUNT_MISSING
-    provider: ProviderKind = ProviderKind("")
-    shape: DesiredNodeShape = DesiredNodeShape()
-    boot: BootSpec = BootSpec()
-    swarm_join: SwarmJoinTemplate = SwarmJoinTemplate()
-    repair_share: float = REPAIR_SHARE
-    """The fraction of the group, from 0 to 1, that may be replaced at once after nodes are lost.
-
-    One node may always be replaced.  Changing this value restarts nothing.
-    """
-    max_unavailable: int | None = None
-    """The most nodes that may be down at once during a rolling update.
-
-    By default all are replaced at once.  Changing this value restarts nothing.
-    """
-    parallel: int | None = None
-    """How many nodes of a job may have a machine at the same time.  Default: all."""
-    after: tuple[NodeGroupId, ...] = ()
-    """The jobs that must succeed before this group gets a machine.  A group that sets this must
-    also set `boot.lifecycle`.
-    """
-    replace_after: timedelta | None = None
-    """How long an SSH host may be silent before its nodes start elsewhere.
-
-    They may then still be running on that host.  By default they move only when they have certainly
-    stopped.  Changing this value restarts nothing.
-    """
-    gather_timeout: timedelta | None = None
-    """How long a gang may hold some machines while it waits for the others.
-
-    The default is 15 minutes.  Changing this value restarts nothing.
-    """
-    matrix: Rows = ()
-    """The environment variables of each task in a parameter sweep, with one dict per task.  `count`
-    must equal the number of tasks.
-    """
-    idle_timeout: timedelta | None = None
-    """How long a group with `reuse` keeps a machine that has no task.
-
-    By default it is released at once.  Changing this value restarts nothing.
-    """
-    open_matrix: bool = False
-    """Whether `add_rows` extends `matrix` while the run is up.  A later shape keeps those rows."""
-
-    if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
-
-        def __init__(  # noqa: PLR0913, PLR0917 - as many as there are fields
-            self,
-            run_id: int = ...,
-            group_id: str = ...,
-            role: str = ...,
-            count: int = ...,
-            provider: str = ...,
-            shape: DesiredNodeShape = ...,
-            boot: BootSpec = ...,
-            swarm_join: SwarmJoinTemplate = ...,
-            repair_share: float = ...,
-            max_unavailable: int | None = ...,
-            parallel: int | None = ...,
-            after: Sequence[str] = ...,
-            replace_after: timedelta | None = ...,
-            gather_timeout: timedelta | None = ...,
-            matrix: Sequence[Mapping[str, str]] = ...,
-            idle_timeout: timedelta | None = ...,
-            open_matrix: bool = ...,
-        ) -> None: ...
-
-    def __post_init__(self) -> None:
-        if self.count == _COUNT_MISSING:
-            raise TypeError("a group needs a count")
-
-    @property
-    def at_once(self) -> int:
-        """Return how many of the group's nodes may have a machine at the same time."""
-        if self.open_matrix:
-            return self.parallel or max(self.count, 1)
-        return min(self.count, self.parallel or self.count)
-
-    @property
-    def has_matrix(self) -> bool:
-        """Return whether the group's tasks are the rows of a matrix, which may still be empty."""
-        return self.open_matrix or bool(self.matrix)
-
-    @property
-    def is_used(self) -> bool:
-        """Return whether the group has nodes, or may get some without an edit."""
-        return self.open_matrix or bool(self.count)
-
-    @property
-    def open_time(self) -> timedelta:
-        """Return how long an open matrix waits for rows, and keeps a machine that has no task."""
-        return self.idle_timeout or OPEN_TIME
-
-    @property
-    def pool(self) -> "RunNodeGroupSpec | None":
-        """Return an internal group with one node for each machine that this group's tasks share.
-        Return None if the tasks do not share machines (`reuse` is off).
-
-        The internal group copies this group's settings, so that its machines shut themselves down
-        under the same conditions.  It always has a `setup` command, `true` if need be, because
-        running the setup is what uploads the files.
-        """
-        if (job := self.boot.lifecycle) is None or not job.reuse:
-            return None
-        # Use the default object itself: msgspec omits defaults by identity, and trace checksums
-        # cover the encoded form.
-        job = replace(job, setup=job.setup or "true", restart_on=type(job)().restart_on)
-        pool = replace(self, group_id=pool_of(self.group_id), count=self.at_once, open_matrix=False)
-        return replace(pool, boot=replace(self.boot, lifecycle=job), matrix=(), after=())
 
 
 _GROUPS_MISSING = (RunNodeGroupSpec(count=0),)

@@ -1,1 +1,1 @@
-"""Checks that need no run: of providers, their offers, and the machines that runs have left."""
+"""Checks that need no run: of providers, and of the machines that runs have left."""

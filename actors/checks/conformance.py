@@ -10,9 +10,9 @@ from typing import cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.checks.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.prices.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.shapes.faults import Fault
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import counted

@@ -10,14 +10,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.checks.offers import (
+from cluster_reconciler.actors.control.api.reports import RunInfo
+from cluster_reconciler.actors.prices.offers import (
     ANSWER_TIMEOUT,
     OffersReport,
     cause_of,
     offers_for,
     providers_of,
 )
-from cluster_reconciler.actors.control.api.reports import RunInfo
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.takeover.leases import begin_call
 from cluster_reconciler.actors.service.notify.delivery import deliver, name_of

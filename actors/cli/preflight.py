@@ -9,18 +9,18 @@ from threading import Timer
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.checks.doctor import DoctorReport, diagnose, rounded
-from cluster_reconciler.actors.checks.offers import (
-    ANSWER_TIMEOUT,
-    GroupOffers,
-    OffersReport,
-    offers_for,
-)
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, INVALID, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.log import logging_to
 from cluster_reconciler.actors.cli.output import Output, aligned, as_json
 from cluster_reconciler.actors.cli.usage import PROGRAM, UsageFault, WrongUsage
 from cluster_reconciler.actors.control import PROJECT_FILE
+from cluster_reconciler.actors.prices.offers import (
+    ANSWER_TIMEOUT,
+    GroupOffers,
+    OffersReport,
+    offers_for,
+)
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.syntax.reading import SUFFIXES

@@ -40,7 +40,7 @@ from cluster_reconciler.messages import RunNodeGroupSpec
 _Finding = TypeVar("_Finding", Fault, Caution)
 
 if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import KindKeys
+    from cluster_reconciler.executors.kinds.group_keys import KindKeys
 
     class _Keys(GroupKeys, KindKeys): ...
 

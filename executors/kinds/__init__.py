@@ -5,7 +5,6 @@ imported when a file needs it, and imports its provider only in `make`.
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 from cluster_reconciler.executors.kinds.key import Key
 from cluster_reconciler.executors.kinds.kind import Kind
@@ -35,30 +34,6 @@ DEFAULT = ProviderKind("process")
 """The provider that a group uses if it does not specify one."""
 EXAMPLE = "ssh"
 """The kind of provider that error messages give as an example."""
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.kinds import (
-        docker,
-        ec2,
-        kubernetes,
-        process,
-        slurm,
-        ssh,
-        vast,
-    )
-
-    class KindKeys(
-        docker.GroupKeys,
-        process.GroupKeys,
-        slurm.GroupKeys,
-        ssh.GroupKeys,
-        kubernetes.GroupKeys,
-        vast.GroupKeys,
-        ec2.GroupKeys,
-    ):
-        """All provider-specific group settings, declared so that type checkers accept them as
-        arguments of `Group(...)`.
-        """
 
 
 def kind_of(name: str) -> Kind:

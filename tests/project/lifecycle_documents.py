@@ -20,7 +20,6 @@ import msgspec
 from cluster_reconciler.actors.bench.report import BenchReport
 from cluster_reconciler.actors.checks.conformance import ConformanceReport
 from cluster_reconciler.actors.checks.doctor import DoctorReport
-from cluster_reconciler.actors.checks.offers import OffersReport
 from cluster_reconciler.actors.cli.dashboard import DashboardReport
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,
@@ -34,6 +33,7 @@ from cluster_reconciler.actors.cli.validate import ValidateReport
 from cluster_reconciler.actors.control.api import reports
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.result_table import ResultTable
+from cluster_reconciler.actors.prices.offers import OffersReport
 from cluster_reconciler.actors.service.changes.file_watcher import ShapeLine
 from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.shapes.plans import PlanReport

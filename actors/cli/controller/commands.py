@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options, mode_of
 from cluster_reconciler.actors.cli.controller.relay import forward
-from cluster_reconciler.actors.cli.controller.route import whereabouts
 from cluster_reconciler.actors.cli.output import Output, as_json
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.controlled import (
@@ -28,7 +27,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     controlled_runs,
     why_not_at,
 )
-from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.projects import full_name, whereabouts
 from cluster_reconciler.actors.controller import requests
 from cluster_reconciler.actors.controller.dial import connected
 from cluster_reconciler.actors.controller.link import Link

@@ -22,7 +22,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import (
     controlled_runs,
     why_not_at,
 )
-from cluster_reconciler.actors.control.run_dir.projects import full_name, project_file
+from cluster_reconciler.actors.control.run_dir.projects import full_name, whereabouts
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 
@@ -157,13 +157,6 @@ def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
                 host, python, name = (value if isinstance(value, str) else "" for value in keys)
                 return host, python, name
     return "", "", ""
-
-
-def whereabouts() -> tuple[Path | None, Path | None]:
-    """Return the current directory and its project's shape file, each None if it does not exist."""
-    with suppress(OSError):
-        return Path.cwd(), project_file(Path.cwd())
-    return None, None
 
 
 def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:

@@ -40,6 +40,13 @@ def project_file(directory: Path | None) -> Path | None:
     return next(filter(os.path.lexists, files), None)
 
 
+def whereabouts() -> tuple[Path | None, Path | None]:
+    """Return the current directory and its project's shape file, each None if it does not exist."""
+    with suppress(OSError):
+        return Path.cwd(), project_file(Path.cwd())
+    return None, None
+
+
 def project_of(directory: Path | None) -> Path | None:
     """Return the root of the project that contains this directory, or None if there is none."""
     file = project_file(directory)

@@ -8,17 +8,17 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.checks.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.control.api.costs import about, disks_text
 from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.prices import estimates
+from cluster_reconciler.actors.prices.estimates import ROUNDING
+from cluster_reconciler.actors.prices.offers import GroupOffers, offers_for
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.monitors.spend import ends_after
 from cluster_reconciler.actors.runtime.takeover.leases import begin_call
 from cluster_reconciler.actors.runtime.takeover.resume import SHORT_TIMEOUT
-from cluster_reconciler.actors.service.costs import estimates
-from cluster_reconciler.actors.service.costs.estimates import ROUNDING
 from cluster_reconciler.actors.service.costs.uploads import upload_lines
 from cluster_reconciler.actors.service.leaving import words
 from cluster_reconciler.actors.service.leaving.facts import terms_of

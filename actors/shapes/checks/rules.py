@@ -29,7 +29,8 @@ from cluster_reconciler.executors.kinds.paths import HOME, full_reference
 from cluster_reconciler.executors.redaction import secret_references
 from cluster_reconciler.executors.redaction.secret_words import value_without_secrets
 from cluster_reconciler.executors.text import printable, quoted, shortened
-from cluster_reconciler.messages.shape import NODES_MAX, OF_ITS_SHAPE
+from cluster_reconciler.messages.group import OF_ITS_SHAPE
+from cluster_reconciler.messages.shape import NODES_MAX
 
 _PLAIN_NAME = re.compile(r"(?!\.{1,2}$)[^\s/]{1,200}")
 _VARIABLE_NAME = "a name of letters, digits and _, no digit first"

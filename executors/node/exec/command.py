@@ -22,9 +22,10 @@ import termios
 import threading
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Callable, NoReturn
+from typing import Callable, NoReturn
 
 from cluster_reconciler.executors.node.containment import Processes
+from cluster_reconciler.executors.node.exec.client import Client, Order
 from cluster_reconciler.executors.node.exec.records import EXEC_VARIABLE, ExecLock
 from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NODE_ENDED, SIZE, Kind
 from cluster_reconciler.executors.node.loop import Loop
@@ -33,9 +34,6 @@ from cluster_reconciler.executors.node.machine import (
     inherited_variables,
     read_record,
 )
-
-if TYPE_CHECKING:
-    from cluster_reconciler.executors.node.exec.main import Client, Order
 
 KILL_AFTER_S = 1.0
 """The seconds between SIGTERM and SIGKILL for a command started with `exec`.  The node's configured

@@ -8,7 +8,7 @@ import shlex
 from msgspec import Struct
 
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
-from cluster_reconciler.executors.node.exec.main import Order
+from cluster_reconciler.executors.node.exec.client import Order
 from cluster_reconciler.executors.node.frames import SIZE, Kind, framed
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError

@@ -205,9 +205,8 @@ def exec_program(order: str, *, is_local: bool, compiled: bool) -> bytes:
     `compiled`, it is bytecode instead of source.
     """
     shared, extra = _EXEC_NEEDS.get(order, ((), ()))
-    return _packed(
-        (*(shared if is_local else ()), "frames", *extra, "exec.main"), compiled=compiled
-    )
+    names = *(shared if is_local else ()), "frames", "exec.client", *extra, "exec.main"
+    return _packed(names, compiled=compiled)
 
 
 @cache

@@ -8,7 +8,7 @@ from contextlib import suppress
 from time import monotonic
 
 from cluster_reconciler.executors.inside import Request, Sync
-from cluster_reconciler.executors.node.exec.main import Order
+from cluster_reconciler.executors.node.exec.client import Order
 from cluster_reconciler.executors.node.exec.records import END_S, end_commands
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError

@@ -14,7 +14,6 @@ from loguru import logger
 
 from cluster_reconciler.actors.bench.report import BenchReport
 from cluster_reconciler.actors.checks.doctor import DoctorReport
-from cluster_reconciler.actors.checks.offers import OffersReport
 from cluster_reconciler.actors.cli.trace.document import (
     Entry,
     HeaderEntry,
@@ -24,6 +23,7 @@ from cluster_reconciler.actors.cli.trace.document import (
 from cluster_reconciler.actors.cli.up.screen import EventLine
 from cluster_reconciler.actors.cli.usage import UsageFault
 from cluster_reconciler.actors.cli.validate import ValidateReport
+from cluster_reconciler.actors.prices.offers import OffersReport
 from cluster_reconciler.actors.service.report import UpReport
 from cluster_reconciler.actors.shapes.plans import PlanReport
 from tests.kits.cli.process_kit import command

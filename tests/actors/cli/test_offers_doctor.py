@@ -9,7 +9,7 @@ import pytest
 
 from cluster_reconciler import load_shape
 from cluster_reconciler.actors.checks.doctor import diagnose
-from cluster_reconciler.actors.checks.offers import offers_for
+from cluster_reconciler.actors.prices.offers import offers_for
 from cluster_reconciler.executors.kinds import docker
 from cluster_reconciler.executors.providers.process import spawning
 from tests.kits.cli import selling_plug_in

@@ -14,7 +14,8 @@ from http.client import HTTPException
 
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Write
 from cluster_reconciler.executors.node.copies import CONTENTS, PARTIAL, name_of
-from cluster_reconciler.executors.node.exec.main import Client, Ended, not_listening
+from cluster_reconciler.executors.node.exec.client import Client, Ended
+from cluster_reconciler.executors.node.exec.main import not_listening
 from cluster_reconciler.executors.node.frames import NODE_ENDED, Kind
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.node.trees.listing import BadStream

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 from time import monotonic, sleep
 
 from cluster_reconciler.executors.inside import Terminal
-from cluster_reconciler.executors.node.exec.main import Client, Ended
+from cluster_reconciler.executors.node.exec.client import Client, Ended
 from cluster_reconciler.executors.node.frames import (
     DATA_BYTES_MAX,
     LOOK_S,

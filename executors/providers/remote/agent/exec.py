@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 from cluster_reconciler.executors.inside import Request, Sync
-from cluster_reconciler.executors.node.exec.main import Client, Ended, Order
+from cluster_reconciler.executors.node.exec.client import Client, Ended, Order
 from cluster_reconciler.executors.node.exec.tunnels import PIECE_BYTES
 from cluster_reconciler.executors.node.frames import LOOK_S, Kind, has_left
 from cluster_reconciler.executors.node.trees.listing import BadStream

@@ -21,7 +21,7 @@ from cluster_reconciler.executors.conformance.trial import STAY, Lease
 from cluster_reconciler.executors.inside import Visit, VisitFailed
 from cluster_reconciler.executors.node import sync
 from cluster_reconciler.executors.node.exec import records
-from cluster_reconciler.executors.node.exec.main import Client, Ended
+from cluster_reconciler.executors.node.exec.client import Client, Ended
 from cluster_reconciler.executors.node.frames import Kind
 from cluster_reconciler.executors.providers.process import spawning
 from cluster_reconciler.executors.providers.remote.agent import link

@@ -11,10 +11,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from cluster_reconciler.actors.prices import estimates
 from cluster_reconciler.actors.runtime.errors import StartFailed
 from cluster_reconciler.actors.runtime.monitors.spend import ends_after
 from cluster_reconciler.actors.runtime.takeover.leases import begin_call
-from cluster_reconciler.actors.service.costs import estimates
 from cluster_reconciler.actors.shapes.faults import Fault
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider.budget import price_share
