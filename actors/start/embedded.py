@@ -294,9 +294,11 @@ class _Start:
     ) -> RunningCluster:
         records = program_run.records_in(folder, self._loaded) if self._is_recorded else None
         cluster = self._begin(self._store, shape, records=records, only_drains=only_drains)
-        self.files = OwnFiles(cluster, self._loaded, folder, self._private)
+        # Whoever only drains an earlier start writes its last lines, and archives them afterwards.
+        private = None if only_drains else self._private
+        self.files = OwnFiles(cluster, self._loaded, folder, private)
         self.files.mode = self._mode
-        if self._private:
+        if private:
             LogWriter(cluster, folder.path)
         return cluster
 
@@ -320,7 +322,6 @@ class _Start:
             if send_unread_to := Capabilities.of(provider).send_unread_to:
                 send_unread_to(lambda *line: journal.add_output(output_event(*line)))
         empty = replace(self._loaded.shape, groups=()).canonical()
-        # With a plain folder, the cluster writes no logs of its own.
         cluster = self._cluster(RunFolder(folder.path), empty, only_drains=True)
         recorder = cluster.internals.recorder
         try:
