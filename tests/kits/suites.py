@@ -82,7 +82,7 @@ def pytest_xdist_auto_num_workers(config):
     if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
         return None
     cores = min(len(os.sched_getaffinity(0)), CORES_MAX)
-    return cores + (3 if _runs_servers(config) else 1)
+    return cores + (4 if _runs_servers(config) else 1)
 
 
 @pytest.hookimpl(tryfirst=True)
