@@ -18,9 +18,9 @@ from cluster_reconciler.decider import (
     ClusterState,
     IncrementalReconciler,
     expand_shape,
-    observe,
     reconcile,
 )
+from cluster_reconciler.decider.folding.observe import observe
 from cluster_reconciler.messages import LogicalNodeId, NodeLost
 
 _NO_VALUES = (type, FunctionType, MethodType, ModuleType)

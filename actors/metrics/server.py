@@ -74,9 +74,9 @@ def serve_metrics(source: AnyCluster | MetricsCollector, address: str | int) -> 
     """Serve Prometheus metrics at `address`: either `HOST:PORT`, or a port on 127.0.0.1.  Port 0
     picks a free one.
 
-    If `source` is a cluster, the server closes when the cluster does.  If it is a collector, call
-    the server's `close` yourself.  Raises ValueError for an invalid argument, and ClusterError if
-    the address is unavailable or the `metrics` extra is not installed.
+    If `source` is a `Cluster` or an `AsyncCluster`, the server closes when the cluster does.  If it
+    is a collector, call the server's `close` yourself.  Raises ValueError for an invalid argument,
+    and ClusterError if the address is unavailable or the `metrics` extra is not installed.
     """
     parsed = MetricsAddress.parse(address)
     if isinstance(source, MetricsCollector):

@@ -56,7 +56,14 @@ from cluster_reconciler.actors.system.clock import END_OF_TIME, ManualClock
 from cluster_reconciler.actors.testing.events import Events, SteppedDelivery
 from cluster_reconciler.actors.trace.format import ExecutorCall
 from cluster_reconciler.actors.trace.recording import TraceRecording
-from cluster_reconciler.decider import ClusterState, ReconcilePlan, RetryPolicy, is_converged, later
+from cluster_reconciler.decider import (
+    ClusterState,
+    ExpandedShape,
+    ReconcilePlan,
+    RetryPolicy,
+    is_converged,
+    later,
+)
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.messages import (
@@ -205,8 +212,8 @@ class SteppingCluster(Orders):
     order or a wait are returned by the next `step`, `drive` or `advance`.
     """
 
-    _surroundings: Surroundings | None = None
-    """The `SteppingWorld` that this cluster belongs to, if any."""
+    surroundings: Surroundings | None = None
+    """The `SteppingWorld` that this cluster belongs to, if any.  The world sets it."""
 
     def __init__(
         self,
@@ -398,8 +405,8 @@ class SteppingCluster(Orders):
 
         Raises ValueError if the node runs no such command.
         """
-        if self._surroundings is not None:
-            self._surroundings.end_command(node_id, code)
+        if self.surroundings is not None:
+            self.surroundings.end_command(node_id, code)
             return
         node = self._driver.state.nodes.get(LogicalNodeId(node_id))
         is_running = node is not None and (node.record.ready or node.active_bootstrap is not None)
@@ -471,13 +478,13 @@ class SteppingCluster(Orders):
         while not reached():
             if self.now >= end:
                 return False
-            due = (self._surroundings or self).due_at or end
+            due = (self.surroundings or self).due_at or end
             self._run(max(min(due, end), self.now) - self.now)
         return True
 
     def _run(self, time: timedelta) -> None:
-        if self._surroundings is not None:
-            self._surroundings.run(time)
+        if self.surroundings is not None:
+            self.surroundings.run(time)
         else:
             self._world.dispatched = self.drive() + self.advance(time)
 
@@ -536,8 +543,8 @@ class SteppingCluster(Orders):
         finally:
             self._is_closed = True
             self._world.subscriptions.close()
-            if self._surroundings is not None:
-                self._surroundings.close()
+            if self.surroundings is not None:
+                self.surroundings.close()
 
     def __enter__(self) -> Self:
         return self
@@ -600,6 +607,11 @@ class SteppingCluster(Orders):
     def desired(self) -> ClusterShape:
         """Return the latest cluster configuration that the reconciler has accepted."""
         return self._driver.desired.shape
+
+    @property
+    def expanded(self) -> ExpandedShape:
+        """Return the latest accepted configuration, with each group expanded into its nodes."""
+        return self._driver.desired
 
     @property
     def now(self) -> datetime:

@@ -134,7 +134,7 @@ class SteppingWorld:
             on_event=on_event,
             membership=membership,
         )
-        self.cluster._surroundings = self
+        self.cluster.surroundings = self
         self._clock = self.cluster.clock
         made = (
             tuple(providers(self._clock.now))
@@ -374,7 +374,7 @@ class SteppingWorld:
         """Return the cluster's current desired configuration, with each group expanded into
         nodes.
         """
-        return self.cluster._driver.desired
+        return self.cluster.expanded
 
     def node(self, node_id: str) -> ManagedNode:
         """Return the node's current state.  Raises KeyError."""

@@ -1,0 +1,103 @@
+"""Rules about the product's files that the import contracts in pyproject.toml cannot express."""
+
+import re
+import tomllib
+from graphlib import CycleError, TopologicalSorter
+
+import pytest
+
+PACKAGE = "cluster_reconciler"
+PARTS = "actors", "decider", "executors", "messages"
+IMPORT = re.compile(r"^ *(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
+PRIVATE_OF_CLUSTER = re.compile(r"(?:cluster|running|sync|internals)(?:\(\))?\._[a-z]\w*")
+
+
+@pytest.fixture(scope="module")
+def modules(repository):
+    """The source text of each module of the product, by its name."""
+    sources = {}
+    for part in PARTS:
+        for file in (repository / part).rglob("*.py"):
+            name = ".".join((PACKAGE, *file.relative_to(repository).with_suffix("").parts))
+            sources[name.removesuffix(".__init__")] = file.read_text()
+    return sources
+
+
+@pytest.fixture(scope="module")
+def contracts(repository):
+    settings = tomllib.loads((repository / "pyproject.toml").read_text())
+    return settings["tool"]["importlinter"]["contracts"]
+
+
+@pytest.fixture(scope="module")
+def released_paths(contracts):
+    [contract] = [each for each in contracts if "released path" in each["name"]]
+    return set(contract["protected_modules"])
+
+
+def imports_of(modules):
+    """Return the modules that each one imports, also in functions and for type checkers."""
+    graph = {}
+    for name, source in modules.items():
+        imported = set()
+        for package, names in IMPORT.findall(source):
+            for first in re.findall(r"(?:^|[,(])\s*([\w.]+)", re.sub("#.*", "", names)):
+                module = f"{package}.{first}" if package else first
+                imported.add(module if module in modules else package)
+        graph[name] = imported & modules.keys() - {name}
+    return graph
+
+
+def circle_in(modules):
+    try:
+        TopologicalSorter(imports_of(modules)).prepare()
+    except CycleError as error:
+        return error.args[1]
+    return []
+
+
+def test_no_modules_import_each_other_in_a_circle(modules):
+    assert circle_in(modules) == []
+
+
+def test_a_circle_is_found_even_through_a_function_and_an_import_for_type_checkers():
+    sources = {
+        "p.a": "def f():\n    from p import (  # why\n        X,\n        b,\n    )",
+        "p.b": "if TYPE_CHECKING:\n    from p.c import C",
+        "p.c": "import p.a",
+    }
+
+    circle = circle_in(sources)
+
+    assert set(circle) == sources.keys()
+
+
+def test_no_module_uses_a_private_member_of_a_cluster_from_outside(modules):
+    uses = {name: PRIVATE_OF_CLUSTER.findall(source) for name, source in modules.items()}
+
+    assert uses.pop(f"{PACKAGE}.actors.embedding.cluster")  # It defines the class that it uses.
+    assert uses.pop(f"{PACKAGE}.actors.bench.peers_dask")  # That cluster is Dask's.
+    assert {name: found for name, found in uses.items() if found} == {}
+
+
+def test_no_module_imports_a_path_that_is_only_kept_for_earlier_releases(modules, released_paths):
+    uses = {name: imported & released_paths for name, imported in imports_of(modules).items()}
+
+    assert released_paths <= modules.keys()
+    # If a program imported that module later, it would hide the package's function of its name.
+    assert uses.pop(f"{PACKAGE}.decider") == {f"{PACKAGE}.decider.observe"}
+    assert {name: found for name, found in uses.items() if found} == {}
+
+
+def test_the_import_contracts_make_exceptions_only_for_released_paths(contracts, released_paths):
+    # These are the ways into the package, and so are above all layers.
+    entry_points = {f"{PACKAGE}.actors.{name}" for name in ("__main__", "front")}
+    excepted = set()
+    for contract in contracts:
+        for line in contract.get("ignored_imports", ()):
+            importer, imported = line.split(" -> ")
+            excepted.add(imported if "protected_modules" in contract else importer)
+        for name in contract.get("exhaustive_ignores", ()):
+            excepted.add(f"{contract['containers'][0]}.{name}")
+
+    assert excepted - entry_points <= released_paths
