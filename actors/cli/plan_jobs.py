@@ -11,8 +11,8 @@ from cluster_reconciler.actors.control.errors import BudgetUsedUp
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.reports.staleness import reason_text, verdicts_text
 from cluster_reconciler.actors.resume.advice import repeat_lines
-from cluster_reconciler.actors.resume.carry_over import check_budget
 from cluster_reconciler.actors.resume.progress import Inform, Progress
+from cluster_reconciler.actors.resume.refusals import check_budget
 from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.forecast import progress_to_plan

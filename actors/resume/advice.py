@@ -12,8 +12,10 @@ from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.actors.resume.history import standing_in
+from cluster_reconciler.actors.resume.keeping import Keeping, Offer
 from cluster_reconciler.actors.resume.progress import History, Progress, history_of
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.decider.freshness import Running, wanted_in
 from cluster_reconciler.executors.text import some
@@ -23,6 +25,34 @@ from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale
 
 NAMED_MAX = 3
+
+
+def new_run_lines(
+    progress: Progress, keeping: Keeping, mode: Mode, wording: Wording
+) -> Iterator[str]:
+    """Yield what the user is told when a new run begins from the records of earlier starts."""
+    yield from summary_lines(progress, mode, wording)
+    yield from _old_work(progress, keeping, wording)
+    shape = progress.shape
+    awaited = {name: tuple(filter(None, shape.rows[name])) for name in shape.added_rows()}
+    yield from _left_folders(progress.history, shape.with_added_rows(awaited))
+
+
+def takeover_lines(
+    progress: Progress | None, stored: Stored, mode: Mode, wording: Wording
+) -> Iterator[str]:
+    """Yield what the user is told at a takeover.  `progress` is None if no job was judged."""
+    if progress:
+        yield from summary_lines(progress, mode, wording)
+    elif mode is Mode.STALE and any(entry.life and entry.life.is_done for entry in stored.resting):
+        stale = wording[Mode.STALE]
+        cause = f"this run has no records yet, so {stale} cannot tell which jobs are out of date"
+        yield f"warning: {cause}; use {stale} again after its end"
+
+
+def returning_line(count: int) -> str:
+    """Return the message that `count` added tasks need not run."""
+    return f"earlier results are kept for {counted(count, 'added task')}"
 
 
 def summary_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[str]:
@@ -78,10 +108,10 @@ def plain_start_warnings(loaded: LoadedShape, wording: Wording) -> Iterator[str]
             f"this start repeats {counted(done, 'task')} that had finished; {resume} runs only "
             f"what is not done, and {wording[Mode.STALE]} also what is out of date"
         )
-    yield from left_folders(history, loaded.shape)
+    yield from _left_folders(history, loaded.shape)
 
 
-def left_folders(history: History, shape: ClusterShape) -> Iterator[str]:
+def _left_folders(history: History, shape: ClusterShape) -> Iterator[str]:
     """Yield a message naming the old output folders that no job of this shape will replace."""
     nodes = {node for group in shape.groups for node in shape.tasks_of(group)}
     left = {
@@ -95,30 +125,32 @@ def left_folders(history: History, shape: ClusterShape) -> Iterator[str]:
         yield f"left from an earlier start, and not of this one: {some(sorted(left), NAMED_MAX)}"
 
 
-def old_work(progress: Progress, sources: dict[TaskKey, str], wording: Wording) -> Iterator[str]:
-    """Yield warnings about jobs that resume from files made with older code or data.
-
-    `sources` has the folder from which each unfinished task continues.
-    """
-    alike: dict[str, list[TaskKey]] = {}
-    for task in sources:
-        verdict = progress.assessment.verdicts.get(task)
-        if isinstance(verdict, NotDone) and verdict.reasons:
-            alike.setdefault(reasons_text(verdict.reasons), []).append(task)
-    for why, (task, *others) in alike.items():
+def _old_work(progress: Progress, keeping: Keeping, wording: Wording) -> Iterator[str]:
+    """Yield warnings about jobs that resume from files made with older code or data."""
+    alike: dict[str, list[tuple[str, str]]] = {}
+    for node, offer in keeping.kept.items():
+        job = offer.job
+        verdict = progress.assessment.verdicts.get(job.task)
+        if not (isinstance(verdict, NotDone) and verdict.reasons):
+            continue
+        if job.checkpoint:
+            source = f"{offer.home}/{job.checkpoint}"
+        else:
+            source = progress.history.found.outputs_of(job) or ""
+        if source:
+            alike.setdefault(reasons_text(verdict.reasons), []).append((node, source))
+    for why, ((node, source), *others) in alike.items():
         more = f", and so for {counted(len(others), 'more job')}" if others else ""
         yield (
-            f"warning: {progress.records[task].node} continues from {short_path(sources[task])}, "
-            f"which is out of date ({why}){more}; "
-            f"to start from scratch, end this run and use {wording[Mode.STALE]}"
+            f"warning: {node} continues from {short_path(source)}, which is out of date ({why})"
+            f"{more}; to start from scratch, end this run and use {wording[Mode.STALE]}"
         )
 
 
-def cannot_tell_stale(wording: Wording) -> str:
-    """Return the warning for a takeover that is to repeat stale jobs, but has no records."""
-    stale = wording[Mode.STALE]
-    cause = f"this run has no records yet, so {stale} cannot tell which jobs are out of date"
-    return f"warning: {cause}; use {stale} again after its end"
+def cannot_place(offer: Offer, error: OSError) -> str:
+    """Return the refusal for a start that cannot bring a kept job's outputs to their new folder."""
+    cause = f"the kept outputs of {offer.job.node} cannot be put into {offer.home}"
+    return f"{cause}: {error.strerror or error}; move its folder there away, or make room"
 
 
 def budget_is_spent(spend: SpendView, mode: Mode, wording: Wording) -> str:

@@ -3,12 +3,13 @@
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs.journal import output_folder
@@ -16,10 +17,10 @@ from cluster_reconciler.actors.logs.segments import parts
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.resume import advice
+from cluster_reconciler.actors.resume.keeping import Offer
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors import origins
-from cluster_reconciler.messages.lifecycle import folder_name
-from cluster_reconciler.messages.lives import Copy
 from cluster_reconciler.messages.records import JobRecord
 
 
@@ -27,7 +28,8 @@ class KeptFiles:
     """Prepares the outputs, checkpoints and logs of earlier jobs for reuse by a new run."""
 
     def __init__(self, loaded: LoadedShape, found: Records) -> None:
-        self._loaded, self._found = loaded, found
+        self._loaded = loaded
+        self._found = found
         self._corrected: set[str] = set()
 
     def label(self, job: JobRecord) -> None:
@@ -36,7 +38,8 @@ class KeptFiles:
         A run recognizes its folders by that metadata.  Copying a project loses it, and after a move
         it names the old shape file.  After outputs were copied over others, it names the wrong job.
         """
-        outputs, checkpoint = self._found.outputs_of(job), self._found.checkpoint_of(job)
+        outputs = self._found.outputs_of(job)
+        checkpoint = self._found.checkpoint_of(job)
         with suppress(OSError):  # A folder without a label is still found in its first place.
             for held in self._found.holdings_at(job):
                 if held.is_mislabelled and held.folder not in self._corrected:
@@ -47,47 +50,55 @@ class KeptFiles:
             if checkpoint:
                 self._label(checkpoint, job, "")
 
-    def placed(self, job: JobRecord, node: str, home: str) -> JobRecord:
-        """Link or copy a job's outputs into `home`, to a folder named after `node`.
+    def place(self, offers: Iterable[Offer]) -> list[Offer]:
+        """Label the folders of these jobs, and link or copy them to where the offers have them.
 
-        Return the job's record with that node name and folder.  Raises OSError.
+        Return new offers for the unfinished jobs whose files have to stay where they are.  Raises
+        RequestRefused if that happens to the outputs of any other job.
         """
-        new = replace(job, node=node, outputs=job.outputs and folder_name(node))
-        source, target = self._found.outputs_of(job), f"{home}/{new.outputs}"
+        stuck = []
+        for offer in offers:
+            source = offer.source or offer.job
+            self.label(replace(source, checkpoint=offer.job.checkpoint))
+            try:
+                self._place_outputs(offer, source)
+                if offer.job.outcome == "cancelled":
+                    with suppress(OSError):  # The job will probably never need them.
+                        self._place_checkpoints(offer, source)
+                elif offer.job.outcome != "succeeded":
+                    self._place_checkpoints(offer, source)
+            except OSError as error:
+                if offer.job.is_settled:
+                    raise RequestRefused(advice.cannot_place(offer, error)) from None
+                stuck.append(replace(offer, home=self._found.home_of(source)))
+        return stuck
+
+    def _place_outputs(self, offer: Offer, source: JobRecord) -> None:
+        is_in_place = (offer.job.node, offer.home) == (source.node, self._found.home_of(source))
+        if offer.job.outputs and not is_in_place:
+            self._place_fetch(self._found.outputs_of(source), offer, offer.job.outputs)
+
+    def _place_checkpoints(self, offer: Offer, source: JobRecord) -> None:
+        names = {offer.job.checkpoint, *(copy.folder for copy in offer.job.copies)}
+        for name in sorted(names):
+            folder = self._found.checkpoint_of(replace(source, checkpoint=name))
+            target = f"{offer.home}/{name}"
+            if folder is None:
+                continue
+            if "/" in name:  # A copy has a unique name, and appears only when it is complete.
+                if not os.path.isdir(target):
+                    _link_tree(folder, target)
+                self._label(target, source, "")
+            elif folder != target:
+                self._place_fetch(folder, offer, name)
+
+    def _place_fetch(self, folder: str | None, offer: Offer, name: str) -> None:
+        """Link or copy a job's fetched outputs to `name` in its new home, unless they are there."""
+        target = f"{offer.home}/{name}"
         origin = origins.read(target)
-        if source and not (origin and job.fetch in origin.ids):
-            _link_tree(source, target)
-            self._label(target, new, job.fetch)
-        return new if node == job.node else replace(new, ran_as=job.ran_as or job.node)
-
-    def place_checkpoint(self, job: JobRecord, home: str) -> str:
-        """Link or copy the job's checkpoints into the directory `home`.  Raises OSError.
-
-        Return the new folder, or "" if the job has no checkpoints.
-        """
-        if (source := self._found.checkpoint_of(job)) is None:
-            return ""
-        target = f"{home}/{job.checkpoint}"
-        # Unlike a folder of outputs, a copy has a unique name.  It appears only when complete.
-        if not ("/" in job.checkpoint and os.path.isdir(target)):
-            _link_tree(source, target)
-        self._label(target, job, "")
-        return target
-
-    def copies(self, job: JobRecord, home: str) -> Iterator[Copy]:
-        """Yield the job's copies of checkpoints that still exist, each at its path in `home`."""
-        for copy in job.copies:
-            if "/" in copy.folder:
-                with suppress(OSError):  # The job can do without an older copy.
-                    if folder := self.place_checkpoint(replace(job, checkpoint=copy.folder), home):
-                        yield replace(copy, folder=folder)
-            elif self._are_outputs(copy.folder, job, home):
-                yield replace(copy, folder=f"{home}/{copy.folder}")
-
-    def _are_outputs(self, name: str, job: JobRecord, home: str) -> bool:
-        """Return whether the folder `name` in `home` still holds the job's last fetch."""
-        origin = origins.read(f"{home}/{name}")
-        return origin is not None and job.fetch in origin.ids
+        if folder and not (origin and offer.job.fetch in origin.ids):
+            _link_tree(folder, target)
+            self._label(target, offer.job, offer.job.fetch)
 
     def copy_logs(self, jobs: Iterable[JobRecord], folder: RunFolder) -> None:
         """Copy the logs of these jobs to the new run's folder, as far as they still exist."""

@@ -1,4 +1,4 @@
-"""Finds the job successes that a run's state file has lost.
+"""Finds the successes of a run outside its state file, which may have lost them.
 
 The records describe them best.  The events tell whether a job's machine is gone, and they stand in
 for missing records, as in a run of version 0.4.0.
@@ -12,12 +12,12 @@ from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.resume.carry_over import command_digests, success_of
+from cluster_reconciler.actors.resume.keeping import Offer
 from cluster_reconciler.actors.resume.progress import History
 from cluster_reconciler.actors.store.file import Stored
-from cluster_reconciler.actors.store.rerun import EarlierJob
 from cluster_reconciler.messages import Step
 from cluster_reconciler.messages.lifecycle import folder_name
+from cluster_reconciler.messages.records import JobRecord
 
 _UNDOING = {EventKind.INSERTED, EventKind.RESTARTED, EventKind.REAPED, EventKind.GIVEN_UP}
 
@@ -29,41 +29,46 @@ class _Success(Struct):
     """Whether the job's machine was destroyed, which happens only after its result is stored."""
 
 
-def lost_successes(
-    folder: RunFolder, history: History | None, stored: Stored
-) -> tuple[dict[str, EarlierJob], bool]:
-    """Find successful jobs that the saved state `stored` lacks, in the run's records and event log.
+def known_successes(
+    folder: RunFolder, history: History, stored: Stored
+) -> tuple[tuple[Offer, ...], dict[str, int]]:
+    """Offer the successes in the run's event log and records to its saved state `stored`.
 
-    Return those jobs by node name, and whether `stored` is certainly an old version.  Even an
-    intact state can lack a success from just before a crash.
+    Also return, by node, the newest attempt whose success an up-to-date store would know.  Even an
+    intact store can lack a success from just before a crash.
     """
-    known = {str(entry.node): int(entry.attempt) for entry in stored.resting}
-    for entry in stored.attempts:
-        known[entry.node] = entry.attempt - (not (entry.life and entry.life.result))
     entries = *stored.attempts, *stored.resting
     newest = max((entry.attempt for entry in entries if entry.life), default=0)
-    logged, digests = _successes(EventReader(folder.path).read()), command_digests(stored.shape)
-    starts = history.starts if history else ()
-    recorded = {job.node: job for past in starts for job in past.latest().values()}
-    lost, is_outdated = {}, False
+    logged = _successes(EventReader(folder.path).read())
+    recorded = {job.node: job for past in history.starts for job in past.latest().values()}
+    offers = []
+    proven: dict[str, int] = {}
     for group in stored.shape.groups:
-        if not (lifecycle := group.boot.lifecycle) or not lifecycle.is_job:
+        lifecycle = group.boot.lifecycle
+        if not (lifecycle and lifecycle.is_job):
             continue
         for node, values in stored.shape.tasks_of(group).items():
-            success, job, last = logged.get(node), recorded.get(node), known.get(node, 0)
-            if success and success.attempt > last:
-                is_outdated |= success.is_destroyed
-                # Outputs that may still wait on the machine are left for the takeover to fetch.
-                if success.is_destroyed or success.is_fetched or not lifecycle.outputs:
-                    outputs = f"{lifecycle.outputs_to}/{folder_name(node)}" * success.is_fetched
-                    lost[str(node)] = EarlierJob(
-                        success.attempt, True, None, outputs, values=values
-                    )
-            if history and job and job.outcome == "succeeded" and job.attempt > last:
-                # An intact store may have dropped an older success on purpose.
-                is_outdated |= job.attempt > newest
-                lost[node] = success_of(job, history.found.home_of(job), digests)
-    return lost, is_outdated
+            success = logged.get(node)
+            if success and success.is_destroyed:
+                proven[node] = success.attempt
+            # Outputs that may still wait on the machine are left for the takeover to fetch.
+            if success and (success.is_destroyed or success.is_fetched or not lifecycle.outputs):
+                assumed = JobRecord(
+                    id="",
+                    group=group.group_id,
+                    node=node,
+                    values=values,
+                    attempt=success.attempt,
+                    outcome="succeeded",
+                    outputs=folder_name(node) if success.is_fetched else "",
+                )
+                offers.append(Offer(assumed, lifecycle.outputs_to))
+            job = recorded.get(node)
+            if job and job.outcome == "succeeded":
+                offers.append(Offer(job, history.found.home_of(job)))
+                if job.attempt > newest:  # An older success may have been dropped on purpose.
+                    proven[node] = job.attempt
+    return tuple(offers), proven
 
 
 def _successes(events: Iterable[RunEvent]) -> dict[str, _Success]:

@@ -6,7 +6,6 @@ the usual way, which also repeats the later steps.  The results of a new group e
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import UTC, datetime
 
 from msgspec import Struct
@@ -15,26 +14,18 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.driver.interfaces import KeepResults
 from cluster_reconciler.actors.records.homes import homes_of
-from cluster_reconciler.actors.records.writer import RecordFile, noted_start
-from cluster_reconciler.actors.resume.carry_over import (
-    command_digests,
-    kept_as,
-    success_of,
-    write_store,
-)
+from cluster_reconciler.actors.resume import advice
+from cluster_reconciler.actors.resume.gathering import command_digests, settled_offer
+from cluster_reconciler.actors.resume.keeping import Facts, Keeping, Offer, Store, empty_store, keep
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.progress import (
     History,
-    Inform,
     history_of,
     progress_of,
     project_folder,
 )
-from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.store.rerun import EarlierJob, continued, with_successes
-from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.matrix import Rows
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
@@ -54,31 +45,43 @@ class Returning(Struct, frozen=True):
     """The successes, by the names that their nodes get in this run."""
 
     def __str__(self) -> str:
-        return f"earlier results are kept for {counted(len(self.jobs), 'added task')}"
+        return advice.returning_line(len(self.jobs))
+
+    def offers(self, first_attempt: int) -> tuple[Offer, ...]:
+        """Return the successes as offers to the run, with attempt numbers that it has not used."""
+        homes = homes_of(self.loaded.shape, project_folder(self.loaded))
+        offers = []
+        for attempt, (node, job) in enumerate(self.jobs.items(), first_attempt):
+            offer = settled_offer(job, node, homes[job.group], self.history.found)
+            offers.append(replace(offer, job=replace(offer.job, attempt=attempt)))
+        return tuple(offers)
+
+    def place(self, keeping: Keeping) -> list[JobRecord]:
+        """Put the outputs and logs of the kept successes in place, and return their records.
+
+        Raises RequestRefused.
+        """
+        offers = [offer for offer in keeping.kept.values() if offer.source]
+        files = KeptFiles(self.loaded, self.history.found)
+        files.place(offers)
+        records = [offer.job for offer in offers]
+        files.copy_logs(records, self.folder)
+        return records
 
     def hand_to(self, cluster: RunningCluster) -> None:
         """Give the successes to a run that is up, ahead of the edit.  Raises RequestRefused."""
-        records, jobs = self.placed(first_attempt=1)  # The driver assigns the attempts.
-        stored = continued(self.loaded.shape.with_rows(self.rows), jobs, datetime.now(UTC))
+        shape = self.loaded.shape.with_rows(self.rows)
+        offers = self.offers(first_attempt=1)  # The driver assigns the attempts.
+        digests = command_digests(shape, self.loaded)
+        facts = Facts(empty_store(shape), Store.NEW, shape, offers, digests)
+        keeping = keep(facts, datetime.now(UTC))
+        records = self.place(keeping)
+        stored = keeping.stored
         ended = tuple(
             (stored.spec_of(job), job.life, job.cost) for job in stored.resting if job.life
         )
         cluster.internals.recorder.expected.update({job.node: job for job in records})
         cluster.internals.ask(KeepResults(self.rows, ended))
-
-    def placed(self, first_attempt: int) -> tuple[list[JobRecord], dict[str, EarlierJob]]:
-        """Put the jobs' outputs and logs in place, and return their records and stored forms."""
-        shape, files = self.loaded.shape, KeptFiles(self.loaded, self.history.found)
-        homes = homes_of(shape, project_folder(self.loaded))
-        digests = command_digests(shape, self.loaded)
-        records = [
-            replace(
-                kept_as(files, self.history.found, job, node, homes[job.group]), attempt=attempt
-            )
-            for attempt, (node, job) in enumerate(self.jobs.items(), first_attempt)
-        ]
-        files.copy_logs(records, self.folder)
-        return records, {job.node: success_of(job, homes[job.group], digests) for job in records}
 
 
 def returning_to(
@@ -105,44 +108,18 @@ def returning_to(
     if not added:
         return None
     progress = progress_of(loaded, history=history)
-    progress, kept = progress.of_takeover() if takes_over else progress, []
+    if takes_over:
+        progress = progress.of_takeover()
+    kept = []
     for task in sorted(added.difference(progress.to_run(mode))):
         verdict = progress.assessment.verdicts[task]
         if isinstance(verdict, Cancelled):
             continue  # Removing its whole group has undone that.
         if mode.resumes or not (isinstance(verdict, Stale) and CommandChanged() in verdict.reasons):
             kept.append(progress.records[task])
-    return Returning(loaded, folder, history, *_numbered(kept, running, history)) if kept else None
-
-
-def return_to_store(
-    folder: RunFolder, loaded: LoadedShape, mode: Mode, inform: Inform
-) -> ClusterShape:
-    """Add the successes of returning rows to a run that is about to be taken over with `loaded`.
-
-    Return the shape to start with, which has those rows' numbers.  Raises RequestRefused.
-    """
-    stored, start = stored_in(folder) if loaded.shape.rows else None, noted_start(folder.store)
-    if stored is None or start is None or stored.draining:
-        return loaded.shape
-    mode = Mode.PLAIN if mode is Mode.FAILED else mode  # That mode takes over as a plain `up` does.
-    returning = returning_to(stored.shape, loaded, folder, mode, takes_over=True)
-    if returning is None:
-        return loaded.shape
-    records, jobs = returning.placed(stored.next_attempt)
-    shape = loaded.shape.with_rows(returning.rows)
-    stored = replace(stored, shape=replace(stored.shape, rows=returning.rows))
-    write_store(folder, with_successes(stored, shape, jobs, datetime.now(UTC)))
-    homes = homes_of(shape, project_folder(loaded))
-    for home in {homes[job.group] for job in records}:
-        file = RecordFile(home, start.id)
-        file.add(start)
-        for job in (job for job in records if homes[job.group] == home):
-            file.add(job)
-        with suppress(OSError):  # The reconciler rebuilds missing records, and reports the disk.
-            file.sync()
-    inform(str(returning))
-    return shape
+    if not kept:
+        return None
+    return Returning(loaded, folder, history, *_numbered(kept, running, history))
 
 
 def _rows_in(shape: ClusterShape) -> Iterator[TaskKey]:
@@ -158,7 +135,8 @@ def _numbered(
     A job keeps its old name, such as `train-3`, if that is free.  Otherwise it gets a number that
     no earlier run has used, so that its outputs folder is free too.
     """
-    numbered, named = dict(running.rows), {}
+    numbered = dict(running.rows)
+    named = {}
     for name in {NodeGroupId(job.group) for job in jobs}:
         pasts = (g.rows for start in history.starts for g in start.record.groups if g.name == name)
         rows = [*running.rows.get(name, ())]

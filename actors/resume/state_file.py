@@ -1,9 +1,13 @@
-"""Reads the state file of a run before its cluster does."""
+"""Reads and writes the state file of a run before its cluster does."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.records.writer import hand_over
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
+from cluster_reconciler.messages.records import JobRecord
 
 
 def stored_in(folder: RunFolder) -> Stored | None:
@@ -13,3 +17,17 @@ def stored_in(folder: RunFolder) -> Stored | None:
     with suppress(StoreRefused):
         return RunStore(folder.state_file).read()
     return None
+
+
+def write_store(folder: RunFolder, stored: Stored, kept: Iterable[JobRecord] | None = None) -> None:
+    """Write the run's state file, or raise RequestRefused.
+
+    For a new run, `kept` has the job records that it takes over from earlier runs.
+    """
+    try:
+        if kept is not None:
+            hand_over(folder.store, kept)
+        RunStore(folder.state_file).write(stored)
+    except OSError as error:
+        cause = f"{folder.state_file} cannot be written: {error.strerror}"
+        raise RequestRefused(f"{cause}; make room, or set XDG_STATE_HOME") from None

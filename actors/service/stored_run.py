@@ -29,8 +29,8 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     is_command,
 )
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.resume.mending import follow_move, mend_store
 from cluster_reconciler.actors.resume.state_file import stored_in
-from cluster_reconciler.actors.resume.stored_jobs import follow_move, restore_results
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.desired_shape import (
     scales,
@@ -231,7 +231,7 @@ class StoredRun:
             if stored is not None and (record is None or record.leaves_nodes):
                 _refuse_without_secrets(start, stored)
             last = run_identity.stored_file(record) if record else None
-            restore_results(self.folder, last or file, inform)
+            mend_store(self.folder, last or file, inform)
         if record is not None:
             start = _with_earlier_providers(start, record, stored)
         start = replace(

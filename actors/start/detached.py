@@ -19,7 +19,7 @@ from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs.segments import Cursor
-from cluster_reconciler.actors.resume.carry_over import checked_history
+from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape

@@ -17,10 +17,11 @@ from cluster_reconciler.actors.control.api.wording import ARGUMENTS
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume.advice import plain_start_warnings
-from cluster_reconciler.actors.resume.carry_over import checked_history
+from cluster_reconciler.actors.resume.mending import mend_store
 from cluster_reconciler.actors.resume.progress import history_of, project_folder
+from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
-from cluster_reconciler.actors.resume.stored_jobs import restore_results, with_earlier_work
+from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.takeover.resume import refuse_other_run
 from cluster_reconciler.actors.service.changes.desired_shape import (
@@ -124,7 +125,7 @@ def prepare_resumed(
     with _locked(path):
         _refuse_foreign(path, loaded.shape)
         if path.exists():
-            restore_results(folder, loaded, inform)
+            mend_store(folder, loaded, inform)
         stored = stored_in(folder)
     if stored and not stored.draining:
         loaded = replace(loaded, shape=_with_kept_counts(loaded.shape, asked, stored))

@@ -6,8 +6,8 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.resume.carry_over import checked_history
 from cluster_reconciler.actors.resume.progress import History
+from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape

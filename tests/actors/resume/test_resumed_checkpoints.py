@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.writer import RecordFile
-from cluster_reconciler.actors.resume.carry_over import _with_usable_checkpoint
+from cluster_reconciler.actors.resume.gathering import _with_usable_checkpoint
 from tests.kits.docker.engines import IMAGE, own_engine
 from tests.kits.waiting import until
 

@@ -7,7 +7,6 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.store.file import version_of
-from cluster_reconciler.actors.store.rerun import with_reruns, with_unseen_ends
 from cluster_reconciler.actors.testing.words import NO_JITTER, group, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.messages import NEXT_GENERATION, DesiredNodeShape, OrderNodes, UpdateDesired
@@ -177,7 +176,7 @@ def test_a_removed_success_is_kept_when_its_row_returns():
 def test_a_resume_gives_the_new_command_to_an_unseen_failure_and_no_new_code_to_a_retry():
     world = World(grid(*"ab"), code={"g": "old"})
     spare(world, grid(*"ab", command="new"), code={"g": "new"})
-    stored = with_reruns(with_unseen_ends(world.stored(), shape(grid(*"ab", command="new"))), ())
+    stored = world.resumed(shape(grid(*"ab", command="new")))
     world.provider.world._sessions.clear()
     assert world.provider.exit(world.identity("g-0"), 1)
 

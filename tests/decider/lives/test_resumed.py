@@ -3,7 +3,6 @@
 import pytest
 
 from cluster_reconciler.actors.driver.interfaces import KeepResults
-from cluster_reconciler.actors.store.rerun import with_unseen_ends
 from cluster_reconciler.actors.testing.words import shape
 from tests.kits.decider.lives_kit import World, gang, grid, job, refuses
 
@@ -13,7 +12,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 def resume(world, group, exits):
     """Take the run over with `group`, after nodes have exited unseen with these codes."""
     edited = shape(group, generation=2).canonical()
-    stored = with_unseen_ends(world.stored(), edited)
+    stored = world.resumed(edited)
     world.provider.world._sessions.clear()
     for node, code in exits.items():
         assert world.provider.exit(world.identity(node), code)

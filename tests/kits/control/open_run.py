@@ -7,14 +7,17 @@ from pathlib import Path
 from queue import SimpleQueue
 from unittest.mock import Mock
 
+from msgspec.structs import replace
+
 from cluster_reconciler import connect
+from cluster_reconciler.actors.resume.keeping import Facts, Offer, Store, empty_store, keep
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.start.reconciler import open_run
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.store.rerun import EarlierJob, continued
+from cluster_reconciler.messages.records import JobRecord
 from tests.kits.waiting import DEADLINE_S, until
 
 GROUP = """
@@ -37,8 +40,14 @@ def run_after(count):
     Path("data").touch()
     file.write_text(f'name = "{name}"\n[groups.{name}]{GROUP}')
     loaded, rows = load(str(file)).loaded, tuple({"x": f"old{n}"} for n in range(count))
-    done = {f"{name}-{n}": EarlierJob(n + 1, True, None, "", values=rows[n]) for n in range(count)}
-    stored = continued(loaded.shape.with_added_rows({name: rows}), done, datetime.now(UTC))
+    job = JobRecord(id="", group=name, node="", outcome="succeeded")
+    done = tuple(
+        Offer(replace(job, node=f"{name}-{n}", attempt=n + 1, values=rows[n]), "")
+        for n in range(count)
+    )
+    shape = loaded.shape.with_added_rows({name: rows})
+    empty = replace(empty_store(shape), next_attempt=count + 1)
+    stored = keep(Facts(empty, Store.NEW, shape, done), datetime.now(UTC)).stored
     RunStore(folder_of(loaded).store).write(stored)
     ended, caller = SimpleQueue(), Mock()
     listener = Mock(event=lambda event: event.kind == "destroyed" and ended.put(event.node))

@@ -8,6 +8,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.reports.events import state_word
+from cluster_reconciler.actors.resume.keeping import Facts, Store, keep
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store.file import decoded, encoded
 from cluster_reconciler.actors.store.first_state import Listing, first_state
@@ -25,6 +26,7 @@ from cluster_reconciler.messages import (
     Lifecycle,
     OrderNodes,
 )
+from cluster_reconciler.messages.start_mode import Mode
 
 OF_THE_GROUP = ("parallel", "after", "max_unavailable", "repair_share", "shape", "gather_timeout")
 OF_THE_GROUP += ("idle_timeout", "open_matrix")
@@ -99,6 +101,11 @@ class World(SteppingWorld):
             self.cluster._driver, first_state(None, {}, self.cluster.desired)
         )
         return decoded(encoded(record.stored()), "the file")
+
+    def resumed(self, shape):
+        """The state file, as `up --resume` with this shape leaves it."""
+        facts = Facts(self.stored(), Store.INTACT, shape, (), mode=Mode.RESUME)
+        return keep(facts, self.now).stored
 
     def take_over(self, down=0, *, has_file=True, old_file=None, edited=None):
         """Ends the reconciler, and starts another after so many seconds."""

@@ -1,0 +1,308 @@
+"""Decides which earlier results a start keeps, and builds its first stored state.  It does no I/O.
+
+A new run, a takeover, an edit that adds rows and the repair of a store all go through `keep`.  They
+differ only in the `Facts` that they gather.  Files are put in place afterwards.
+"""
+
+from collections.abc import Collection, Container, Mapping
+from datetime import datetime, timedelta
+from enum import Enum, auto
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.store.file import Stored, StoredAttempt, shared_part
+from cluster_reconciler.actors.store.first_state import RESERVED_IDS
+from cluster_reconciler.decider import (
+    END_OF_TIME,
+    Ending,
+    ExpandedShape,
+    JobResult,
+    Life,
+    expand_shape,
+)
+from cluster_reconciler.decider.life import Version
+from cluster_reconciler.messages import (
+    ClusterShape,
+    EndCause,
+    Fetched,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    NodeAttemptId,
+)
+from cluster_reconciler.messages.pools import is_pool, is_pooled
+from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.start_mode import Mode
+
+
+class Store(Enum):
+    """Says how much a run's store knows of the jobs that are offered to it."""
+
+    NEW = auto()
+    """The run has not begun, so it has no machines and no results."""
+    INTACT = auto()
+    """It knows every attempt so far.  If it lacks a success, it has dropped that on purpose."""
+    DOUBTED = auto()
+    """It may be damaged, or older than the records."""
+
+
+class Offer(Struct, frozen=True):
+    """An earlier job whose result or unfinished work a start could keep."""
+
+    job: JobRecord
+    """The record with the node's name in this start, and with only the folders that are usable."""
+    home: str
+    """The folder that the record's paths start from, once its files are in place."""
+    source: JobRecord | None = None
+    """The record as another start has left it, or None if the job is this start's own."""
+
+
+class Facts(Struct, frozen=True):
+    """All that decides what a start keeps."""
+
+    stored: Stored
+    store: Store
+    shape: ClusterShape
+    """The shape to start with, in which the rows of all offers have their numbers."""
+    offers: tuple[Offer, ...]
+    """Of several offers for one node, the last that counts is kept."""
+    digests: Mapping[tuple[str, str], str] = {}
+    """The digest in the store for each group and digest of its command in a record."""
+    mode: Mode = Mode.PLAIN
+    afresh: frozenset[str] = frozenset()
+    """The nodes that run from scratch, whatever they have left."""
+
+
+class Keeping(Struct, frozen=True):
+    """The state to start from, and the offers that it includes, by node."""
+
+    stored: Stored
+    kept: dict[str, Offer]
+
+
+def keep(facts: Facts, at: datetime) -> Keeping:
+    """Decide which offers count, and return the stored state that has them."""
+    stored = facts.stored
+    entries = {str(entry.node): entry for entry in (*stored.resting, *stored.attempts)}
+    kept = {
+        offer.job.node: offer
+        for offer in facts.offers
+        if _counts(offer, entries.get(offer.job.node), facts)
+    }
+    desired = expand_shape(replace(facts.shape, pinned=()))
+    specs = desired.nodes | _removed(desired)
+    stored = _with_jobs(stored, _ended_jobs(kept, specs, desired, facts, at))
+    cancelled = [node for node, offer in kept.items() if offer.job.outcome == "cancelled"]
+    stored = with_cancelled(stored, cancelled)
+    if facts.mode in {Mode.RESUME, Mode.STALE}:  # In the other modes, an edit repeats successes.
+        stored = _with_unseen_ends(stored, specs | desired.stopped)
+        stored = _with_reruns(stored, facts.afresh)
+    return Keeping(stored, kept)
+
+
+def empty_store(shape: ClusterShape) -> Stored:
+    """Return the stored state of a run of `shape` that has done nothing yet."""
+    return Stored(expand_shape(replace(shape, pinned=())).shape)
+
+
+def with_cancelled(stored: Stored, jobs: Collection[str]) -> Stored:
+    """Return the saved state with these jobs cancelled too."""
+    shape = replace(stored.shape, cancelled=(*stored.shape.cancelled, *jobs))
+    return replace(stored, shape=shape.canonical()) if jobs else stored
+
+
+def _counts(offer: Offer, entry: StoredAttempt | None, facts: Facts) -> bool:
+    """Return whether to keep an offer.  `entry` is the node's latest attempt in the store."""
+    job = offer.job
+    if job.node in facts.afresh:
+        return False
+    if facts.store is Store.NEW:
+        return True
+    if job.outcome != "succeeded":
+        return False  # Its machine may still have newer work than its record.
+    if entry is None:
+        return facts.store is Store.DOUBTED or offer.source is not None
+    life = entry.life or Life()
+    if facts.store is Store.INTACT:  # The success gets the present spec, so that no edit undoes it.
+        return entry.attempt == job.attempt and life.is_done and not life.is_overtaken
+    if entry.attempt == job.attempt:
+        return life.result is None and entry in facts.stored.attempts
+    return entry.attempt < job.attempt
+
+
+class _Ended(Struct, frozen=True):
+    """A kept job in the form that the store needs."""
+
+    spec: LogicalNodeSpec
+    attempt: NodeAttemptId
+    life: Life
+    cost: float | None
+
+
+def _ended_jobs(
+    kept: Mapping[str, Offer],
+    specs: Mapping[LogicalNodeId, LogicalNodeSpec],
+    desired: ExpandedShape,
+    facts: Facts,
+    at: datetime,
+) -> dict[LogicalNodeId, _Ended]:
+    """Return the kept jobs that have left something, and whose node still stands for their task."""
+    ended = {}
+    for node, spec in specs.items():
+        offer = kept.get(node)
+        if offer is None or not _is_job(spec) or offer.job.values != spec.values:
+            continue
+        job = offer.job
+        if job.outcome == "succeeded":
+            size = desired.lives[spec.group_id].count
+            life = _success(offer, size, facts.digests, at)
+        else:
+            life = _unfinished(offer, at)
+        if life.result or life.saved_to or life.fetched_to or life.duration:
+            cost = job.cost if job.is_settled else None
+            ended[node] = _Ended(spec, NodeAttemptId(job.attempt), life, cost)
+    return ended
+
+
+def _success(offer: Offer, size: int, digests: Mapping[tuple[str, str], str], at: datetime) -> Life:
+    job = offer.job
+    command = job.made_from.command or ""
+    return replace(
+        _fetched(offer),
+        end=Ending(EndCause.EXIT, at, "", 0, _duration_of(job), JobResult.SUCCEEDED),
+        size=size,
+        result=JobResult.SUCCEEDED,
+        version=Version(job.made_from.code or "", digests.get((job.group, command), command)),
+    )
+
+
+def _unfinished(offer: Offer, at: datetime) -> Life:
+    """Return the state from which a failed, stopped or cancelled job continues."""
+    job = offer.job
+    copies = tuple(replace(copy, folder=f"{offer.home}/{copy.folder}") for copy in job.copies)
+    is_suspect = job.is_suspect or job.outcome == "started"
+    life = replace(_fetched(offer), copies=copies, suspect="copy" if is_suspect else "")
+    if job.checkpoint:
+        life = replace(life, saved_to=f"{offer.home}/{job.checkpoint}", saved_at=job.checkpoint_at)
+    if job.outcome == "cancelled":
+        end = Ending(EndCause.STOPPED, at, ran=_duration_of(job))
+        life = replace(life, end=end, is_torn=job.is_torn)
+    return life
+
+
+def _fetched(offer: Offer) -> Life:
+    folder = offer.job.outputs and f"{offer.home}/{offer.job.outputs}"
+    return Life(1, fetch=Fetched(), fetched_to=folder, origin=offer.job.fetch)
+
+
+def _duration_of(job: JobRecord) -> timedelta | None:
+    return None if job.duration is None else timedelta(seconds=job.duration)
+
+
+def _with_jobs(stored: Stored, jobs: Mapping[LogicalNodeId, _Ended]) -> Stored:
+    """Return the stored state in which these jobs have ended with their group's present spec."""
+    groups = {job.spec.group_id: job.spec for job in jobs.values()}
+    keys = {name: key for key, name in enumerate(groups, max(stored.specs, default=0) + 1)}
+    specs = stored.specs | {keys[name]: shared_part(spec) for name, spec in groups.items()}
+
+    without_machine = dict(jobs)
+    attempts = []
+    for entry in stored.attempts:
+        job = jobs.get(entry.node)
+        if job is None or job.attempt != entry.attempt:
+            attempts.append(entry)
+            continue
+        without_machine.pop(entry.node, None)
+        attempts.append(_on_its_machine(entry, stored.spec_of(entry), job, keys[job.spec.group_id]))
+
+    resting = [entry for entry in stored.resting if entry.node not in jobs]
+    for node, job in without_machine.items():
+        entry = StoredAttempt(node, job.attempt, keys[job.spec.group_id], ending=True)
+        resting.append(replace(entry, life=job.life, cost=job.cost, values=job.spec.values))
+
+    # These jobs now have their group's latest spec, so a pin would make them look outdated.
+    pins = [
+        replace(pin, nodes=nodes)
+        for pin in stored.shape.pinned
+        if (nodes := tuple(node for node in pin.nodes if node not in jobs))
+    ]
+    next_attempt = stored.next_attempt
+    newest = max((job.attempt for job in jobs.values()), default=0)
+    if newest >= next_attempt:  # The store may not know all attempts that were begun.
+        next_attempt = NodeAttemptId(newest + 1 + RESERVED_IDS)
+    return replace(
+        stored,
+        shape=replace(stored.shape, pinned=tuple(pins)),
+        attempts=tuple(attempts),
+        resting=tuple(resting),
+        specs=specs,
+        next_attempt=next_attempt,
+    )
+
+
+def _on_its_machine(
+    entry: StoredAttempt, old: LogicalNodeSpec, job: _Ended, key: int
+) -> StoredAttempt:
+    """Mark a job that may still have a machine as succeeded, keeping its machine and cost."""
+    life = replace(job.life, place=entry.life and entry.life.place)
+    if old.provider == job.spec.provider and is_pooled(old) == is_pooled(job.spec):
+        return replace(entry, life=life, ending=True, spec=key)
+    # Only the old spec leads to the machine, so that spec stays until the machine is gone.
+    return replace(entry, life=replace(life, stands_for=job.spec), ending=True)
+
+
+def _with_unseen_ends(stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeSpec]) -> Stored:
+    """Prepare the jobs that may have ended without a reconciler for being resumed with `specs`.
+
+    A success then counts in spite of any edit, and a failure runs again.
+    """
+
+    def prepared(entry: StoredAttempt) -> StoredAttempt:
+        life = entry.life
+        old = stored.spec_of(entry)
+        new = specs.get(entry.node)
+        if life is None or new is None or not _is_job(new) or new.values != old.values:
+            return entry
+        life = replace(life, stands_for=None if new == old else new)
+        return replace(entry, life=replace(life, reruns_until=END_OF_TIME if life.runs else None))
+
+    return replace(stored, attempts=tuple(map(prepared, stored.attempts)))
+
+
+def _with_reruns(stored: Stored, afresh: Container[str]) -> Stored:
+    """Return the stored state with the jobs in `afresh` marked to run again from scratch.
+
+    Every job that starts afterwards gets the latest code, even if it is not in `afresh`.
+    """
+    lifecycles = {group.group_id: group.boot.lifecycle for group in stored.shape.groups}
+    jobs = {name for name, lifecycle in lifecycles.items() if lifecycle and lifecycle.is_job}
+    code = {name: snapshot for name, snapshot in stored.shape.code.items() if name not in jobs}
+
+    def marked(entry: StoredAttempt) -> StoredAttempt:
+        life = entry.life
+        group = stored.specs[entry.spec].group_id
+        if life is None or group not in jobs:
+            return entry
+        if entry.node in afresh:
+            return replace(entry, life=replace(life, is_overtaken=True, is_discarded=True))
+        return replace(entry, life=replace(life, renews_code=bool(life.code) and not life.is_done))
+
+    return replace(
+        stored,
+        shape=replace(stored.shape, code=code),
+        attempts=tuple(map(marked, stored.attempts)),
+        resting=tuple(map(marked, stored.resting)),
+    )
+
+
+def _is_job(spec: LogicalNodeSpec) -> bool:
+    lifecycle = spec.boot.lifecycle
+    return lifecycle is not None and lifecycle.is_job and not is_pool(spec)
+
+
+def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
+    """Return a node spec for each task whose row the user has removed from its group's `matrix`."""
+    shape = desired.shape
+    whole = (replace(desired.lives[name], matrix=rows) for name, rows in shape.rows.items())
+    specs = (spec for group in whole for spec in shape.specs_of(group))
+    return {spec.logical_node_id: spec for spec in specs if spec.logical_node_id in desired.removed}

@@ -1,0 +1,126 @@
+"""Mends the state file of a run without a reconciler, after damage or a move of its project.
+
+Call these functions with the run's folder locked, before anything is decided from the store.
+"""
+
+import os
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.control.api.jobs import with_rows_of
+from cluster_reconciler.actors.control.run_dir import projects
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.logs.journal import EventReader
+from cluster_reconciler.actors.records.format import StartRecord
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
+from cluster_reconciler.actors.resume.gathering import command_digests
+from cluster_reconciler.actors.resume.history import with_lost_rows
+from cluster_reconciler.actors.resume.keeping import Facts, Store, keep, with_cancelled
+from cluster_reconciler.actors.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.resume.lost_successes import known_successes
+from cluster_reconciler.actors.resume.progress import (
+    History,
+    Inform,
+    history_of,
+)
+from cluster_reconciler.actors.resume.state_file import stored_in, write_store
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, warning_of
+from cluster_reconciler.actors.store.moved import moved
+from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.messages import ClusterShape, NodeGroupId
+from cluster_reconciler.messages.lives import Move
+
+
+def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, inform: Inform) -> None:
+    """Correct the paths in the run's state file if the project's folder has moved.
+
+    Raises RequestRefused.
+    """
+    before = record.owner or record.first_file
+    old = os.path.dirname(before)
+    new = os.path.dirname(loaded.file)
+    if old in {"", new} or os.path.exists(before) or (stored := stored_in(folder)) is None:
+        return
+    start = start_id(folder.store)
+    history = history_of(loaded, start)
+    if not (start and history.starts) and record.inode != projects.inode_of(Path(new)):
+        return  # This is another project, which lacks the results.
+    if (updated := moved(stored, Move(old, new))) != stored:
+        write_store(folder, updated)
+        inform(f"the project has moved from {old}; its results are kept")
+    if noted := noted_start(folder.store):
+        with suppress(OSError):  # The reconciler reports the disk.
+            note_start(folder.store, replace(noted, project=Move(old, new).path(noted.project)))
+    files = KeptFiles(loaded, history.found)
+    for past in history.starts:
+        for job in past.latest().values():
+            files.label(job)
+
+
+def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
+    """Repair a damaged or outdated state file, so that successful jobs do not run again.
+
+    The results come from the job records or the event log.  `last` is the shape file that the run
+    last used, which is needed if the whole state is lost.
+    """
+    store = RunStore(folder.state_file)
+    stored = None
+    is_refused = False
+    try:
+        stored = store.read()
+        loss = store.loss if stored else f"{store.path} is missing"
+    except StoreRefused as refused:
+        loss = f"{refused}; it is kept as {store.backup_path().name}"
+        is_refused = True
+    base = stored or Stored(last.shape)
+    if base.draining:
+        return
+    if last.shape.rows and not base.shape.rows:  # Only the store's change log has survived.
+        base = replace(base, shape=last.shape)
+    start = noted_start(folder.store)
+    history = history_of(last, start.id) if start else History([], read([]))
+    if loss:
+        base = replace(base, shape=_with_known_rows(base.shape, folder, start, history))
+
+    offers, proven = known_successes(folder, history, base)
+    facts = Facts(base, Store.DOUBTED, base.shape, offers, command_digests(base.shape))
+    keeping = keep(facts, datetime.now(UTC))
+    lost = [offer.job for offer in keeping.kept.values()]
+    if not loss and any(job.attempt <= proven.get(job.node, 0) for job in lost):
+        loss = f"{store.path} is older than the run's events"
+    if not loss:
+        return
+
+    recorded = (job for past in history.starts for job in past.latest().values())
+    cancelled = [job.node for job in recorded if job.outcome == "cancelled"]
+    if lost or cancelled or any(base.shape.added_rows().values()):
+        with suppress(OSError):  # The cluster reports both the loss and the disk error.
+            if is_refused:
+                with suppress(FileNotFoundError):
+                    store.move_to(store.backup_path())
+            store.write(with_cancelled(keeping.stored, cancelled))
+            inform(warning_of(loss))
+            if lost:
+                jobs = counted(len(lost), "more job")
+                inform(f"the records and events prove the success of {jobs}")
+    elif stored is None and not is_refused:
+        events = EventReader(folder.path).read()
+        if any(event.attempt for event in events):
+            inform(warning_of(loss))  # The cluster cannot tell this from a first start.
+
+
+def _with_known_rows(
+    shape: ClusterShape, folder: RunFolder, start: StartRecord | None, history: History
+) -> ClusterShape:
+    """Give the shape of a damaged store the rows and numbers that its run is known to have had."""
+    if start is None:
+        return with_rows_of(StoredSource(folder).last_status(), shape) if shape.rows else shape
+    closed = (group for group in start.groups if group.name not in shape.added_rows())
+    shape = shape.with_rows({NodeGroupId(group.name): group.rows for group in closed})
+    return with_lost_rows(shape, history.starts[-1]) if history.starts else shape

@@ -1,0 +1,65 @@
+"""Refuses a start that resumes, if the records of earlier starts show that it cannot work."""
+
+from cluster_reconciler.actors.control.api.reports import SpendView
+from cluster_reconciler.actors.control.api.wording import Wording
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
+from cluster_reconciler.actors.control.run_dir.folder import is_command
+from cluster_reconciler.actors.resume import advice
+from cluster_reconciler.actors.resume.history import spent_in, tasks_of
+from cluster_reconciler.actors.resume.progress import (
+    History,
+    Progress,
+    history_of,
+    results_under_old_name,
+)
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.decider.freshness import Running
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.start_mode import Mode
+
+
+def checked_history(loaded: LoadedShape, mode: Mode, wording: Wording) -> History:
+    """Read the records of the shape file's earlier runs, and check that they can be resumed.
+
+    Raises BudgetUsedUp if the budget is spent.  For `--failed`, raises RequestRefused if there is
+    no earlier run, or if the user has changed the number of jobs (`run -n`).
+    """
+    history = history_of(loaded, restores_deleted=mode is Mode.FAILED)
+    if not history.starts:
+        if mode is Mode.FAILED:
+            refusal = advice.no_earlier_run(loaded.file, wording)
+            renamed = results_under_old_name(loaded, history)
+            raise RequestRefused("\n".join([*history.found.faults, *renamed, refusal]))
+        return history
+    shape = loaded.shape
+    if mode is Mode.FAILED and is_command(loaded.file) and not shape.rows:
+        before = len(tasks_of(history.starts[-1]))
+        if before != sum(group.count for group in shape.groups):
+            raise RequestRefused(advice.other_count(before, wording))
+    check_budget(shape, history, mode, wording)
+    return history
+
+
+def check_budget(shape: ClusterShape, history: History, mode: Mode, wording: Wording) -> None:
+    """Raise BudgetUsedUp if the earlier starts have left nothing of the shape's `budget.total`."""
+    total = shape.budget and shape.budget.total
+    if not (total and history.starts):
+        return
+    last = history.starts[-1].record
+    used_up = (last.budget_total or 0) if last.is_spent else 0
+    so_far = spent_in(history.starts)
+    if total <= max(so_far, used_up):
+        spent = SpendView(so_far, 0, 0, budget_total=last.budget_total)
+        raise BudgetUsedUp(advice.budget_is_spent(spent, mode, wording))
+
+
+def refuse_without_inputs(progress: Progress, running: Running, wording: Wording) -> None:
+    """Raise RequestRefused if a task in `running` needs an earlier job's deleted outputs.
+
+    `--resume` would run that earlier job again, but `--failed` must not.
+    """
+    for task, cause in reversed(running.items()):
+        if cause and cause.why == "needed":
+            job = progress.records[task]
+            home = progress.history.found.home_of(job)
+            raise RequestRefused(advice.inputs_are_gone(cause.group, job, home, wording))

@@ -1,0 +1,115 @@
+"""Which earlier results a start keeps, and the stored state that it begins with."""
+
+from datetime import UTC, datetime
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import ClusterShape, Group
+from cluster_reconciler.actors.resume.keeping import Facts, Offer, Store, empty_store, keep
+from cluster_reconciler.decider import Life, expand_shape
+from cluster_reconciler.decider.lives.groups import is_outdated
+from cluster_reconciler.messages.lives import Copy
+from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.start_mode import Mode
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+RECORD = JobRecord(id="1", group="t", node="t-0", attempt=5, outcome="succeeded", outputs="t-0")
+
+
+def job(command="old", provider="ssh", **keys):
+    group = Group("t", command=command, provider=provider, restart="never", **keys)
+    return ClusterShape(groups=(group,))
+
+
+def offer(**fields):
+    return Offer(replace(RECORD, **fields), "/outputs")
+
+
+def new_run(*offers, **facts):
+    return keep(Facts(empty_store(job()), Store.NEW, job(), offers, **facts), NOW).stored
+
+
+def store_with(state):
+    """Return a store in which attempt 5 of the job is in this state."""
+    stored = new_run(offer())
+    (entry,) = stored.resting
+    entries = {
+        "done": (entry,),
+        "overtaken": (replace(entry, life=replace(entry.life, is_overtaken=True)),),
+        "running": (replace(entry, ending=False, life=Life(1, may_run=True)),),
+        "absent": (),
+    }
+    return replace(stored, attempts=entries[state], resting=())
+
+
+@pytest.mark.parametrize(
+    ("store", "state", "offered", "is_kept"),
+    [
+        (Store.INTACT, "done", offer(), True),
+        (Store.INTACT, "done", offer(attempt=4), False),
+        (Store.INTACT, "overtaken", offer(), False),
+        (Store.INTACT, "running", offer(), False),
+        (Store.INTACT, "absent", offer(), False),
+        (Store.INTACT, "absent", replace(offer(), source=RECORD), True),
+        (Store.DOUBTED, "absent", offer(), True),
+        (Store.DOUBTED, "absent", offer(outcome="stopped"), False),
+        (Store.DOUBTED, "running", offer(), True),
+        (Store.DOUBTED, "running", offer(attempt=4), False),
+        (Store.DOUBTED, "overtaken", offer(), False),
+        (Store.DOUBTED, "done", offer(attempt=6), True),
+    ],
+)
+def test_a_record_counts_unless_the_store_knows_better(store, state, offered, is_kept):
+    stored = store_with(state)
+
+    keeping = keep(Facts(stored, store, job(), (offered,)), NOW)
+
+    assert keeping.kept == ({"t-0": offered} if is_kept else {})
+    if is_kept:
+        node = keeping.stored.nodes_with_lives(NOW)["t-0"]
+        assert node.life.is_done and node.attempt == offered.job.attempt
+        assert keeping.stored.next_attempt > node.attempt
+    else:
+        assert keeping.stored == stored
+
+
+@pytest.mark.parametrize("keys", [{}, {"provider": "lab"}, {"reuse": True}])
+def test_a_success_whose_machine_was_not_yet_removed_is_kept_in_spite_of_an_edit(keys):
+    edited = expand_shape(job("new", **keys))
+    facts = Facts(store_with("done"), Store.INTACT, edited.shape, (offer(),), mode=Mode.RESUME)
+
+    node = keep(facts, NOW).stored.nodes_with_lives(NOW)["t-0"]
+
+    assert not is_outdated(node, edited.nodes["t-0"], edited)
+    assert node.record.desired.provider == "ssh"
+
+
+def test_a_job_that_runs_from_scratch_keeps_nothing():
+    facts = {"mode": Mode.STALE, "afresh": frozenset({"t-0"})}
+    assert new_run(offer(), **facts).resting == ()
+
+    keeping = keep(Facts(store_with("done"), Store.INTACT, job(), (offer(),), **facts), NOW)
+
+    (entry,) = keeping.stored.attempts
+    assert entry.life.is_overtaken and entry.life.is_discarded
+
+
+def test_an_unfinished_job_continues_from_its_checkpoints_rather_than_its_outputs():
+    copy = "checkpoints/t-0/a"
+    stopped = offer(outcome="stopped", checkpoint=copy, copies=(Copy(copy, NOW),))
+
+    (with_copy,) = new_run(stopped).resting
+    (without,) = new_run(offer(outcome="failed")).resting
+
+    assert with_copy.life.goes_on_from == with_copy.life.copies[0].folder == f"/outputs/{copy}"
+    assert (without.life.goes_on_from, without.life.result) == ("/outputs/t-0", None)
+
+
+def test_a_cancelled_job_stays_cancelled_even_if_it_has_left_nothing():
+    stored = new_run(offer(outcome="cancelled", outputs="", attempt=0))
+    assert (stored.shape.cancelled, stored.resting) == (("t-0",), ())
+
+
+def test_a_result_is_not_given_to_a_node_that_stands_for_another_row():
+    assert new_run(offer(values={"x": "1"})).resting == ()
