@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.lifecycle import tidy_name
+from cluster_reconciler.messages.lives import Presumed
 from cluster_reconciler.messages.records import (
     MIXED,
     STAMPED,
@@ -74,8 +75,10 @@ class Assessment(NamedTuple):
     groups: dict[str, Wanted]
     """The groups in the order of their dependencies, the earliest steps first."""
     verdicts: dict[TaskKey, Verdict]
-    reproducible: frozenset[TaskKey] = frozenset()
-    """The tasks of earlier steps that are due, but are expected to give the same files again."""
+    reproducible: Mapping[TaskKey, str] = {}
+    """The tasks of earlier steps that are due, but are expected to give the same files again, each
+    with the id of those files.
+    """
 
 
 Running = dict[TaskKey, Along | None]
@@ -154,7 +157,7 @@ def assess(
     mixed = {data.partition(MIXED)[2]: data for data in used if data and MIXED in data}
     steps: dict[str, _Step] = {}
     verdicts: dict[TaskKey, Verdict] = {}
-    reproducible: set[TaskKey] = set()
+    reproducible: dict[TaskKey, str] = {}
     for name, group in groups.items():
         before = {step: steps[step] for step in group.after}
         now = _Present(current.get(name, Fingerprints()), before, files, group.input_paths, mixed)
@@ -171,12 +174,12 @@ def assess(
                 jobs = [*(successes or {}).get(task, ()), *last]
                 if jobs and _is_reproducible(jobs, outputs or {}, now):
                     same[task] = jobs[-1]
-            reproducible.update(same)
+            reproducible |= {task: job.result_id or job.id for task, job in same.items()}
             # What was made from such a result still holds, even if its repeat was interrupted.
             results = {task: records[task] for task in own if task in records} | same
             is_stale = any(type(own[task]) is Stale for task in own.keys() - same.keys())
             steps[name] = _Step(earlier_step(group.tasks, results), is_stale)
-    return Assessment(groups, verdicts, frozenset(reproducible))
+    return Assessment(groups, verdicts, reproducible)
 
 
 def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = ()) -> Running:
@@ -200,7 +203,7 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
         for step in steps:
             due = dict.fromkeys(tasks, Along(step, "after")) | due
         running[name] = _with_gang(due, name, group)
-        may_differ = steps or group.is_matrix or not assessment.reproducible.issuperset(due)
+        may_differ = steps or group.is_matrix or not due.keys() <= assessment.reproducible.keys()
         if may_differ and any(task not in under_way for task in running[name]):
             renewed.add(name)
     # This pass repeats no later step, because outputs that are only made again may be identical.
@@ -212,6 +215,23 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
         if running[name]:
             needed |= dict.fromkeys(group.after, Along(name, "needed"))
     return {task: cause for tasks in running.values() for task, cause in tasks.items()}
+
+
+def presumptions(assessment: Assessment, mode: Mode) -> dict[str, Presumed]:
+    """Return, by group, the repeats of earlier steps that must give the same files as before.
+
+    If one does not, `--stale` runs the group in the same start.  Other modes keep stale results.
+    """
+    presumed: dict[str, dict[str, str]] = {}
+    for name, group in assessment.groups.items():
+        presumed[name] = {}
+        for step in group.after if mode is Mode.STALE else ():
+            presumed[name] |= presumed[step]
+            for task in assessment.groups[step].tasks:
+                node = task[1]  # The steps after a `matrix` are always repeated with it.
+                if isinstance(node, str) and task in assessment.reproducible:
+                    presumed[name][node] = assessment.reproducible[task]
+    return {name: tuple(jobs.items()) for name, jobs in presumed.items() if jobs}
 
 
 def changes_since_checkpoint(made: MadeFrom) -> list[Change]:

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from cluster_reconciler.messages import EndCause, FetchAnswer, LogicalNodeSpec, NotFetched
 from cluster_reconciler.messages.lifecycle import FREE_TRIES
-from cluster_reconciler.messages.lives import Copy, Move
+from cluster_reconciler.messages.lives import Copy, Move, Presumed
 from cluster_reconciler.messages.pools import Place
 
 Suspect = Literal["", "machine", "copy"]
@@ -230,6 +230,10 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     is_stranded: bool = False
     """Whether a result waits on a stopped machine that did not start in time.  No command runs on
     that machine again.  See `lives/rentals.py`.
+    """
+    presumes: Presumed = ()
+    """The earlier jobs that run again and must give the same files, or else this job's result and
+    saved work are discarded.  See `lives/presumed.py`.
     """
 
     @property

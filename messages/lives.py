@@ -13,6 +13,9 @@ ANY_LIFE = 0
 one that the machine is running or has last run.
 """
 
+Presumed = tuple[tuple[str, str], ...]
+"""Pairs of a job's node and the `result_id` that it is expected to give."""
+
 
 class Move(Struct, frozen=True, gc=False):
     """A move of the project's folder, from the absolute path `old` to `new`."""
@@ -210,6 +213,10 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
 
     False means that they are complete, and were written since the command last started.  It is
     unset if the provider does not report this.
+    """
+    result_id: str | UnsetType = UNSET
+    """Identifies the files as a job's record does.  The reconciler fills it in only if later steps
+    presume certain files.
     """
 
 

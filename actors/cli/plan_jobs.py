@@ -55,7 +55,7 @@ def with_jobs(
     ]
     command = rerun_command(full_name(loaded.file), mode=mode, provider=loaded.default_provider)
     lines.append(f"{command} would run {len(running)} of {counted(len(verdicts), 'job')}")
-    lines += repeat_lines(progress, running, FLAGS)
+    lines += repeat_lines(progress, mode, FLAGS)
     jobs = tuple(_jobs(progress, running))
     return replace(report, jobs=jobs, changed=bool(running)), [*map(printable, lines)]
 

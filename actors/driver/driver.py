@@ -89,7 +89,7 @@ from cluster_reconciler.decider.budget import (
     with_unconfirmed_costs,
 )
 from cluster_reconciler.decider.folding.observe import fold
-from cluster_reconciler.decider.lives import rentals
+from cluster_reconciler.decider.lives import presumed, rentals
 from cluster_reconciler.decider.lives.overtaken import marked, overtaken
 from cluster_reconciler.decider.lives.pins import due_latest_code, repinned
 from cluster_reconciler.decider.lives.pools import (
@@ -141,6 +141,9 @@ class Driver:
     """The earlier successes that wait for the next shape, which adds their group."""
     renews_returning_code = True
     """Whether a task whose row is added back gets the latest code.  Off only for old traces."""
+
+    _presumed: set[LogicalNodeId] | None = None
+    """The jobs whose files later steps presume.  The first pass finds them."""
 
     _vouched: dict[LogicalNodeId, tuple[int, int]] | None = None
     """The attempt and restart count of each node that was reported ready before it had started.
@@ -645,6 +648,7 @@ class Driver:
             self._keep_total()
         self._close_abandoned()
         self._judge_hosts()
+        self._settle_presumptions()
         for kind, text in self.gangs.advance(self.state, self.planning, now):
             self._report(kind, text)
         plan = self.planning.decide(self.state, self.desired, now)
@@ -682,6 +686,21 @@ class Driver:
             event = ClusterEvent(self._now, change.kind, None, None, change.text, step=change.step)
             self._outputs.append(replace(event, generation=plan.observed_generation))
         self._outputs.append(PassDone(plan.observed_generation, converged))
+
+    def _settle_presumptions(self) -> None:
+        nodes = self.state.nodes
+        if self._presumed is None:
+            self._presumed = presumed.presumed_jobs(nodes)
+        for job in sorted(self._presumed):
+            if not presumed.is_decided(job, nodes, self.desired):
+                continue
+            self._presumed.remove(job)
+            for node, runs_again in list(presumed.settled(job, nodes, self.desired)):
+                node_id = node.record.logical_node_id
+                self._put(node_id, node)
+                if runs_again:
+                    text = f"{job} has given other files this time, so it runs again"
+                    self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _judge_hosts(self) -> None:
         if self.draining:

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.resume.progress import History, Progress, history
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.decider.freshness import Running, wanted_in
+from cluster_reconciler.decider.freshness import wanted_in
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord, TaskKey
@@ -66,7 +66,7 @@ def summary_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[
     count = f"{wording[mode]} runs {len(running)} of {counted(jobs, 'job')}"
     if running:
         yield count
-        yield from repeat_lines(progress, running, wording)
+        yield from repeat_lines(progress, mode, wording)
         return
     # The results follow at once, and they name the stale jobs.
     if stale := len(progress.to_run(Mode.STALE)):
@@ -75,8 +75,9 @@ def summary_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[
     yield from _cancelled_lines(progress)
 
 
-def repeat_lines(progress: Progress, running: Running, wording: Wording) -> Iterator[str]:
+def repeat_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[str]:
     """Yield messages that say which successful jobs run again, and which stale ones are kept."""
+    running = progress.to_run(mode)
 
     def described(tasks: list[TaskKey], noun: str) -> str:
         why = reasons_text(reason for task in tasks for reason in progress.reasons(task, running))
@@ -87,6 +88,9 @@ def repeat_lines(progress: Progress, running: Running, wording: Wording) -> Iter
         yield f"it repeats {described(repeated, 'stale job')}"
     if repeated := [task for task in _tasks_that_are(Done, progress) if task in running]:
         yield f"it repeats {described(repeated, 'done job')}"
+    if later := progress.in_doubt(mode):
+        jobs = counted(len(later), "later job")
+        yield f"if that gives other files than before, it repeats {jobs}: {_names(progress, later)}"
     if kept := [task for task in stale if task not in running]:
         yield f"it keeps {described(kept, 'stale job')}; {wording[Mode.STALE]} repeats such jobs"
     yield from _cancelled_lines(progress)

@@ -24,6 +24,7 @@ from cluster_reconciler.actors.resume.progress import (
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
+from cluster_reconciler.decider.freshness import presumptions
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.lifecycle import folder_name
@@ -67,7 +68,8 @@ def facts_of_new_run(
         next_attempt = max(stored.next_attempt, ended.next_attempt)
         stored = replace(stored, notes=ended.notes, next_attempt=next_attempt)
     digests = command_digests(shape, loaded)
-    return Facts(stored, Store.NEW, shape, tuple(offers), digests, mode, afresh)
+    presumed = presumptions(progress.assessment, mode)
+    return Facts(stored, Store.NEW, shape, tuple(offers), digests, mode, afresh, presumed)
 
 
 def progress_of_takeover(
@@ -101,7 +103,8 @@ def with_own_jobs(facts: Facts, progress: Progress) -> Facts:
         if task not in returning
     )
     afresh = frozenset(progress.from_scratch(facts.mode))
-    return replace(facts, offers=(*own, *facts.offers), afresh=afresh)
+    presumed = presumptions(progress.assessment, facts.mode)
+    return replace(facts, offers=(*own, *facts.offers), afresh=afresh, presumed=presumed)
 
 
 def settled_offer(job: JobRecord, node: str, home: str, found: Records) -> Offer:

@@ -4,7 +4,7 @@ A new run, a takeover, an edit that adds rows and the repair of a store all go t
 differ only in the `Facts` that they gather.  Files are put in place afterwards.
 """
 
-from collections.abc import Collection, Container, Mapping
+from collections.abc import Collection, Mapping
 from datetime import datetime, timedelta
 from enum import Enum, auto
 
@@ -30,6 +30,7 @@ from cluster_reconciler.messages import (
     LogicalNodeSpec,
     NodeAttemptId,
 )
+from cluster_reconciler.messages.lives import Presumed
 from cluster_reconciler.messages.pools import is_pool, is_pooled
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.start_mode import Mode
@@ -71,6 +72,8 @@ class Facts(Struct, frozen=True):
     mode: Mode = Mode.PLAIN
     afresh: frozenset[str] = frozenset()
     """The nodes that run from scratch, whatever they have left."""
+    presumed: Mapping[str, Presumed] = {}
+    """The repeats that must give the same files again for a group's results to count, by group."""
 
 
 class Keeping(Struct, frozen=True):
@@ -96,7 +99,7 @@ def keep(facts: Facts, at: datetime) -> Keeping:
     stored = with_cancelled(stored, cancelled)
     if facts.mode in {Mode.RESUME, Mode.STALE}:  # In the other modes, an edit repeats successes.
         stored = _with_unseen_ends(stored, specs | desired.stopped)
-        stored = _with_reruns(stored, facts.afresh)
+        stored = _with_reruns(stored, facts)
     return Keeping(stored, kept)
 
 
@@ -269,22 +272,26 @@ def _with_unseen_ends(stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeS
     return replace(stored, attempts=tuple(map(prepared, stored.attempts)))
 
 
-def _with_reruns(stored: Stored, afresh: Container[str]) -> Stored:
-    """Return the stored state with the jobs in `afresh` marked to run again from scratch.
+def _with_reruns(stored: Stored, facts: Facts) -> Stored:
+    """Return the stored state with the jobs marked that must, or may have to, run from scratch.
 
-    Every job that starts afterwards gets the latest code, even if it is not in `afresh`.
+    Every job that starts afterwards gets the latest code, even if it is not marked.
     """
     lifecycles = {group.group_id: group.boot.lifecycle for group in stored.shape.groups}
     jobs = {name for name, lifecycle in lifecycles.items() if lifecycle and lifecycle.is_job}
     code = {name: snapshot for name, snapshot in stored.shape.code.items() if name not in jobs}
+
+    cancelled = set(stored.shape.cancelled)
 
     def marked(entry: StoredAttempt) -> StoredAttempt:
         life = entry.life
         group = stored.specs[entry.spec].group_id
         if life is None or group not in jobs:
             return entry
-        if entry.node in afresh:
+        if entry.node in facts.afresh:
             return replace(entry, life=replace(life, is_overtaken=True, is_discarded=True))
+        if entry.node not in cancelled:
+            life = replace(life, presumes=facts.presumed.get(group, life.presumes))
         return replace(entry, life=replace(life, renews_code=bool(life.code) and not life.is_done))
 
     return replace(

@@ -23,7 +23,13 @@ from cluster_reconciler.actors.records.reader import RecordedStart, Records, rea
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.decider.freshness import Assessment, Running, to_run, wanted_in
+from cluster_reconciler.decider.freshness import (
+    Assessment,
+    Running,
+    presumptions,
+    to_run,
+    wanted_in,
+)
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.provider import ProviderError
@@ -101,6 +107,13 @@ class Progress(Struct, frozen=True):
             )
 
         return self.nodes_of(filter(is_dropped, self.to_run(mode)))
+
+    def in_doubt(self, mode: Mode) -> list[TaskKey]:
+        """Return the successes that run again only if a repeat before them gives other files."""
+        running = self.to_run(mode)
+        groups = (self.assessment.groups[name] for name in presumptions(self.assessment, mode))
+        tasks = (task for group in groups for task in group.tasks if task not in running)
+        return [task for task in tasks if isinstance(self.assessment.verdicts[task], Done)]
 
     def nodes_of(self, tasks: Iterable[TaskKey]) -> list[str]:
         """Return the names of these tasks' nodes, in the order of the shape."""

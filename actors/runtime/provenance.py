@@ -13,15 +13,17 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from urllib.parse import unquote
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.commits import commit_of
+from cluster_reconciler.actors.records.details import with_folder
 from cluster_reconciler.actors.runtime.saves import Kill, judged, kill_of
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
+from cluster_reconciler.decider.lives.presumed import presumed_jobs
 from cluster_reconciler.decider.state import copies_folder, lifecycle_of
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.checkpoints import COPY_NAME
@@ -52,6 +54,7 @@ from cluster_reconciler.messages import (
     OperationOutcome,
     StartBootstrap,
 )
+from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.spec_changes import COPY
 
 
@@ -122,8 +125,24 @@ class Provenance:
             origins.STAMP.reset(token)
         if type(command) is FetchOutputs and type(outcome) is not Fetching:
             outcome = judged(outcome, command.folder, node, self._kills.get(node.attempt))
-            return _stamped(outcome, stamp, command.folder, node)
+            outcome = _stamped(outcome, stamp, command.folder, node)
+            return self._identified(outcome, command.folder, node)
         return outcome
+
+    def _identified(
+        self, outcome: OperationOutcome, folder: str, node: ManagedNode
+    ) -> OperationOutcome:
+        """Add the id that the job's record will give to the files, if later steps presume one."""
+        if type(outcome) is not Fetched or node.record.logical_node_id not in self._presumed:
+            return outcome
+        blank = JobRecord(id="", group="", node="", outcome="succeeded")
+        job = with_folder(blank, folder if outcome.files else None, "", in_workdir=False)
+        return replace(outcome, result_id=job.result_id)
+
+    @cached_property
+    def _presumed(self) -> set[LogicalNodeId]:
+        """Return the jobs whose files later steps presume.  Only a start adds any."""
+        return presumed_jobs(self._state().nodes.copy())
 
     def close(self) -> None:
         """Delete the temporary symlinks through which nodes get input folders that were moved.

@@ -45,6 +45,8 @@ def repeat(last: LastRun, inform: Inform, agree: Callable[[Quote], None]) -> str
         wanted = progress.records.keys() & progress.assessment.verdicts.keys()
         if not own or any(progress.records[task].id not in own for task in wanted):
             return "it lacks the records of earlier results"
+        if progress.in_doubt(mode):  # Only a start's first state can note that.
+            return "later steps have to run if a repeat gives other files"
         afresh = progress.from_scratch(mode)
         notes = [*summary_lines(progress, mode, last.request.wording)]
     if mode.resumes and {*plan.repeated}.difference(afresh):

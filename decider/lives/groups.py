@@ -97,6 +97,8 @@ class Condition(Enum):
     """The task has failed and the user has stopped it, so the jobs that depend on its group go on
     without it.
     """
+    PRESUMES = auto()
+    """The job's result counts only if an earlier job, which runs again, gives the same files."""
     CANCELLING = auto()
     """The job is cancelled, but its machine is not gone yet."""
     HOLDS = auto()
@@ -362,15 +364,17 @@ class Groups:
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
         """Return the names of the groups that keep `group` from starting.
 
-        These are the jobs in its `after` setting that have not succeeded yet.  If all the machines
-        that its tasks share have failed for good, the name of that machine pool is included too.
+        These are the jobs in its `after` setting that have not succeeded yet, or may have to run
+        again.  If all the machines that its tasks share have failed for good, the name of that
+        machine pool is included too.
         """
         pool = desired.pools.get(group)
         unfinished = [pool] if pool and self._has_pool_failed(pool, desired) else []
         after = desired.lives[group].after if group in desired.lives else ()
         for job in after:
             done = self.count(job, Condition.SUCCEEDED) + self._left_out(job, desired)
-            if done < desired.lives[job].count:
+            may_run_again = self.count(job, Condition.PRESUMES) and self.awaited_jobs(job, desired)
+            if done < desired.lives[job].count or may_run_again:
                 unfinished.append(job)
         return unfinished
 
@@ -492,6 +496,7 @@ def _conditions(
         Condition.SUCCEEDED: rests and life.outcome is JobResult.SUCCEEDED,
         Condition.FAILED: rests and life.outcome is JobResult.FAILED,
         Condition.LEFT_OUT: rests and life.outcome is JobResult.FAILED and spec is None,
+        Condition.PRESUMES: bool(life.presumes),
         Condition.CANCELLING: is_cancelled and not is_gone,
     }
     if is_pool(spec or node.record.desired):

@@ -7,6 +7,7 @@ from cluster_reconciler.decider.freshness import (
     Wanted,
     assess,
     changes_since_checkpoint,
+    presumptions,
     to_run,
     wanted_in,
 )
@@ -346,6 +347,17 @@ def test_making_the_removed_outputs_of_a_single_job_again_repeats_no_later_step(
     run = Pipeline()
     run.remove_outputs(PREP)
     assert run.runs(Mode.STALE) == {PREP}
+
+
+def test_all_later_steps_presume_that_a_remade_step_gives_the_same_files():
+    run = Pipeline()
+    run.remove_outputs(PREP, ONE)
+
+    found = assess(run.wanted, run.current, run.records, run.outputs)
+
+    same = (("prep-0", run.records[PREP].id),)
+    assert presumptions(found, Mode.STALE) == {"trial": same, "best": same}
+    assert presumptions(found, Mode.RESUME) == {}
 
 
 @pytest.mark.parametrize(

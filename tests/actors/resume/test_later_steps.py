@@ -1,5 +1,6 @@
 """What becomes of a step's result when the steps before it change, on real local nodes."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -88,3 +89,33 @@ def test_a_job_is_stale_once_a_step_is_taken_out_of_its_after(user):
     assert "runs 0 of 3 jobs" in user("up --resume")
     assert "after b, which it no longer follows" in user("up --stale")
     assert out("both") == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("split", "repeated"), [("same", ["prepare", "new"]), ("other", ["prepare", "train", "new"])]
+)
+def test_remaking_removed_outputs_repeats_the_later_steps_only_if_the_files_differ(
+    user, split, repeated
+):
+    # given a finished pipeline whose first step depends on something that is not tracked
+    chance = user.folder / "chance"
+    chance.write_text("same")
+    steps = {
+        "prepare": ([], f"cat {chance} > out"),
+        "train": (["prepare"], "cat outputs/prepare-0/out > out"),
+    }
+    write_steps(user, **steps)
+    user("up")
+    ran(user)
+
+    # when the first step's outputs are made again, and a last step is added
+    shutil.rmtree("outputs/prepare-0")
+    chance.write_text(split)
+    write_steps(user, **steps, new=(["train"], "cat outputs/train-0/out > out"))
+    said = user("up --stale")
+
+    # then no step runs twice, and no result is stale
+    assert "other files than before, it repeats 1 later job: train-0" in said
+    assert ran(user) == repeated
+    assert out("new") == [split]
+    user("plan --stale --exit-code")
