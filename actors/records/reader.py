@@ -190,9 +190,15 @@ class Records:
         return {task: account_in(job, self.home_of(job)) for task, job in start.latest().items()}
 
     def located(self, job: JobRecord, account: JobAccount) -> JobAccount:
-        """Return the job's account with the present paths of those of its folders that are left."""
-        outputs = self.outputs_of(job) or ""
-        return replace(account, outputs=outputs, fetch="", checkpoint=self.checkpoint_of(job) or "")
+        """Return the job's account with the present paths of its folders.
+
+        Deleted outputs keep their path, as in a live run.  Their `fetch` matches no other folder.
+        """
+        account = replace(account, checkpoint=self.checkpoint_of(job) or "")
+        folder = self.outputs_of(job)
+        if folder is None and job.fetch:
+            return account
+        return replace(account, outputs=folder or "", fetch="")
 
     def outputs_of(self, job: JobRecord) -> str | None:
         """Return the folder with the job's outputs or what is left of them, or else None."""

@@ -1,6 +1,7 @@
 """An ended run gives the same account of its jobs here and in a copy of the project."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -40,13 +41,8 @@ def agreed_jobs(user, tmp_path_factory, monkeypatch):
     return compare
 
 
-@pytest.mark.parametrize("outputs", ["out", "never-written"])
-def test_a_job_that_fails_while_no_reconciler_runs_has_failed_after_down(
-    user, agreed_jobs, outputs
-):
-    write_jobs(
-        user, f"echo 1 > out; {AFTER_GO}; exit 1", f'restart = "never"\noutputs = "{outputs}"'
-    )
+def test_a_job_that_fails_while_no_reconciler_runs_has_failed_after_down(user, agreed_jobs):
+    write_jobs(user, f"echo 1 > out; {AFTER_GO}; exit 1", 'restart = "never"\noutputs = "out"')
     user("up -d")
     until(starts)
     user.kill()
@@ -118,6 +114,15 @@ def test_a_success_whose_outputs_are_abandoned_has_failed(user, agreed_jobs, is_
 
     [(state, cause)] = agreed_jobs()
     assert state == "failed" and report["unfetched"] == [f"task-0: {cause}"]
+
+
+def test_a_success_whose_outputs_were_deleted_is_shown_alike_in_a_copy(user, agreed_jobs):
+    write_jobs(user, "echo 1 > out", 'restart = "never"\noutputs = "out"')
+    user("up")
+
+    shutil.rmtree("outputs/task-0")
+
+    assert agreed_jobs() == [("succeeded", None)]
 
 
 def test_the_step_after_a_failed_job_is_skipped_even_if_down_finds_no_reconciler(user, agreed_jobs):

@@ -293,14 +293,28 @@ def find_run(
         cause = "the run of this directory has ended; `up -d FILE` starts it again"
     else:
         cause = f"there is no run on {THIS_MACHINE}; `up -d FILE` starts one"
-    if last and (way := way_to_continue(last)):
-        cause += f"\na plain `up` runs all jobs anew; {way}"
-    if last:
-        logs = shlex.join(["logs", *(_naming(name) if name else ())])
-        cause += f"\n`{logs}` shows the output of the last run"
+    about_ended = _ways_to(last, name) if last else _unusable_records()
+    cause = "\n".join([cause, *about_ended])
     if folders:
         cause += f"\nto choose another run, name it with `-r`: {_listed(folders)}"
     raise (NotUp if name is None or not folders else RequestRefused)(cause)
+
+
+def _ways_to(last: RunFiles, name: str | None) -> list[str]:
+    """Return advice on how to continue an ended run, and how to see its output."""
+    lines = []
+    if way := way_to_continue(last):
+        lines.append(f"a plain `up` runs all jobs anew; {way}")
+    logs = shlex.join(["logs", *(_naming(name) if name else ())])
+    return [*lines, f"`{logs}` shows the output of the last run"]
+
+
+def _unusable_records() -> list[str]:
+    """Return a warning for each file of this project's records that may hide an ended run."""
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    directory = current_directory()
+    return recorded.project_records(directory).faults if directory else []
 
 
 def _last_ended(name: str | None) -> RunFiles | None:

@@ -169,7 +169,7 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
     if start and start.record.run_id and not (start.record.ended_at or folder.path.exists()):
         cause = "it was killed, or goes on elsewhere"
         judge.warnings.append(f"the records of run {status.run.name} have no end: {cause}")
-    if status.run.state == "ended" and start and start.record.ended_at:
+    if is_archived(folder) and start and start.record.ended_at:  # `cancel` may have added to them.
         status = with_accounts(status, records.accounts_of(start))
     nodes: list[NodeView] = []
     summaries, printed = {}, {}

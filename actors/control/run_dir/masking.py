@@ -11,13 +11,19 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
-from cluster_reconciler.actors.control.run_dir.recorded import jobs_recorded_in, start_of
+from cluster_reconciler.actors.control.run_dir.recorded import (
+    jobs_recorded_in,
+    records_of,
+    start_of,
+)
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.records.details import TEXTS_HIDDEN
+from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.summary import Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE, PARTLY_GONE
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.redaction.secret_references import MASK, is_reference
+from cluster_reconciler.messages.records import JobRecord
 
 _HIDDEN = "the job has no record, so texts that may hold a secret are hidden"
 
@@ -29,35 +35,55 @@ def masked_summaries(
 
     A job whose outputs are gone gets its recorded summary, since the file may be another job's.
     """
-    if (start := start_of(folder)) is None:  # A nameless Python run keeps no records.
+    start = start_of(folder)
+    if start is None or _is_taken_in(start):  # A nameless Python run keeps no records.
         return {}
-    if start.run_id and not any(group.command for group in start.groups):
-        return {}  # The run is of version 0.4.0, whose table has always shown the files' texts.
+
+    @cache
+    def taken_in() -> set[str]:
+        records, _ = records_of(folder)
+        return {past.record.id for past in records.starts if _is_taken_in(past.record)}
+
     ended = (record for record in jobs_recorded_in(folder) if record.outcome != "started")
     recorded = {record.node: record for record in ended}
-    masked, listed = {}, cache(origins.names_in)
+    listed = cache(origins.names_in)
+    masked = {}
     for job in (job for job in jobs if job.node in summaries):
-        summary, record = summaries[job.node], recorded.get(job.node)
+        summary = summaries[job.node]
+        record = recorded.get(job.node)
+        reasons = job.stale or ()
         # The record may still describe an earlier try.  Copied outputs have no origin to tell.
-        saved = record.numbers if record and job.origin in {None, record.fetch} else None
-        cells = summary.numbers
-        texts = {name: MASK for name, cell in cells.items() if isinstance(cell, str)}
-        if record and saved is not None and GONE in (job.stale or ()):
+        if record is None or job.origin not in {None, record.fetch}:
+            texts = {name: MASK for name, cell in summary.numbers.items() if isinstance(cell, str)}
+            if texts and may_have_secrets(job, listed):
+                fault = summary.fault or _HIDDEN
+                masked[job.node] = replace(summary, numbers=summary.numbers | texts, fault=fault)
+        elif GONE in reasons:
             masked[job.node] = replace(summary_of(record), fault=GONE)
-        elif record and saved and PARTLY_GONE in (job.stale or ()) and not summary.version:
+        elif record.numbers and PARTLY_GONE in reasons and not summary.version:
             masked[job.node] = replace(summary_of(record), fault="")
-        elif record and cells and saved and MASK in str(saved):
-            # Numbers still come from the file, where the user may have corrected them.
-            shown = (name for name in saved if name not in texts and MASK not in str(saved[name]))
-            numbers = {name: cells[name] for name in shown if name in cells}
-            is_hidden = record.summary_fault == TEXTS_HIDDEN
-            fault = TEXTS_HIDDEN if is_hidden else summary.fault
-            series = {n: curve for n, curve in summary.series.items() if n in record.extremes}
-            masked[job.node] = replace(summary, numbers=saved | numbers, fault=fault, series=series)
-        elif texts and saved is None and may_have_secrets(job, listed):
-            fault = summary.fault or _HIDDEN
-            masked[job.node] = replace(summary, numbers=cells | texts, fault=fault)
+        elif summary.numbers and MASK in str(record.numbers) and record.start not in taken_in():
+            masked[job.node] = _masked_like(record, summary)
     return masked
+
+
+def _is_taken_in(start: StartRecord) -> bool:
+    """Return whether the start is of version 0.4.0, whose jobs have always shown their texts."""
+    return bool(start.run_id) and not any(group.command for group in start.groups)
+
+
+def _masked_like(record: JobRecord, summary: Summary) -> Summary:
+    """Return the file's `summary` with the texts and the masked numbers of the job's record.
+
+    The other numbers still come from the file, where the user may have corrected them.
+    """
+    numbers = dict(record.numbers)
+    for name, cell in summary.numbers.items():
+        if name in numbers and not isinstance(cell, str) and MASK not in str(numbers[name]):
+            numbers[name] = cell
+    fault = TEXTS_HIDDEN if record.summary_fault == TEXTS_HIDDEN else summary.fault
+    series = {name: curve for name, curve in summary.series.items() if name in record.extremes}
+    return replace(summary, numbers=numbers, fault=fault, series=series)
 
 
 def may_have_secrets(job: NodeView, listed: origins.Listing) -> bool:

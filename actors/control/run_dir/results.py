@@ -36,7 +36,9 @@ def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
         checkpoint_at=account.checkpoint_at,
         is_torn=account.is_torn,
     )
-    if account.outcome == "started":
+    # The records of version 0.5.0 miss a failure that only the shutdown has found.
+    is_missed = account.outcome == "stopped" and view.state == "failed"
+    if account.outcome == "started" or is_missed:
         return view
     known_cost = view.cost if view.attempt == account.attempt else None
     return replace(

@@ -479,3 +479,31 @@ def test_a_job_whose_secrets_can_no_longer_be_read_is_recorded_without_them(user
 
     [job] = jobs_in()
     assert job.numbers["loss"] == 0.5 and "s3cret" not in str(job) + user("results")
+
+
+def test_results_names_the_records_of_a_newer_release_if_it_can_read_no_others(user):
+    Path("outputs/.results").mkdir(parents=True)
+    Path("outputs/.results/20260101T000000Z-1.jsonl").write_text('{"version":2}\n')
+    write_jobs(user, SCORES, KEYS)
+
+    for verb in "results", "status", "wait", "logs":
+        said = user(verb, 2)
+        assert "20260101T000000Z-1.jsonl was written by a newer release" in said
+
+
+def test_the_summary_texts_of_an_older_releases_job_are_still_shown_after_a_resume(user):
+    # given a success of version 0.4.0 with an env_file, and a failure
+    Path("vars").write_text("RATE=1")
+    command = """echo '{{"best": "ep1.pt"}}' > s.json; """
+    command += "test $CLUSTER_RECONCILER_INDEX = 0 -o -e {here}/go"
+    write_jobs(user, command, 'restart = "never"\nsummary = "s.json"\nenv_file = "vars"', count=2)
+    user("up", 5)
+    remove_records()
+    Path("go").touch()
+
+    user("up -d --keep --failed")
+    user("wait")
+    live = user("results")
+    user("down")
+
+    assert live.count("ep1.pt") == user("results").count("ep1.pt") == 2

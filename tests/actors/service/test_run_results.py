@@ -1,12 +1,13 @@
 """The results that a drain completes, and those of a stored run, without a cluster."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir.killed import as_stored
+from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.life_events import lost_outputs
 from cluster_reconciler.actors.service.run_results import at_the_end, final_results
@@ -15,6 +16,7 @@ from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.decider import Ending, JobResult, Life, expand_shape
 from cluster_reconciler.decider.transitions import fresh_node
 from cluster_reconciler.messages import EndCause, Fetched, NotFetched
+from cluster_reconciler.messages.accounts import JobAccount
 from tests.kits.decider.lives_kit import job
 
 NOW = datetime.now(UTC)
@@ -35,12 +37,12 @@ def nodes_with(life):
     return {"w-0": replace(fresh_node(1, SPEC, NOW), life=life)}
 
 
-def drained(first, last, *, wanted=SHAPE, view=VIEW, left=()):
+def drained(first, last, *, wanted=SHAPE, view=VIEW, left=(), recorded=None):
     group = GroupView("w", "p", 1, 1, 0, outputs_to="/results")
     run = RunInfo("job", "1", "", "stopping", None)
     before = BeforeDrain(expand_shape(wanted), nodes_with(first), NOW)
     status = at_the_end(RunStatus(run, NOW, groups=(group,), nodes=(view,)), before)
-    return final_results(status, before, nodes_with(last), left, recorded={})
+    return final_results(status, before, nodes_with(last), left, recorded or {})
 
 
 @pytest.mark.parametrize(
@@ -67,6 +69,40 @@ def test_a_job_is_not_reported_finished_when_only_its_checkpoint_and_not_its_fin
     status = drained(first, last, view=replace(VIEW, outputs="/results/w-0"), left={"w-0"})
 
     assert (status.nodes[0].state, status.finished) == ("finishing", False)
+
+
+def test_the_final_status_shows_what_a_jobs_record_says():
+    recorded = {("w", "w-0"): JobAccount(outcome="failed", cause="no space", exit_code=3, cost=0.5)}
+
+    status = drained(RUNS, RUNS, recorded=recorded)
+
+    (node,) = status.nodes
+    assert (node.state, node.result, node.exit_code, node.cost) == ("failed", "failed", 3, 0.5)
+    assert (status.failure, status.finished, status.run.failed) == ("w-0: no space", True, 1)
+
+
+def test_the_cause_of_a_run_is_that_of_the_job_that_failed_first():
+    views = tuple(replace(VIEW, node=f"w-{number}") for number in range(3))
+    ends = (0, "lost outputs", -9), (1, "late", 0), (1, "early", -5)
+    accounts = {
+        ("w", view.node): JobAccount(
+            outcome="failed", exit_code=code, cause=cause, ended_at=NOW + timedelta(seconds=seconds)
+        )
+        for view, (code, cause, seconds) in zip(views, ends, strict=True)
+    }
+    status = RunStatus(RunInfo("job", "1", "", "ended", None), NOW, nodes=views)
+
+    assert with_accounts(status, accounts).failure == "w-2: early"
+
+
+@pytest.mark.parametrize(("seen", "shown"), [("failed", "failed"), ("succeeded", "stopped")])
+def test_a_record_without_a_result_undoes_a_success_but_hides_no_failure(seen, shown):
+    view = replace(VIEW, state=seen, result=seen)
+    status = RunStatus(RunInfo("job", "1", "", "ended", None), NOW, nodes=(view,))
+
+    (node,) = with_accounts(status, {("w", "w-0"): JobAccount(outcome="stopped")}).nodes
+
+    assert node.state == shown
 
 
 def test_an_edited_job_waiting_to_rerun_does_not_show_its_old_result_after_shutdown():
