@@ -40,7 +40,8 @@ _DIFF = (
     "--ignore-submodules=dirty",
 )
 PATCHES = "patches"
-PATCH_BYTES_MAX, PATCH_FILES_MAX = 2**20, 200
+PATCH_BYTES_MAX = 2**20
+PATCH_FILES_MAX = 200
 
 
 def note_commit(
@@ -97,7 +98,9 @@ def patch_in(
 
 def _diff(folder: str, commit: str, left_out: Sequence[str]) -> bytes:
     counts = _git(folder, *_DIFF, "--numstat", "-z", "--relative", commit, "--", ".")
-    is_left_out, notes, paths = matcher(folder, left_out), b"", []
+    is_left_out = matcher(folder, left_out)
+    notes = b""
+    paths = []
     for line in os.fsdecode(counts).split("\0")[:-1]:
         added, _, path = line.split("\t", 2)
         if any(map(is_left_out, (*above(path), path))):

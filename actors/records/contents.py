@@ -19,15 +19,20 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.messages.records import Condition, JobRecord, OutputFile
 
-FILES_MAX, BYTES_MAX, LISTED_MAX = 1000, 16 * 2**20, 64
-SAMPLES, SAMPLE_BYTES = 8, 4096
+FILES_MAX = 1000
+BYTES_MAX = 16 * 2**20
+LISTED_MAX = 64
+SAMPLES = 8
+SAMPLE_BYTES = 4096
 SAMPLED = "~"
 """The prefix of a digest for which not everything was read.  Such a digest is good enough to tell
 a job's folders apart, but does not prove that two folders are identical.
 """
-READING_S, SETTLED_S = 2.0, 0.05
-CACHED_BYTES_MIN, OPENING_BYTES = 2**17, 2**14
+READING_S = 2.0
+SETTLED_S = 0.05
+CACHED_BYTES_MIN = 2**17
 """A comparison is cached if it covers this much.  Opening a file counts as OPENING_BYTES."""
+OPENING_BYTES = 2**14
 _INCIDENTAL = frozenset({".DS_Store", "__pycache__", ".git"})
 """The files and folders that change when the outputs are merely used."""
 
@@ -39,7 +44,9 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
 
     A file is not listed if `mask` finds a secret in its name.
     """
-    digest, left, files = sha256(), BYTES_MAX, list[OutputFile]()
+    digest = sha256()
+    left = BYTES_MAX
+    files = list[OutputFile]()
     try:
         entries = [*islice(_entries(folder), FILES_MAX + 1)]
         is_sampled = len(entries) > FILES_MAX
@@ -48,7 +55,8 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
             if entry.is_file(follow_symlinks=False):
                 info = entry.stat()
                 is_large = info.st_size > left
-                left -= 0 if is_large else info.st_size
+                if not is_large:
+                    left -= info.st_size
                 is_sampled |= is_large
                 content = _hash(entry.path, info.st_size, samples=is_large)
                 if path.isprintable() and _INCIDENTAL.isdisjoint(path.split("/")):
@@ -60,7 +68,7 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
         return replace(job, files="", listed=(), file_count=0)
     files.sort(key=lambda file: (file.path.count("/"), -file.size))
     listed = tuple(file for file in files[:LISTED_MAX] if mask(file.path) == file.path)
-    total = SAMPLED * is_sampled + digest.hexdigest()[:16]
+    total = _short(digest.hexdigest(), is_sampled=is_sampled)
     return replace(job, files=total, listed=listed, file_count=count, inode=inode)
 
 
@@ -85,9 +93,7 @@ class Checker:
                 return "gone"
             if any(i.st_size != file.size or not stat.S_ISREG(i.st_mode) for file, i in found):
                 return "edited"
-            suspects = [
-                (f, info) for f, info in found if f.size and not 0 != f.stamp == _stamp(info)
-            ]
+            suspects = [(file, info) for file, info in found if _may_be_rewritten(file, info)]
             rest = self._read(folder, job, suspects) if suspects or job.file_count else "intact"
         except (FileNotFoundError, NotADirectoryError):
             return "gone"
@@ -105,6 +111,12 @@ class Checker:
             return "partial" if job.file_count and _count(folder) < job.file_count else "intact"
         finally:
             self._left_s -= time.monotonic() - began
+
+
+def _may_be_rewritten(file: OutputFile, info: os.stat_result) -> bool:
+    """Return whether only its content can tell if a file of the recorded size is still the same."""
+    is_untouched = file.stamp != 0 and file.stamp == _stamp(info)
+    return file.size > 0 and not is_untouched
 
 
 def _are_same(folder: str, suspects: _Suspects) -> bool:
@@ -146,7 +158,12 @@ def _hash(path: str, size: int, *, samples: bool) -> str:
                 digest.update(os.pread(file.fileno(), SAMPLE_BYTES, offset))
         else:
             digest.update(file.read(min(size, BYTES_MAX)))
-    return SAMPLED * samples + digest.hexdigest()[:16]
+    return _short(digest.hexdigest(), is_sampled=samples)
+
+
+def _short(digest: str, *, is_sampled: bool) -> str:
+    prefix = SAMPLED if is_sampled else ""
+    return prefix + digest[:16]
 
 
 def _count(folder: str) -> int:

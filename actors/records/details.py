@@ -45,7 +45,8 @@ def with_folder(
         fault = summary and f"{summary} is missing"
         job = replace(job, files="", listed=(), file_count=0)
         return with_summary(replace(job, fetched_at=None, result_id=""), Summary(fault=fault))
-    origin, job = origins.read(folder), with_contents(job, folder, mask)
+    origin = origins.read(folder)
+    job = with_contents(job, folder, mask)
     # A fetch compares large files itself, and keeps the earlier ids if nothing differs.
     first_fetch = origin.ids[-1] if origin else ""
     job = replace(
@@ -56,7 +57,8 @@ def with_folder(
     if not summary:
         return job
     # From a folder that outlasts the job, the file of an earlier run is fetched too.
-    not_before, is_cut = job.began_at if in_workdir else None, job.outcome != "succeeded"
+    not_before = job.began_at if in_workdir else None
+    is_cut = job.outcome != "succeeded"
     retried_at = job.began_at if job.life or job.made_from.checkpoint else None
     found = SummaryReader().read(
         folder, summary, not_before, mask, is_growing=is_cut, retried_at=retried_at

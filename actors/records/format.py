@@ -113,7 +113,8 @@ class _Line(_Versioned, omit_defaults=True, gc=False):
     job: msgspec.Raw = msgspec.Raw()
 
 
-_LINE, _JOB = msgspec.json.Decoder(_Line), msgspec.json.Decoder(JobRecord)
+_LINE = msgspec.json.Decoder(_Line)
+_JOB = msgspec.json.Decoder(JobRecord)
 
 
 def start_name(at: datetime, unique: str, earlier: Iterable[str] = ()) -> str:
@@ -146,7 +147,8 @@ def shortened(start: StartRecord, previous: StartRecord) -> StartRecord:
     def short(group: GroupRecord) -> GroupRecord:
         old = _group_in(previous, group.name)
         tasks = shared(old.tasks.items(), group.tasks.items())
-        rows, left_out = shared(old.rows, group.rows), shared(old.left_out, group.left_out)
+        rows = shared(old.rows, group.rows)
+        left_out = shared(old.left_out, group.left_out)
         return replace(
             group,
             tasks=dict(islice(group.tasks.items(), tasks, None)),
@@ -164,7 +166,8 @@ def completed(start: StartRecord, previous: StartRecord | None) -> StartRecord:
     def whole(group: GroupRecord) -> GroupRecord:
         if group.repeats is None:
             return group
-        old, (tasks, rows, left_out) = _group_in(previous, group.name), group.repeats
+        old = _group_in(previous, group.name)
+        (tasks, rows, left_out) = group.repeats
         kept = old.tasks if tasks >= len(old.tasks) else dict([*old.tasks.items()][:tasks])
         return replace(
             group,

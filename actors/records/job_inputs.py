@@ -58,9 +58,11 @@ class JobInputs:
         `linking` names the providers that link to input data instead of copying it.  `correct(job,
         hashes)` updates the input hashes in a job's record, and may be called from any thread.
         """
-        self._fingerprinter, self._linking = fingerprinter, linking
+        self._fingerprinter = fingerprinter
+        self._linking = linking
         self._driver = driver
-        self._to_wall_time, self._correct = to_wall_time, correct
+        self._to_wall_time = to_wall_time
+        self._correct = correct
         self._copies: dict[NodeAttemptId, Inputs | None] = {}
         """The inputs that this reconciler has sent to each machine."""
         self._taken_over: dict[NodeAttemptId, datetime | None] = {}
@@ -112,9 +114,11 @@ class JobInputs:
         since = self._got_inputs_at(node, life)
         if since is None or self._checked.get(node.attempt) == life.number:
             return
-        self._checked[node.attempt], since = life.number, self._to_wall_time(since)
+        self._checked[node.attempt] = life.number
+        since = self._to_wall_time(since)
         spec = node.record.desired
-        is_linked, ended = spec.provider in self._linking, monotonic()
+        is_linked = spec.provider in self._linking
+        ended = monotonic()
         for name, files in sources_of(spec, None).input_files().items():
             before = (job.made_from.inputs or {}).get(name)
             if before and (not is_linked or MIXED in before or STAMPED in before):
@@ -141,7 +145,8 @@ class JobInputs:
         with self._lock:
             self._is_closed.set()
             unchecked = [files for files, checks in self._pending.items() if checks]
-        deadline, scans = monotonic() + seconds, dict[InputFiles, Scan | None]()
+        deadline = monotonic() + seconds
+        scans = dict[InputFiles, Scan | None]()
 
         def scan(files: InputFiles) -> None:
             scans[files] = self._fingerprinter.last_scan(files)

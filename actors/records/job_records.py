@@ -58,7 +58,9 @@ class JobRecords:
         describe: Describe,
         to_wall_time: Callable[[datetime], datetime],
     ) -> None:
-        self._start, self._describe, self._to_wall_time = start, describe, to_wall_time
+        self._start = start
+        self._describe = describe
+        self._to_wall_time = to_wall_time
         self.desired = desired
         """The run's shape.  During a shutdown it stays the shape from before, if that is known."""
         self.latest: dict[TaskKey, JobRecord] = {}
@@ -98,7 +100,8 @@ class JobRecords:
         `given` has the hashes of its code and data.  `patch` is the path of the saved diff of
         uncommitted changes.
         """
-        life, before = node.life or Life(), self.latest.get(_task_of(node))
+        life = node.life or Life()
+        before = self.latest.get(_task_of(node))
         if before and before.began_at and self._is_of(before, node):
             return  # The provider's call is being repeated.
         made_from = MadeFrom(
@@ -167,7 +170,8 @@ class JobRecords:
         judged: dict[LogicalNodeId, ManagedNode] = {}
         groups: set[NodeGroupId] = set()
         for node, cost in nodes:
-            name, group = node.record.logical_node_id, node.record.group_id
+            name = node.record.logical_node_id
+            group = node.record.group_id
             judged[name] = self._nodes.setdefault(group, {})[name] = node
             self._costs[name] = cost
             if lifecycle_of(node).together and not (node.life and node.life.runs):
@@ -396,7 +400,9 @@ class JobRecords:
 
         Hashes that cannot be recovered are None.
         """
-        spec, version, steps = node.record.desired, life.version, self._earlier_steps(node)
+        spec = node.record.desired
+        version = life.version
+        steps = self._earlier_steps(node)
         fingerprint = version.code if version else code.fingerprint_in(life.code)
         has_code = spec.shape.options.get("workdir") or spec.shape.options.get("copy")
         command = portable_digest(spec)
@@ -440,7 +446,8 @@ def _settings_at_start(node: ManagedNode, life: Life) -> Settings:
 
 def _with_output_entries(job: JobRecord, node: ManagedNode) -> JobRecord:
     """Record a successful job's `outputs` setting, which `apply` may have edited while it ran."""
-    made, lifecycle = job.made_from, node.record.desired.boot.lifecycle
+    made = job.made_from
+    lifecycle = node.record.desired.boot.lifecycle
     outputs = tuple(lifecycle.outputs) if lifecycle and job.outcome == "succeeded" else None
     settings = made.settings and replace(made.settings, outputs=outputs)
     return replace(job, made_from=replace(made, settings=settings))

@@ -36,7 +36,8 @@ def sources_by_group(
     """
     sources: dict[str, Sources] = {}
     for group in shape.groups:
-        name, left_out = group.group_id, left_out_of(group, shape)
+        name = group.group_id
+        left_out = left_out_of(group, shape)
         specs = {**(elsewhere or {}).get(name, {}), group.provider: group}
         by_provider = {
             provider: replace(
@@ -78,7 +79,9 @@ class FreshnessJudge:
             condition_of: tells whether a job's fetched outputs are still as it produced them.
             waits: wait until all data is hashed.  Otherwise data that takes long is unknown.
         """
-        self._fingerprinter, self._condition_of, self._waits = fingerprinter, condition_of, waits
+        self._fingerprinter = fingerprinter
+        self._condition_of = condition_of
+        self._waits = waits
         self._folders = results_folders(homes)
         self._fingerprints: dict[str, Fingerprints] = {}
 
@@ -101,7 +104,8 @@ class FreshnessJudge:
         successes = _successes_of_steps(wanted, past)
         older = [job for of_task in successes.values() for job in of_task]
         jobs = [*(of_task[-1] for of_task in successes.values()), *jobs]
-        begun, deadline = {job.group for job in jobs}, monotonic() + WAIT_S
+        begun = {job.group for job in jobs}
+        deadline = monotonic() + WAIT_S
         current = {name: self._now(sources[name], deadline) for name in sources if name in begun}
         fetched = (job for job in jobs if job.outcome == "succeeded" and job.outputs)
         outputs = {job.id: self._condition_of(job) for job in fetched}

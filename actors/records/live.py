@@ -24,8 +24,10 @@ from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.lifecycle import folder_name
 
 NOT_FETCHED = "the summary was copied while the job ran, and may lack its last numbers"
-LABEL, PART = ".json", ".part"
-"""The suffixes of a folder's label, and of the file that is on its way into the folder."""
+LABEL = ".json"
+"""The suffix of a folder's label."""
+PART = ".part"
+"""The suffix of the file that is on its way into the folder."""
 _Time = Annotated[datetime, Meta(tz=True)]
 
 

@@ -26,8 +26,10 @@ DEPTH_MAX = 100
 """The limit on nested folders.  Deleting a much deeper tree would overflow Python's stack."""
 FREE_BYTES_MIN = 10**9
 """The disk space that is left for outputs and records."""
-SMALL_BYTES, END_BYTES = 16 * 1024, 4096
-"""The size up to which a file is read whole, and the size of the compared ends of a larger file."""
+SMALL_BYTES = 16 * 1024
+"""The size up to which a file is read whole."""
+END_BYTES = 4096
+"""The size of the compared ends of a larger file."""
 SETTLED_S = 2.0
 """A file younger than this many seconds is read again: it may change without a new timestamp."""
 _BLOCK_BYTES = 2**20
@@ -62,7 +64,9 @@ class LiveCopy:
         self.folder = folder
         self.reread_bytes = 0
         """How much the last update has read a second time, because files were rewritten."""
-        self._cancelled, self._writing, self._pace = cancelled, writing, pace
+        self._cancelled = cancelled
+        self._writing = writing
+        self._pace = pace
         self._copied: dict[str, SourceFile] = {}
         self._settled: set[SourceFile] = set()
 
@@ -100,7 +104,8 @@ class LiveCopy:
         return bool(changed)
 
     def _bring(self, source: LiveSource, file: SourceFile) -> None:
-        path, root = f"{self.folder}/{file.path}", os.path.dirname(self.folder)
+        path = f"{self.folder}/{file.path}"
+        root = os.path.dirname(self.folder)
         if shutil.disk_usage(root).free < FREE_BYTES_MIN + 2 * file.size:
             raise OSError(f"the disk of {root} is nearly full; make room there")
         with SpooledTemporaryFile(_BLOCK_BYTES, dir=root) as new:

@@ -30,7 +30,8 @@ def keep_log(run: Path, home: str, job: JobRecord, *, is_sparing: bool = False) 
     """
     name = f"output/{log_name(job.node)}"
     with suppress(FileNotFoundError):  # The job has no log, or the journal has just pruned it.
-        source, target = f"{run}/{name}", f"{logs_folder(home, job.start)}/{name}"
+        source = f"{run}/{name}"
+        target = f"{logs_folder(home, job.start)}/{name}"
         if not is_sparing or (job.printed and _size_of(source) <= SPARING_BYTES_MAX):
             _mirror(source, target)
         if job.printed:

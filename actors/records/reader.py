@@ -72,7 +72,9 @@ def read_file(path: str) -> Content:
 
     A missing file counts as empty.
     """
-    content, damaged, newer = Content(), [], []
+    content = Content()
+    damaged = []
+    newer = []
     try:
         for number, line in _without_conflicts(_lines(path)):
             try:
@@ -82,7 +84,8 @@ def read_file(path: str) -> Content:
                 newer.append(str(number))
             except BadLine:
                 records = [*_salvaged(line)]
-                damaged += [str(number)] if line.strip() else []
+                if line.strip():
+                    damaged.append(str(number))
             for record in records:
                 if isinstance(record, StartRecord):
                     content.start = completed(record, content.start)
@@ -153,9 +156,13 @@ class Records:
 
         `homes` maps each job record's id to its outputs folder.
         """
-        self.starts, self.faults, self._homes = starts, faults, homes
-        self._listed, self._real = cache(origins.names_in), cache(os.path.realpath)
-        self.checker, self._by_inode = Checker(), cache(_names_by_inode)
+        self.starts = starts
+        self.faults = faults
+        self._homes = homes
+        self._listed = cache(origins.names_in)
+        self._real = cache(os.path.realpath)
+        self.checker = Checker()
+        self._by_inode = cache(_names_by_inode)
         self._holdings: dict[str, list[Holding]] = {}
         """What each recorded folder and its versions in `earlier/` hold."""
         self._labelled: dict[str, Holding] = {}
@@ -284,7 +291,8 @@ class Records:
         bounds: dict[str, datetime] = {}
         ends: dict[tuple[str, str], datetime] = {}
         for start in self.starts:
-            record, run = start.record, (start.file, start.record.run)
+            record = start.record
+            run = (start.file, start.record.run)
             bound = ends.get(run, _NEVER)  # Other runs may have been up at the same time.
             if record.sorts_at > record.began_at:
                 bound = max([record.sorts_at, *ends.values()])
@@ -306,7 +314,8 @@ class Records:
         jobs = [*self._fetched_to.get(folder, [job])]
         by_fetch = {each.fetch: each for each in jobs}
         for version in origins.versions_of(folder, self._listed):
-            fetches, presumed = origins.fetches_of(version), None
+            fetches = origins.fetches_of(version)
+            presumed = None
             if fetches:
                 presumed = next(filter(None, map(by_fetch.get, fetches)), None)
             elif version == folder and self._is_folder_in(self.home_of(job), folder):
@@ -356,19 +365,17 @@ def read(homes: Iterable[str], only: str = "") -> Records:
                     faults.append(printable(f"{cause}; restore the file, or delete it"))
                 continue
             record = content.start or _guessed_start(name, [*content.jobs.values()])
-            found = RecordedStart(record, absolute(record.project or ".", home), content.jobs)
-            if (start := starts.setdefault(record.id, found)) is not found:
-                for job in [*content.jobs.values()]:
-                    if (
-                        job.outcome == "started"
-                        and job.id in start.jobs
-                        and job_homes[job.id] != home
-                    ):
-                        del content.jobs[job.id]  # Its `outputs_to` changed while it ran.
-                start.jobs |= content.jobs
-                if content.start and not start.record.ended_at:
-                    start.record, start.project = record, found.project
-            job_homes |= dict.fromkeys(content.jobs, home)
+            project = absolute(record.project or ".", home)
+            start = starts.setdefault(record.id, RecordedStart(record, project, {}))
+            for job in content.jobs.values():
+                is_elsewhere = job.id in start.jobs and job_homes[job.id] != home
+                if job.outcome == "started" and is_elsewhere:
+                    continue  # Its `outputs_to` changed while it ran.
+                start.jobs[job.id] = job
+                job_homes[job.id] = home
+            if content.start and not start.record.ended_at:
+                start.record = record
+                start.project = project
     ordered = sorted(starts.values(), key=lambda start: (start.record.sorts_at, start.record.id))
     return Records(ordered, faults, job_homes)
 
@@ -415,7 +422,8 @@ def _files_in(folder: str, faults: list[str]) -> list[str]:
 
 def _guessed_start(name: str, jobs: list[JobRecord]) -> StartRecord:
     """Describe a run from its job records, if the lines about the run itself are damaged."""
-    start, run = name.removesuffix(SUFFIX), jobs[-1].run
+    start = name.removesuffix(SUFFIX)
+    run = jobs[-1].run
     tasks: dict[str, dict[str, dict[str, str]]] = {}
     for job in jobs:
         tasks.setdefault(job.group, {})[job.node] = job.values

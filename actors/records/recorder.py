@@ -55,8 +55,10 @@ from cluster_reconciler.messages.records import (
     task_key,
 )
 
-WAIT_S, END_S = 2.0, 20.0
-"""How long to wait for the disk while the run is up, and when it ends."""
+WAIT_S = 2.0
+"""How long to wait for the disk while the run is up."""
+END_S = 20.0
+"""How long to wait for a disk that makes no progress when the run ends."""
 SYNC_S = 1.0
 """The longest time for which a written record stays unsynced, and the time between retries."""
 UNDESCRIBED_SHARE = 0.1
@@ -86,9 +88,11 @@ class Recorder:
         warn: Callable[[str, str | None], None],
         linking: Collection[str] = (),
     ) -> None:
-        self._driver, self._warn = driver, warn
+        self._driver = driver
+        self._warn = warn
         self._store = store.path if store and store.project else None
-        self._desired, self._stored_shape = driver.desired, driver.desired.shape
+        self._desired = driver.desired
+        self._stored_shape = driver.desired.shape
         self._described = driver.desired
         """The shape that the start's record has, which may lack the newest added rows."""
         self._start = _start_of(store, driver.desired.shape)
@@ -200,7 +204,9 @@ class Recorder:
 
         Call this only on the reconciler's thread.
         """
-        driver, changed, kept = self._driver, [], []
+        driver = self._driver
+        changed: list[tuple[ManagedNode, float | None]] = []
+        kept: list[JobRecord] = []
         for name in touched:
             node = driver.state.nodes.get(name)
             if node is None:
@@ -209,27 +215,35 @@ class Recorder:
             elif (life := node.life) is not None and _is_job(node):
                 if life.version and (job := self.expected.pop(name, None)):
                     kept.append(replace(job, attempt=node.attempt))
-                cost, is_gone = driver.costs.get(name), node.record.stage is DESTROYED
-                ending = life.end, life.outcome, life.is_overtaken, owes_outputs(node), is_gone
-                mark = node.attempt, life.number, life.saved_to, life.origin, cost, ending
-                if self._seen.get(name) != mark:
-                    self._seen[name] = mark
+                cost = driver.costs.get(name)
+                facts = _recorded_facts(node, life, cost)
+                if self._seen.get(name) != facts:
+                    self._seen[name] = facts
                     changed.append((node, cost))
                     if life.end and lifecycle_of(node).scalars:
                         self._owes_lines = True
-        is_new_shape = driver.desired is not self._desired and bool(driver.desired.shape.groups)
-        if is_new_shape:
-            is_new_shape = bool(self._thread.ident or _job_groups(driver.desired.shape))
-            self._desired = driver.desired
-            self._stopping_at = None
-        if is_new_shape:
-            self._describe_if_due()
+        is_new_shape = self._take_new_shape()
         for job in kept:  # Only now does a new group have a folder for its records.
             self._work.put(partial(self._jobs.put, job))
         if changed or is_new_shape:
             self._observe(changed)
         if (before := driver.before_drain) and self._stopping_at is None:
             self._note_shutdown(before.nodes, before.at)
+
+    def _take_new_shape(self) -> bool:
+        """Follow the driver to a new shape, and return whether that bears on any record.
+
+        The empty shape of a shutdown is not followed.
+        """
+        desired = self._driver.desired
+        if desired is self._desired or not desired.shape.groups:
+            return False
+        self._desired = desired
+        self._stopping_at = None
+        if self._thread.ident is None and not _job_groups(desired.shape):
+            return False
+        self._describe_if_due()
+        return True
 
     def _note_shutdown(self, nodes: Mapping[LogicalNodeId, ManagedNode], at: datetime) -> None:
         """Queue what only the state from before the shutdown can tell, in case that is killed."""
@@ -305,7 +319,8 @@ class Recorder:
         """
         if self._is_closed:
             return
-        self._is_closed, is_over = True, self._driver.draining
+        self._is_closed = True
+        is_over = self._driver.draining
         self._inputs.close(END_S if is_over else WAIT_S / 4)
         if self._desired.added_since(self._described):
             self._work.put(partial(self._describe, self._desired.shape))
@@ -359,22 +374,15 @@ class Recorder:
     # -- in the recorder's thread -----------------------------------------------------------------
 
     def _run(self) -> None:
-        sync_at, is_last = None, False
+        sync_at: float | None = None
+        is_last = False
         while not is_last:
-            batch = []
-            with suppress(Empty):
-                batch.append(self._work.get(timeout=sync_at and max(0, sync_at - monotonic())))
-                batch += [self._work.get_nowait() for _ in range(self._work.qsize())]
-            waiters = [item for item in batch if isinstance(item, _Waiter)]
-            for step in (item for item in batch if not isinstance(item, _Waiter)):
-                try:
-                    step()
-                except Exception as error:  # noqa: BLE001 - the other jobs must be recorded
-                    self._warn("record", f"a job's record is incomplete: {error!r}")
+            waiters = self._work_until(sync_at)
             is_due = sync_at is not None and monotonic() >= sync_at
             is_written = self._write(syncs=is_due or any(waiter.syncs for waiter in waiters))
-            sync_at = None if is_due else sync_at
-            if sync_at is None and not (is_due and is_written):
+            if is_due and is_written:
+                sync_at = None
+            elif is_due or sync_at is None:
                 sync_at = monotonic() + SYNC_S
             self._is_stuck = False
             for waiter in waiters:
@@ -384,8 +392,26 @@ class Recorder:
                 with suppress(OSError):  # The run's end tries again, and reports the error.
                     self._files.keep_logs()
 
+    def _work_until(self, deadline: float | None) -> list[_Waiter]:
+        """Wait until `deadline` for work, do all that is queued, and return who waits for it."""
+        batch = []
+        with suppress(Empty):
+            batch.append(self._work.get(timeout=deadline and max(0, deadline - monotonic())))
+            batch += [self._work.get_nowait() for _ in range(self._work.qsize())]
+        waiters = []
+        for item in batch:
+            if isinstance(item, _Waiter):
+                waiters.append(item)
+                continue
+            try:
+                item()
+            except Exception as error:  # noqa: BLE001 - the other jobs must be recorded
+                self._warn("record", f"a job's record is incomplete: {error!r}")
+        return waiters
+
     def _write(self, *, syncs: bool) -> bool:
-        changed, self._jobs.changed = self._jobs.changed, []
+        changed = self._jobs.changed
+        self._jobs.changed = []
         if self._files is None:
             return True
         try:
@@ -393,7 +419,8 @@ class Recorder:
                 self._files.add(job, home)
             self._files.write(syncs=syncs)
         except Exception as error:  # noqa: BLE001 - this thread must go on
-            where, why = ", ".join(sorted(self.homes())), getattr(error, "strerror", None)
+            where = ", ".join(sorted(self.homes()))
+            why = getattr(error, "strerror", None)
             cause = f"the records of results cannot be written in {where}: {why or repr(error)}"
             self._warn("records", f"{cause}; check the disk.  They are written as soon as possible")
             return False
@@ -466,6 +493,13 @@ def wait_unless_stalled(
             return False
         before = now
     return True
+
+
+def _recorded_facts(node: ManagedNode, life: Life, cost: float | None) -> object:
+    """Return a value that changes whenever the job's record may have to."""
+    is_gone = node.record.stage is DESTROYED
+    ending = life.end, life.outcome, life.is_overtaken, owes_outputs(node), is_gone
+    return node.attempt, life.number, life.saved_to, life.origin, cost, ending
 
 
 def _is_job(node: ManagedNode) -> bool:

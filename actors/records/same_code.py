@@ -45,7 +45,8 @@ class SameCode:
     """
 
     def __init__(self, file: Path | None, *, is_resumed: bool, writes: bool = True) -> None:
-        self._file, self._lock = file if writes else None, threading.RLock()
+        self._file = file if writes else None
+        self._lock = threading.RLock()
         self._record = _FingerprintHistory(None) if is_resumed else None
         if file is not None and is_resumed:
             with suppress(OSError, msgspec.DecodeError):

@@ -29,7 +29,8 @@ class StartFiles:
 
         `store` is the run's state file.  `start.project` must be an absolute path.
         """
-        self._store, self.start = store, start
+        self._store = store
+        self.start = start
         self.homes: dict[str, str] = {}
         """The home of each group that the run has had."""
         self._waiting = f"{store}.records"
@@ -144,7 +145,8 @@ class StartFiles:
 
         With `of_all`, save those of all jobs.  Raises OSError.
         """
-        ids, self._ended = [*self._jobs] if of_all else [*self._ended], set()
+        ids = [*self._jobs] if of_all else [*self._ended]
+        self._ended = set()
         in_state = state_home(self.start.project)  # Logs would pile up there unseen.
         for job, home in map(self._jobs.__getitem__, ids):
             if job.start == self.start.id and home in self._files:

@@ -26,8 +26,9 @@ from cluster_reconciler.messages.lifecycle import has_wildcard
 from cluster_reconciler.messages.records import Extremes, JobRecord, StoredNumber
 
 Mask = Callable[[str], str]
-BYTES_MAX, FILES_MAX = 20_000_000, 200
-"""The most bytes that one read of a job's summary parses, and the most files."""
+BYTES_MAX = 20_000_000
+"""The most bytes that one read of a job's summary parses."""
+FILES_MAX = 200
 TEXT_MAX = 200
 CLOCK_ERROR_S = 2.0
 SECRET_DIGITS_MIN = 8
@@ -76,7 +77,8 @@ class SummaryReader:
         key = folder, pattern, not_before, mask, is_growing, retried_at, version, faults
         if key != self._key:
             if self._may_hold_old_rows != bool(not_before or retried_at):
-                self._may_hold_old_rows, self._files = not self._may_hold_old_rows, {}
+                self._may_hold_old_rows = not self._may_hold_old_rows
+                self._files = {}
             summary = self._parse(folder, pattern, found, not_before, is_growing)
             is_old = summary.numbers and retried_at and _all_older(found, retried_at)
             doubt = f"{pattern} was written by an earlier try" if is_old else ""
@@ -98,7 +100,8 @@ class SummaryReader:
         not_before: datetime | None,
         is_growing: bool,
     ) -> Summary:
-        names, faults = oldest_first(found), []
+        names = oldest_first(found)
+        faults = []
         if not_before and names:
             earliest = not_before.timestamp() - CLOCK_ERROR_S
             names = [name for name in names if found[name].st_mtime >= earliest]
@@ -108,7 +111,9 @@ class SummaryReader:
             names = names[-FILES_MAX:]
             faults.append(f"only the last {FILES_MAX} files of {pattern} were read")
         most = _share([found[name].st_size for name in names])
-        known, self._files, numbers = self._files, {}, {}
+        known = self._files
+        self._files = {}
+        numbers = {}
         for name in names:
             path = f"{folder}/{name}"
             try:
@@ -118,7 +123,8 @@ class SummaryReader:
                 continue
             file = known.get(path) or FileReader(path, may_hold_old_rows=self._may_hold_old_rows)
             file.read(found[name], most, is_growing=is_growing)
-            self._files[path], numbers[name] = file, file.numbers
+            self._files[path] = file
+            numbers[name] = file.numbers
             faults += (f"{name} {fault}" for fault in file.faults if fault)
         cells, series, note = merged(numbers)
         if not (series or faults or is_growing) and self.has_rows:
@@ -194,12 +200,16 @@ def _find(folder: str, pattern: str) -> tuple[dict[str, os.stat_result], list[st
                 found[name] = about
                 continue
             folders[pattern] = about
-            for above, _, inner in os.walk(f"{folder}/{name}") if _is_inside(folder, name) else ():
+            if not _is_inside(folder, name):
+                continue
+            for above, _, inner in os.walk(f"{folder}/{name}"):
                 for path in (f"{above}/{file}" for file in inner if is_event_file(file)):
                     found[os.path.relpath(path, folder)] = os.stat(path)
         except OSError as error:
             failed(name, error)
-    return found or folders, faults if names else [*faults, f"{pattern} matches no file"]
+    if not names:
+        faults.append(f"{pattern} matches no file")
+    return found or folders, faults
 
 
 def _all_older(files: dict[str, os.stat_result], than: datetime) -> bool:
@@ -244,7 +254,8 @@ def _masked(summary: Summary, mask: Mask) -> Summary:
         return _as_secret(str(cell).removesuffix(".0"), mask) or number
 
     written = islice({**summary.numbers, **summary.series}, NAMES_MAX)
-    numbers, series = {}, {}
+    numbers = {}
+    series = {}
     for column, name in with_distinct_names((_text(mask(n)), n) for n in written).items():
         if name in summary.numbers:
             numbers[column] = shown(summary.numbers[name])

@@ -12,15 +12,18 @@ from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.synced import sync_files, sync_folder, write_synced
 from cluster_reconciler.messages.records import JobRecord
 
-START, KEPT = ".start", ".kept"
-"""The suffixes of two files beside a run's store: its start's line, and what `hand_over` wrote."""
+START = ".start"
+"""The suffix of the file beside a run's store that has its start's line."""
+KEPT = ".kept"
+"""The suffix of the file beside a run's store that `hand_over` writes."""
 
 
 class RecordFile:
     """Appends records to one file in `.results/`.  No other thread or process may write to it."""
 
     def __init__(self, home: str, start: str) -> None:
-        self.home, self.path = home, f"{home}/{RESULTS}/{start}{SUFFIX}"
+        self.home = home
+        self.path = f"{home}/{RESULTS}/{start}{SUFFIX}"
         self._lines: dict[str, StartRecord | JobRecord] = {}
         self._unwritten: dict[str, StartRecord | JobRecord] = {}
         self._size = -1
@@ -34,9 +37,12 @@ class RecordFile:
         """
         if isinstance(record, StartRecord):
             record = replace(record, project=os.path.relpath(record.project, self.home))
-        for lines in (self._lines,) if is_written else (self._lines, self._unwritten):
-            lines.pop(record.id, None)
-            lines[record.id] = record
+        # The order of the lines says which record of a task is the latest.
+        self._lines.pop(record.id, None)
+        self._lines[record.id] = record
+        if not is_written:
+            self._unwritten.pop(record.id, None)
+            self._unwritten[record.id] = record
 
     def write(self) -> None:
         """Append the queued records, or raise OSError and keep them queued.
@@ -62,7 +68,9 @@ class RecordFile:
             _append_whole(descriptor, size, data)
         finally:
             os.close(descriptor)
-        self._unwritten, self._size, self._is_unsynced = {}, size + len(data), True
+        self._unwritten = {}
+        self._size = size + len(data)
+        self._is_unsynced = True
         self._written_start = start or self._written_start
 
     def sync(self) -> None:

@@ -58,7 +58,10 @@ class Lives:
         only: Collection[LogicalNodeId] | None = None,
     ) -> None:
         """Look at all nodes, or `only` at some.  `groups` saves counting them again."""
-        self._state, self._desired, self._now, self._costs = state, desired, now, costs
+        self._state = state
+        self._desired = desired
+        self._now = now
+        self._costs = costs
         self.groups = groups or Groups.of(state, desired, now)
         self._versions = Versions(desired)
         self._skipped = self.groups.skipped(desired)
@@ -85,7 +88,8 @@ class Lives:
         """Return the `NodeStatus` fields that describe the progress of the node's command, such as
         `phase`, `result` and `outputs`, as a dict by field name.
         """
-        node, spec = self._state.nodes.get(node_id), self._desired.lives.get(group)
+        node = self._state.nodes.get(node_id)
+        spec = self._desired.lives.get(group)
         lifecycle = lifecycle_of(node) if node and node.life else spec and spec.boot.lifecycle
         life = node.life if node and node.life else Life()
         conditions = self.groups.members[group].get(node_id, frozenset())
@@ -192,7 +196,9 @@ class Lives:
         return None
 
     def _in_pool(self, node: ManagedNode, life: Life) -> Wait | None:
-        spec, name, group = node.record.desired, node.record.logical_node_id, node.record.group_id
+        spec = node.record.desired
+        name = node.record.logical_node_id
+        group = node.record.group_id
         if life.place and is_spoiled(node):
             return Wait(f"the end of the machine of {life.place.node}")
         if is_pooled(spec) and life.place is None and is_live(node):

@@ -45,7 +45,8 @@ def view_of_run(
     run: RunInfo, desired: DesiredShape, shape: ClusterShape, status: ClusterStatus
 ) -> RunStatus:
     """Convert the cluster's shape and status to the `RunStatus` that commands such as `ps` show."""
-    cluster, file = desired.cluster, desired.file.shape
+    cluster = desired.cluster
+    file = desired.file.shape
     run = replace(run, spend=view_of(status.spend))
     stalls = *map(str, status.stalled), desired.provisioning.why_stalled(status)
     file = file if desired.file.file else shape
@@ -146,7 +147,8 @@ def summary(status: ClusterStatus) -> str:
 
 
 def _view(node: NodeStatus) -> NodeView:
-    failure, usage = node.last_failure, None
+    failure = node.last_failure
+    usage = None
     if use := node.usage:
         idle_for = None if use.idle_for is None else use.idle_for.total_seconds()
         silent_for = None if use.silent_for is None else use.silent_for.total_seconds()

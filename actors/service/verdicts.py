@@ -31,9 +31,11 @@ def judged(
     jobs = {job.node: job for job in status.nodes if job.result == "succeeded"}
     if not (jobs or status.run.cancelled):
         return status
-    recorder, before = cluster.internals.recorder, cluster.internals.before_drain
+    recorder = cluster.internals.recorder
+    before = cluster.internals.before_drain
     shape = before.desired.shape if before else cluster.shape
-    listed, checker = cache(origins.names_in), Checker()
+    listed = cache(origins.names_in)
+    checker = Checker()
     records = cache(lambda: read(recorder.homes()))
 
     def condition_of(record: JobRecord) -> Condition:
@@ -64,7 +66,8 @@ def stale_steps(
     cluster: RunningCluster, shape: ClusterShape, repeated: Collection[str]
 ) -> list[str]:
     """Return the jobs whose results would be outdated by rerunning the jobs in `repeated`."""
-    wanted, records = wanted_in(shape), cluster.internals.recorder.latest()
+    wanted = wanted_in(shape)
+    records = cluster.internals.recorder.latest()
     kept = {task: job for task, job in records.items() if job.node not in repeated}
     verdicts = assess(wanted, {}, kept).verdicts
     return [kept[task].node for task, verdict in verdicts.items() if isinstance(verdict, Stale)]

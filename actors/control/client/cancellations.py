@@ -76,7 +76,8 @@ def _last_start(folder: RunFiles) -> tuple[Records, RecordedStart]:
 
 def _chosen(start: RecordedStart, words: Sequence[str]) -> list[JobRecord]:
     """Return the records of the chosen jobs and their gangs, with new ones for jobs never begun."""
-    run, latest = start.record, start.latest()
+    run = start.record
+    latest = start.latest()
     try:
         names = {*chosen_jobs(words, {n: row for g in run.groups for n, row in g.tasks.items()})}
     except ShapeError as error:

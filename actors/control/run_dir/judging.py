@@ -60,8 +60,10 @@ class StartJudge:
 
         A job is left out if its run has since repeated or dropped its task.
         """
-        latest, loaded = start.latest(), self._shape_of(start)
-        sources, shape = _sources(start, loaded), loaded.shape if loaded else None
+        latest = start.latest()
+        loaded = self._shape_of(start)
+        sources = _sources(start, loaded)
+        shape = loaded.shape if loaded else None
         wanted = {
             group.name: Wanted(
                 tuple(task_key(group.name, *task) for task in group.tasks.items()),
@@ -88,7 +90,8 @@ class StartJudge:
         Only the file's last run gains and loses names, so that a new name rereads no older logs.
         """
         is_last = self._last.get((start.record.run, start.record.file)) == start.record.id
-        loaded, edited = self._shape_of(start), {}
+        loaded = self._shape_of(start)
+        edited = {}
         recorded = {group.name: group.scalars for group in start.record.groups}
         for group in loaded.shape.groups if loaded else ():
             old = recorded.get(group.group_id, {})
@@ -172,7 +175,8 @@ def judged(folder: RunFiles, status: RunStatus) -> Judged:
     if is_archived(folder) and start and start.record.ended_at:  # `cancel` may have added to them.
         status = with_accounts(status, records.accounts_of(start))
     nodes: list[NodeView] = []
-    summaries, printed = {}, {}
+    summaries = {}
+    printed = {}
     in_workdir = {group.group for group in status.groups if group.workdir}
     for node in status.nodes:
         task = task_key(node.group, node.node, node.values)
