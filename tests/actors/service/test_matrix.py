@@ -156,7 +156,7 @@ def test_a_task_removed_from_a_sweep_just_before_shutdown_resumes_from_its_outpu
 
     with ThreadPoolExecutor() as pool:
         ending = pool.submit(connect().down)
-        until(folder.results, "the drain has begun")
+        until(StoredSource(folder).results, "the drain has begun")
         Path("go").touch()
         ending.result()
 
