@@ -37,26 +37,34 @@ from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.lives import Move
 
 
+def move_of(folder: RunFolder, record: RunRecord, loaded: LoadedShape) -> Move | None:
+    """Return how the run's project has moved, if `loaded` is its shape file in the new place."""
+    before = record.owner or record.first_file
+    move = Move(os.path.dirname(before), os.path.dirname(loaded.file))
+    if move.old in {"", move.new} or os.path.exists(before):
+        return None
+    if record.inode == projects.inode_of(Path(move.new)):
+        return move
+    # After a move to another disk, the records tell the project from another one.
+    start = start_id(folder.store)
+    return move if start and history_of(loaded, start).starts else None
+
+
 def follow_move(folder: RunFolder, record: RunRecord, loaded: LoadedShape, inform: Inform) -> None:
     """Correct the paths in the run's state file if the project's folder has moved.
 
     Raises RequestRefused.
     """
-    before = record.owner or record.first_file
-    old = os.path.dirname(before)
-    new = os.path.dirname(loaded.file)
-    if old in {"", new} or os.path.exists(before) or (stored := stored_in(folder)) is None:
+    move = move_of(folder, record, loaded)
+    if move is None or (stored := stored_in(folder)) is None:
         return
-    start = start_id(folder.store)
-    history = history_of(loaded, start)
-    if not (start and history.starts) and record.inode != projects.inode_of(Path(new)):
-        return  # This is another project, which lacks the results.
-    if (updated := moved(stored, Move(old, new))) != stored:
+    history = history_of(loaded, start_id(folder.store))
+    if (updated := moved(stored, move)) != stored:
         write_store(folder, updated)
-        inform(f"the project has moved from {old}; its results are kept")
+        inform(f"the project has moved from {move.old}; its results are kept")
     if noted := noted_start(folder.store):
         with suppress(OSError):  # The reconciler reports the disk.
-            note_start(folder.store, replace(noted, project=Move(old, new).path(noted.project)))
+            note_start(folder.store, replace(noted, project=move.path(noted.project)))
     files = KeptFiles(loaded, history.found)
     for past in history.starts:
         for job in past.latest().values():

@@ -10,8 +10,10 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
+from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.resume.mending import move_of
 from cluster_reconciler.actors.resume.returning_rows import Returning, returning_to
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
@@ -351,6 +353,8 @@ class DesiredShape:
         shape = self.shape_for(loading.loaded, keeps_scales=False, restart=restart)
         report, edited, of_nodes = (self._restarting if restart else self._sparing)(report, shape)
         repeated = self._repeated(report)
+        if repeated:
+            self._refuse_after_move(loading.loaded)
         scaled_counts = dict(counts_of(running).items() - counts_of(file.shape).items())
         undone = scales(new, with_counts(new, scaled_counts))
         returning = self._returning(loading.loaded)
@@ -383,6 +387,20 @@ class DesiredShape:
             repeated=repeated,
             restart=restart,
         )
+
+    def _refuse_after_move(self, new: LoadedShape) -> None:
+        """Raise RequestRefused if `new` is the run's shape file after its folder has moved.
+
+        A reconciler keeps the paths that it started with, so each new path would count as an edit.
+        """
+        folder = self._folder
+        record = folder.record() if folder else None
+        if folder and record and (move := move_of(folder, record, new)):
+            raise RequestRefused(
+                f"the project has moved from {printable(move.old)} while the run was up, so its "
+                f"finished jobs would run again; move it back, or end the run with "
+                f"{hint(folder, 'down', anywhere=True)} and use `up --resume`, which keeps them"
+            )
 
     def _restarting(self, report: PlanReport, shape: ClusterShape) -> _NodeChanges:
         """Work out what a plain `apply` of `shape` does to the nodes."""

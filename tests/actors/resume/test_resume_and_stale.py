@@ -240,6 +240,22 @@ def test_a_killed_run_continues_after_its_project_folder_is_renamed(user):
     assert not (user.folder / "project").exists()
 
 
+def test_apply_after_renaming_the_folder_of_a_live_run_repeats_no_finished_job(user):
+    write_sweep(user, "a")
+    user("up -d --keep")
+    user("wait")
+    ran(user)
+    (user.folder / "project").rename(user.folder / "renamed")
+    write_sweep(user, "ab")
+
+    assert "the project has moved" in user("apply -r job cluster.toml --yes", code=2)
+    user("down -r job")
+    user("up --resume")
+
+    assert ran(user) == ["b", "best"]
+    assert best() == ["a-old", "b-old"]
+
+
 @pytest.mark.parametrize(
     ("flag", "repeated"),
     [("--resume", []), ("--stale", ["a", "best"]), ("--failed", ["a", "best"])],
