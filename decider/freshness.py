@@ -410,8 +410,8 @@ class _Present(NamedTuple):
                 yield AfterStep(name, "altered")
             elif step.is_stale:
                 yield AfterStep(name, "stale")
-        if old.settings is None:
-            return  # The record was rebuilt from a status, and names all groups of its run.
+        if old.is_rebuilt:
+            return  # Its `after` may name all groups of its run.
         for name in after or ():
             if name not in self.after:
                 yield AfterStep(name, "dropped")

@@ -91,6 +91,11 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     after: dict[str, EarlierStep] | None = None
     """What the job got from each group of jobs in its `after`, or None if that is unknown."""
 
+    @property
+    def is_rebuilt(self) -> bool:
+        """Return whether these hashes were pieced together later, and not taken at the start."""
+        return self.settings is None
+
 
 class MadeFrom(Fingerprints, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Hashes of everything that a job started with, including any checkpoint."""

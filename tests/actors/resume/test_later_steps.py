@@ -119,3 +119,18 @@ def test_remaking_removed_outputs_repeats_the_later_steps_only_if_the_files_diff
     assert ran(user) == repeated
     assert out("new") == [split]
     user("plan --stale --exit-code")
+
+
+def test_neither_a_pool_nor_a_gang_nor_a_service_counts_as_a_dropped_step(user):
+    job = "restart = 'never'\ncommand = 'true'\n"
+    Path("cluster.toml").write_text(
+        "name = 'job'\n[groups.web]\ncommand = 'sleep 300'\n"
+        f"[groups.gang]\n{job}count = 2\ntogether = true\n"
+        f"[groups.pooled]\n{job}after = ['gang']\nreuse = true\nparallel = 1\nmatrix.x = [1, 2]\n"
+        f"[groups.last]\n{job}after = ['pooled']\nenv.WEB = 'address:web-0'\n"
+    )
+
+    user("up")
+
+    assert {job["state"] for job in user.json("plan --stale")["jobs"]} == {"done"}
+    assert "stale" not in user("results")
