@@ -22,13 +22,19 @@ from cluster_reconciler.executors.conformance.paid_trial import least_seconds
 from cluster_reconciler.executors.conformance.subject import Subject
 from cluster_reconciler.executors.conformance.trial import BOOT
 from cluster_reconciler.executors.durations import format_duration
-from cluster_reconciler.executors.renting import Rents
-from cluster_reconciler.messages import LogicalNodeId, LogicalNodeSpec
+from cluster_reconciler.executors.renting import Offer, Rents
+from cluster_reconciler.messages import (
+    DesiredNodeShape,
+    LogicalNodeId,
+    LogicalNodeSpec,
+    RunNodeGroupSpec,
+)
 from cluster_reconciler.messages.money import MAX_PRICE, as_price, dollars
 
 TIME_LIMIT = timedelta(minutes=25)
 """The default time limit in the conformance checks.  A large image may take 20 minutes to load."""
-UNATTENDED_MIN, UNATTENDED_MAX = timedelta(minutes=5), timedelta(minutes=30)
+UNATTENDED_MIN = timedelta(minutes=5)
+UNATTENDED_MAX = timedelta(minutes=30)
 """The bounds on how long a machine outlives the reconciler during provider conformance checks.
 
 The checks that restart the reconciler need a few minutes, but a leftover machine must not be billed
@@ -81,18 +87,28 @@ class Prepared(Struct, frozen=True):
         spent = self.meter.spent()
         stopped = self.run.stopped
         rest = [Verdict(law, "not run", stopped or "", 0, spent) for law in laws[len(verdicts) :]]
-        machines = self.meter.machines().items()
+        left = tuple(
+            f"{name or 'a machine'} of run {identity.run_id}"
+            for identity, name in self.meter.machines().items()
+        )
         return ConformanceReport(
             file,
             laws=(*verdicts, *rest),
             machines=self.meter.rented,
             spent=spent,
             stopped=stopped if rest else None,
-            left=tuple(
-                f"{name or 'a machine'} of run {identity.run_id}" for identity, name in machines
-            ),
+            left=left,
             error=self.run.cleanup_fault or None,
         )
+
+
+class _Machine(Struct, frozen=True):
+    """The offer that the checks would rent first."""
+
+    offer: Offer
+    price: float
+    ceiling: float
+    """The highest hourly price that the checks accept."""
 
 
 def prepare(
@@ -104,78 +120,104 @@ def prepare(
     `name`, and may cost `amount` dollars in total.  Raises RequestRefused, ShapeError or
     ProviderError.
     """
-    row = _row(loaded, name)
+    row = _renting_group(loaded, name)
     [group] = [group for group in loaded.shape.groups if group.group_id == row.group]
-    offers = sorted(row.offers, key=lambda offer: offer.rank)[:AT_ONCE]
-    prices = [offer.price for offer in offers if offer.price is not None]
-    if row.prices == "unknown" or not prices or len(prices) < len(offers):
-        raise RequestRefused(
-            f"provider {row.provider} does not tell what the machines of {row.group} cost, so "
-            "--spend cannot be kept; run `doctor` to see why"
-        )
-    options = {k: v for k, v in group.shape.options.items() if k not in _NOT_OF_THE_MACHINE}
-    ceiling = math.ceil(max(*prices, 0.001) * HEADROOM * 1000) / 1000
-    ceiling = min(ceiling, as_price(options.get(MAX_PRICE)) or math.inf)
+    options = {
+        key: value for key, value in group.shape.options.items() if key not in _NOT_OF_THE_MACHINE
+    }
     shape = replace(group.shape, options=options)
+    machine = _machine_of(row, shape)
 
-    unattended = min(max(loaded.unattended or UNATTENDED_MIN, UNATTENDED_MIN), UNATTENDED_MAX)
-    make = partial(
-        replace(loaded, unattended=unattended, finishes_jobs=False).make_provider, row.provider
-    )
-    node = LogicalNodeId(f"{group.group_id}-0")
-    spec = LogicalNodeSpec(
-        loaded.shape.run_id, node, group.group_id, group.role, group.provider, shape, BOOT
-    )
+    unattended = loaded.unattended or UNATTENDED_MIN
+    unattended = min(max(unattended, UNATTENDED_MIN), UNATTENDED_MAX)
+    with_timer = replace(loaded, unattended=unattended, finishes_jobs=False)
+    make = partial(with_timer.make_provider, row.provider)
     with closing(make()) as provider:
-        lasts = cast("Rents", provider).ends_after(spec)
-        needed = least_seconds(provider.settle_time.total_seconds())
-    meter = Meter(amount, ceiling)
-    if meter.seconds_paid() < needed:
-        least = math.ceil(AT_ONCE * ceiling * needed / 36) / 100
+        timer = cast("Rents", provider).ends_after(_node_like(group, shape, loaded))
+        needed_s = least_seconds(provider.settle_time.total_seconds())
+
+    meter = Meter(amount, machine.ceiling)
+    if meter.seconds_paid() < needed_s:
+        least_cents = math.ceil(AT_ONCE * machine.ceiling * needed_s / 36)
         raise RequestRefused(
-            f"{dollars(amount)} is too little for machines of {dollars(prices[0])} an hour; "
-            f"give --spend {least:.2f} or more, or a group with cheaper machines"
+            f"{dollars(amount)} is too little for machines of {dollars(machine.price)} an hour; "
+            f"give --spend {least_cents / 100:.2f} or more, or a group with cheaper machines"
         )
-    per_hour = (loaded.shape.budget and loaded.shape.budget.per_hour) or math.inf
-    if prices[0] > per_hour:
+    budget = loaded.shape.budget
+    per_hour = budget.per_hour if budget and budget.per_hour else math.inf
+    if machine.price > per_hour:
         raise RequestRefused(
-            f"a machine costs {dollars(prices[0])} an hour, which is more than budget.per_hour; "
-            "raise that, or take a group with cheaper machines"
+            f"a machine costs {dollars(machine.price)} an hour, which is more than "
+            "budget.per_hour; raise that, or take a group with cheaper machines"
         )
-    machines = f"machines like those of {row.group} from {row.provider}"
-    price = f"{dollars(prices[0])} an hour now and {dollars(ceiling)} at most"
-    lines = [
-        f"{counted(len(laws), 'law')} will rent {machines}, up to {AT_ONCE} at a time",
-        f"each: {offers[0].machine or offers[0].id}, for {price}",
-        f"it stops before {dollars(amount)}, which leaves out traffic and taxes",
-    ]
-    warnings = []
-    if lasts is None:
-        warnings.append("these machines have no timer: if this program is killed, they stay")
-    else:
-        timer = f"its machines end within {format_duration(lasts)} and within that amount"
-        lines.append(f"if this program is killed, {timer}")
-        if STOPS_A_MACHINE in laws:
-            lines.append("one of them may stop instead; its disk is then billed until you run `gc`")
-    if offers[0].is_spot:
-        warnings.append("a spot machine that is taken back breaks its law")
+
     run = PaidRun(Subject(make, shape, time_limit.total_seconds()), meter, per_hour)
-    quote = Quote(AT_ONCE, AT_ONCE * ceiling, tuple(lines), tuple(warnings))
+    quote = _quote(row, machine, amount, laws, timer)
     return Prepared(run, meter, quote, loaded.providers[group.provider].kind)
 
 
-def _row(loaded: LoadedShape, name: str | None) -> GroupOffers:
-    rows = [
-        row for row in offers_for(loaded, [name] if name else ()).groups if row.prices != "free"
-    ]
+def _renting_group(loaded: LoadedShape, name: str | None) -> GroupOffers:
+    """Return the offers of the group `name`, or of the only group that rents machines."""
+    report = offers_for(loaded, [name] if name else ())
+    rows = [row for row in report.groups if row.prices != "free"]
     if not rows:
+        subject = f"group {name}" if name else loaded.file
         raise RequestRefused(
-            f"{f'group {name}' if name else loaded.file} rents no machines; "
-            "for other providers, run the conformance kit with pytest"
+            f"{subject} rents no machines; for other providers, run the conformance kit with pytest"
         )
     if len(rows) > 1:
         names = ", ".join(row.group for row in rows)
         raise RequestRefused(f"several groups rent machines; choose one with --group: {names}")
-    if rows[0].error:
-        raise RequestRefused(f"{rows[0].group}: {rows[0].error}")
-    return rows[0]
+    [row] = rows
+    if row.error:
+        raise RequestRefused(f"{row.group}: {row.error}")
+    return row
+
+
+def _machine_of(row: GroupOffers, shape: DesiredNodeShape) -> _Machine:
+    """Return what the checks would rent.  Raises RequestRefused if a price is unknown."""
+    offers = sorted(row.offers, key=lambda offer: offer.rank)[:AT_ONCE]
+    prices = [offer.price for offer in offers if offer.price is not None]
+    has_all_prices = 0 < len(prices) == len(offers)
+    if row.prices == "unknown" or not has_all_prices:
+        raise RequestRefused(
+            f"provider {row.provider} does not tell what the machines of {row.group} cost, so "
+            "--spend cannot be kept; run `doctor` to see why"
+        )
+    with_headroom = math.ceil(max(*prices, 0.001) * HEADROOM * 1000) / 1000
+    own_limit = as_price(shape.options.get(MAX_PRICE)) or math.inf
+    return _Machine(offers[0], prices[0], min(with_headroom, own_limit))
+
+
+def _node_like(
+    group: RunNodeGroupSpec, shape: DesiredNodeShape, loaded: LoadedShape
+) -> LogicalNodeSpec:
+    """Return a node that has the group's machine, and the command of the checks."""
+    name = LogicalNodeId(f"{group.group_id}-0")
+    return LogicalNodeSpec(
+        loaded.shape.run_id, name, group.group_id, group.role, group.provider, shape, BOOT
+    )
+
+
+def _quote(
+    row: GroupOffers, machine: _Machine, amount: float, laws: Sequence[str], timer: timedelta | None
+) -> Quote:
+    """Say what the checks will rent.  `timer` is how long a machine outlives this program."""
+    machines = f"machines like those of {row.group} from {row.provider}"
+    price = f"{dollars(machine.price)} an hour now and {dollars(machine.ceiling)} at most"
+    lines = [
+        f"{counted(len(laws), 'law')} will rent {machines}, up to {AT_ONCE} at a time",
+        f"each: {machine.offer.machine or machine.offer.id}, for {price}",
+        f"it stops before {dollars(amount)}, which leaves out traffic and taxes",
+    ]
+    warnings = []
+    if timer is None:
+        warnings.append("these machines have no timer: if this program is killed, they stay")
+    else:
+        ending = f"its machines end within {format_duration(timer)} and within that amount"
+        lines.append(f"if this program is killed, {ending}")
+        if STOPS_A_MACHINE in laws:
+            lines.append("one of them may stop instead; its disk is then billed until you run `gc`")
+    if machine.offer.is_spot:
+        warnings.append("a spot machine that is taken back breaks its law")
+    return Quote(AT_ONCE, AT_ONCE * machine.ceiling, tuple(lines), tuple(warnings))

@@ -81,44 +81,48 @@ def diagnose(
     groups: dict[str, list[RunNodeGroupSpec]] = {name: [] for name in loaded.providers}
     for group in loaded.shape.groups:
         groups[group.provider].append(group)
+
     by_provider: dict[str, list[Finding]] = {
-        name: [*_extras(entry), *_secrets("secrets", loaded.file, _of_provider(entry), secrets)]
-        for name, entry in loaded.providers.items()
+        name: _check_table(entry, loaded.file, secrets) for name, entry in loaded.providers.items()
     }
+
+    prices = None
     with providers_of(loaded, _without_errors(by_provider), timeout) as (made, errors):
         for name, error in errors.items():
             by_provider[name].append(_finding("provider", "error", error, "correct its table"))
-        for name, findings in _diagnoses(made, groups, timeout):
-            by_provider[name] += findings
+        for name, diagnosis in _diagnoses(made, groups, timeout):
+            by_provider[name] += diagnosis
         usable = {name: made[name] for name in _without_errors(by_provider)}
-        rented = [group.group_id for name in usable for group in groups[name]]
-        prices = offers_for(loaded, rented, providers=usable, timeout=timeout) if rented else None
-    for name, provider_groups in groups.items():
-        by_provider[name] += _offers(prices, name, by_provider[name])
-        by_provider[name] += _secrets("env", loaded.file, _of_groups(provider_groups), secrets)
-    is_whole = len(rented) == len(loaded.shape.groups)
-    general = [
-        *_warnings(loaded, by_provider),
-        *(_money(prices, is_whole=is_whole) if prices else ()),
-    ]
-    general += _try_targets(loaded, sends=notify)
+        priced = [group.group_id for name in usable for group in groups[name]]
+        if priced:
+            prices = offers_for(loaded, priced, providers=usable, timeout=timeout)
+
+    for name, findings in by_provider.items():
+        if prices is not None:
+            findings.extend(_check_offers(prices, name, findings))
+        texts = _texts_of_groups(groups[name])
+        findings.extend(_check_references("env", loaded.file, texts, secrets))
+
+    general = [*_warnings_of_file(loaded, by_provider)]
+    if prices is not None:
+        general += _check_prices(prices, has_all_groups=len(priced) == len(loaded.shape.groups))
+    general += _check_targets(loaded, sends=notify)
+
     checks = tuple(
         ProviderCheck(name, entry.kind, _masked(by_provider[name], secrets))
         for name, entry in loaded.providers.items()
     )
-    is_ok = len(_without_errors(by_provider)) == len(by_provider) and all(
-        finding.level != "error" for finding in general
-    )
+    is_ok = not any(map(_has_error, (*by_provider.values(), general)))
     return DoctorReport(loaded.file, is_ok, checks, _masked(general, secrets))
+
+
+def _has_error(findings: Sequence[Finding]) -> bool:
+    return any(finding.level == "error" for finding in findings)
 
 
 def _without_errors(by_provider: Mapping[str, Sequence[Finding]]) -> list[str]:
     """Return the names of the providers that have no error among their findings."""
-    return [
-        name
-        for name in by_provider
-        if all(finding.level != "error" for finding in by_provider[name])
-    ]
+    return [name for name, findings in by_provider.items() if not _has_error(findings)]
 
 
 def _finding(topic: str, level: Literal["warning", "error"], message: str, advice: str) -> Finding:
@@ -132,7 +136,14 @@ def _masked(findings: Sequence[Finding], secrets: Sequence[str]) -> tuple[Findin
     return tuple(Finding(mask(f.topic), f.level, mask(f.text), mask(f.advice)) for f in findings)
 
 
-def _extras(entry: ProviderEntry) -> Iterator[Finding]:
+def _check_table(entry: ProviderEntry, file: str, secrets: list[str]) -> list[Finding]:
+    """Check what a provider needs before it can be made: its libraries and its secrets."""
+    extras = [*_check_extras(entry)]
+    return extras + _check_references("secrets", file, _texts_of_provider(entry), secrets)
+
+
+def _check_extras(entry: ProviderEntry) -> Iterator[Finding]:
+    """Check that the optional libraries of the provider's kind are installed."""
     for extra, library in kind_of(entry.kind).extras.items():
         try:
             yield Finding("extra", "ok", f"{require(extra, library)} is installed")
@@ -140,38 +151,45 @@ def _extras(entry: ProviderEntry) -> Iterator[Finding]:
             yield _finding("extra", "error", str(error), f"install {library}")
 
 
-def _of_provider(entry: ProviderEntry) -> dict[Path, str]:
+def _texts_of_provider(entry: ProviderEntry) -> dict[Path, str]:
+    """Return the provider's settings that may refer to a secret, by their path in its table."""
     keys = kind_of(entry.kind).settings
     settings = {name: value for name, value in entry.settings.items() if keys[name].secret}
     return dict(_texts({**settings, **entry.arguments}, ()))
 
 
-def _of_groups(groups: Sequence[RunNodeGroupSpec]) -> dict[Path, str]:
-    tables = {
-        g.group_id: {
-            "env": g.boot.env,
-            "swarm_join": {"join_token_ref": g.swarm_join.join_token_ref},
-        }
-        for g in groups
-    }
-    return dict(_texts(tables, ("groups",)))
+def _texts_of_groups(groups: Sequence[RunNodeGroupSpec]) -> dict[Path, str]:
+    """Return the groups' settings that may refer to a secret, by their path in the file."""
+    texts: dict[Path, str] = {}
+    for group in groups:
+        join = {"join_token_ref": group.swarm_join.join_token_ref}
+        table = {"env": group.boot.env, "swarm_join": join}
+        texts.update(_texts(table, ("groups", group.group_id)))
+    return texts
 
 
 def _texts(value: object, path: Path) -> Iterator[tuple[Path, str]]:
+    """Yield each string inside `value`, with its path."""
     if isinstance(value, str):
         yield path, value
-    elif isinstance(value, dict | list):
-        for part, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _texts(item, (*path, part))
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            yield from _texts(item, (*path, key))
+    elif isinstance(value, list):
+        for index, item in enumerate(value):
+            yield from _texts(item, (*path, index))
 
 
-def _secrets(topic: str, file: str, texts: Mapping[Path, str], secrets: list[str]) -> list[Finding]:
+def _check_references(
+    topic: str, file: str, texts: Mapping[Path, str], secrets: list[str]
+) -> list[Finding]:
     """Check that each secret reference in `texts`, such as `env:TOKEN`, can be resolved.
 
     Return the findings.  The secret values are appended to `secrets`, so that the caller can mask
     them.
     """
-    findings, readable = [], 0
+    findings = []
+    readable = 0
     for path, text in texts.items():
         try:
             value = secret_references.resolve(full_reference(file, text))
@@ -181,10 +199,11 @@ def _secrets(topic: str, file: str, texts: Mapping[Path, str], secrets: list[str
                 _finding(topic, "error", message, "provide it, or correct the reference")
             )
             continue
-        is_secret = secret_references.is_reference(text)
-        if is_secret or without_secrets(text, str(path[-1])) != text:
+        is_reference = secret_references.is_reference(text)
+        looks_secret = without_secrets(text, str(path[-1])) != text
+        if is_reference or looks_secret:
             secrets += value, repr(value)[1:-1]
-        if is_secret and not value.strip():
+        if is_reference and not value.strip():
             message = f"{format_path(path)} = {text} is empty"
             findings.append(Finding(topic, "warning", message, "give it its value"))
         readable += secret_references.is_read(text)
@@ -198,9 +217,10 @@ def _diagnoses(
     groups: Mapping[str, Sequence[RunNodeGroupSpec]],
     timeout: timedelta,
 ) -> Iterator[tuple[str, Sequence[Finding]]]:
+    """Run the providers' own checks at the same time, and yield each name with its findings."""
     answers = {
         name: begin_call(
-            timeout, f"provider {name}", "answer", partial(_ask, provider, groups[name])
+            timeout, f"provider {name}", "answer", partial(_diagnosis_of, provider, groups[name])
         )
         for name, provider in providers.items()
     }
@@ -211,49 +231,53 @@ def _diagnoses(
             yield name, [_finding("provider", "error", cause_of(error), _ADVICE)]
 
 
-def _ask(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
-    diagnosis = Capabilities.of(provider).diagnosis
-    answer = [] if diagnosis is None else [*diagnosis.diagnose(groups)]
+def _diagnosis_of(provider: Provider, groups: Sequence[RunNodeGroupSpec]) -> Sequence[Finding]:
+    """Run the provider's own checks.  Raises ProviderError if its answer has the wrong type."""
+    answer: list[Finding] = []
+    if (diagnosis := Capabilities.of(provider).diagnosis) is not None:
+        answer += diagnosis.diagnose(groups)
+    if not answer:
+        return [Finding("provider", "ok", "it loads, and has no checks of its own")]
     try:
         findings = msgspec.convert(msgspec.to_builtins(answer), list[Finding])
     except (msgspec.ValidationError, TypeError) as error:
         raise ProviderError(f"its diagnose gave no findings: {error}; mend the plug-in") from None
-    findings = [replace(f, advice=f.advice or _ADVICE) if f.level != "ok" else f for f in findings]
-    return findings or [Finding("provider", "ok", "it loads, and has no checks of its own")]
+    return [_with_advice(finding) for finding in findings]
 
 
-def _offers(
-    prices: OffersReport | None, provider: str, earlier: Sequence[Finding]
-) -> list[Finding]:
-    """Report, for the `doctor` command, whether `provider` has machines to rent for each group that
-    uses it.
+def _with_advice(finding: Finding) -> Finding:
+    if finding.level == "ok" or finding.advice:
+        return finding
+    return replace(finding, advice=_ADVICE)
+
+
+def _check_offers(prices: OffersReport, provider: str, earlier: Sequence[Finding]) -> list[Finding]:
+    """Check that `provider` has machines to rent for each group that uses it.
 
     `earlier` has the findings made so far.  If they already mention availability, only groups with
     a problem are reported.
     """
     findings = []
     is_reported = any(is_about_offers(finding.topic) for finding in earlier)
-    for row in prices.groups if prices else ():
-        if row.provider == provider and row.error:
-            message, advice = f"{row.group}: {row.error}", "ask for less, or try again later"
-            findings.append(
-                _finding("offers", "error" if row.machines else "warning", message, advice)
-            )
-        elif row.provider == provider and row.offers and not is_reported:
-            cheapest = row.offers[0].price
-            price = "" if cheapest is None else f", from {dollars(cheapest)} an hour"
-            message = f"{row.group}: {counted(row.found, 'offer')}{price}"
+    for row in prices.groups:
+        if row.provider != provider:
+            continue
+        if row.error:
+            level: Literal["error", "warning"] = "error" if row.machines else "warning"
+            advice = "ask for less, or try again later"
+            findings.append(_finding("offers", level, f"{row.group}: {row.error}", advice))
+        elif row.offers and not is_reported:
+            message = f"{row.group}: {counted(row.found, 'offer')}"
+            if (cheapest := row.offers[0].price) is not None:
+                message += f", from {dollars(cheapest)} an hour"
             findings.append(Finding("offers", "ok", message))
     return findings
 
 
-def _money(prices: OffersReport, *, is_whole: bool) -> Iterator[Finding]:
+def _check_prices(prices: OffersReport, *, has_all_groups: bool) -> Iterator[Finding]:
+    """Yield the problems with the budget, and the total price if that can be trusted."""
     yield from prices.findings
-    if (
-        is_whole
-        and prices.per_hour
-        and all(finding.level != "error" for finding in prices.findings)
-    ):
+    if has_all_groups and prices.per_hour and not _has_error(prices.findings):
         text = f"the machines would cost {dollars(prices.per_hour)} an hour"
         if prices.lasts is not None:
             text += f"; the budget lasts {rounded(prices.lasts)}"
@@ -262,10 +286,12 @@ def _money(prices: OffersReport, *, is_whole: bool) -> Iterator[Finding]:
 
 def rounded(seconds: float) -> str:
     """Format seconds as a duration.  Ten minutes or more are rounded down to whole minutes."""
-    return format_duration(timedelta(seconds=seconds if seconds < 600 else seconds // 60 * 60))
+    if seconds >= 600:
+        seconds -= seconds % 60
+    return format_duration(timedelta(seconds=seconds))
 
 
-def _warnings(
+def _warnings_of_file(
     loaded: LoadedShape, by_provider: Mapping[str, Sequence[Finding]]
 ) -> Iterator[Finding]:
     """Yield the shape file's warnings, except those that a provider check has already reported."""
@@ -275,39 +301,39 @@ def _warnings(
         for finding in findings
     }
     for caution in loaded.warnings:
-        if caution.text not in reported and not isinstance(caution, Unresolved):
-            position = filter(None, [f"line {caution.line}" if caution.line else "", caution.path])
-            yield _finding(
-                "file", "warning", ": ".join([*position, caution.text]), "correct it there"
-            )
+        if caution.text in reported or isinstance(caution, Unresolved):
+            continue
+        message = caution.text
+        if caution.path:
+            message = f"{caution.path}: {message}"
+        if caution.line:
+            message = f"line {caution.line}: {message}"
+        yield _finding("file", "warning", message, "correct it there")
 
 
-def _try_targets(file: LoadedShape, *, sends: bool) -> list[Finding]:
-    """Check the shape file's notification targets, and send each a test message if
-    `sends` is set.
-    """
+def _check_targets(file: LoadedShape, *, sends: bool) -> list[Finding]:
+    """Check the shape file's notification targets.  With `sends`, each gets a test message."""
     if sends and not file.notify:
         advice = f"write at its top: {EXAMPLE}"
         return [Finding("notify", "error", "the file has no target", advice)]
+    with ThreadPoolExecutor(TARGETS_MAX) as threads:
+        return [*threads.map(partial(_check_target, file, sends=sends), file.notify)]
+
+
+def _check_target(file: LoadedShape, target: NotifyTarget, *, sends: bool) -> Finding:
+    name = name_of(target, file)
+    try:
+        if target.url:
+            url_of(file.file, target)
+    except ReferenceUnresolved as unresolved:
+        return _finding("notify", "error", unresolved.reason, "correct the reference")
+    if not sends:
+        text = f"{name} is set; `doctor --notify` sends a test notification"
+        return Finding("notify", "ok", text)
     run = RunInfo(file.name or str(file.shape.run_id), "", "", "ended", None)
     alert = Alert("test", ("this is a test notification",))
-    notification = notification_of(alert, run, datetime.now(UTC))
-
-    def tried(target: NotifyTarget) -> Finding:
-        name = name_of(target, file)
-        try:
-            if target.url:
-                url_of(file.file, target)
-        except ReferenceUnresolved as unresolved:
-            return _finding("notify", "error", unresolved.reason, "correct the reference")
-        if not sends:
-            text = f"{name} is set; `doctor --notify` sends a test notification"
-            return Finding("notify", "ok", text)
-        if failure := deliver(target, notification, file):
-            text = f"{name} has not got the test notification: {failure.cause}"
-            advice = f"check the {'URL' if target.url else 'command'}"
-            return Finding("notify", "error", text, advice)
-        return Finding("notify", "ok", f"{name} has got a test notification")
-
-    with ThreadPoolExecutor(TARGETS_MAX) as threads:
-        return [*threads.map(tried, file.notify)]
+    if failure := deliver(target, notification_of(alert, run, datetime.now(UTC)), file):
+        text = f"{name} has not got the test notification: {failure.cause}"
+        advice = "check the URL" if target.url else "check the command"
+        return Finding("notify", "error", text, advice)
+    return Finding("notify", "ok", f"{name} has got a test notification")

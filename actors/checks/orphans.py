@@ -2,11 +2,12 @@
 
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from datetime import timedelta
 from functools import partial
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import GcReport, Orphan
@@ -39,6 +40,18 @@ from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape, RunId
 
 AT_ONCE = 32
+"""The most machines of one run that are destroyed at the same time."""
+CLOSE_TIMEOUT = timedelta(seconds=5)
+
+
+class _Source(Struct, frozen=True):
+    """A shape whose providers are searched."""
+
+    loaded: LoadedShape
+    variables: dict[str, str]
+    """The environment variables that are needed to reach those providers."""
+    is_named: bool = False
+    """Whether the user named its file.  Then other owners' machines like its own are listed too."""
 
 
 def find_orphans(
@@ -51,7 +64,7 @@ def find_orphans(
     """
     sources = [*_sources(files, provider)]
     try_hosts(abandoned.given_up())
-    return _Search(removes=removes, named=named).run(sources, len(files))
+    return _Search(removes=removes, named=named).run(sources)
 
 
 def forget_hosts(hosts: Collection[str]) -> list[str]:
@@ -72,27 +85,25 @@ def forget_hosts(hosts: Collection[str]) -> list[str]:
     return [f"{host} is forgotten, with {known[host]}" for host in dict.fromkeys(hosts)]
 
 
-def _sources(
-    files: list[str], provider: str | None
-) -> Iterator[tuple[LoadedShape, dict[str, str]]]:
-    """Yield the shapes whose providers `gc` searches for orphaned machines, each with the
-    environment variables needed to reach those providers.
-    """
+def _sources(files: list[str], provider: str | None) -> Iterator[_Source]:
+    """Yield the named files, the saved runs, and the providers that earlier runs have used."""
     variables = run_identity.engine_variables()
-    for loading in (load_for_run(file, provider) for file in files):
+    for file in files:
+        loading = load_for_run(file, provider)
         if loading.loaded is None:
             raise RequestRefused("\n".join(map(str, loading.faults)))
-        yield loading.loaded, variables
-    for record in filter(None, (folder.record() for folder in run_folders())):
-        if loaded := run_identity.as_started(record):
-            yield loaded, record.environment
+        yield _Source(loading.loaded, variables, is_named=True)
+    for folder in run_folders():
+        record = folder.record()
+        if record and (loaded := run_identity.as_started(record)):
+            yield _Source(loaded, record.environment)
     empty = LoadedShape(
         (), file="", shape=ClusterShape(groups=()), run_id_line=None, is_short=False
     )
     for name, kind in built_in().items():
         with suppress(ProviderError):  # Without a state directory there is nothing in it.
             providers = dict.fromkeys(kind.known_providers(), ProviderEntry(name))
-            yield replace(empty, providers=providers), variables
+            yield _Source(replace(empty, providers=providers), variables)
 
 
 def _is_known(run_id: RunId, place: str) -> bool:
@@ -104,8 +115,13 @@ def _is_known(run_id: RunId, place: str) -> bool:
     """
     if is_kept_elsewhere(run_id):
         return True
-    records = (folder.record() for folder in folders_with_id(run_id))
-    return any(not record or not record.file or place in record.places for record in records)
+    for folder in folders_with_id(run_id):
+        record = folder.record()
+        if record is None or not record.file:  # Nothing says where its machines are.
+            return True
+        if place in record.places:
+            return True
+    return False
 
 
 class _Search(NoNotices):
@@ -114,7 +130,8 @@ class _Search(NoNotices):
     """
 
     def __init__(self, *, removes: bool, named: Collection[str]) -> None:
-        self._removes, self._named = removes, named
+        self._removes = removes
+        self._named = named
         self._foreign: dict[tuple[str, str], Orphan] = {}
         self._found: dict[tuple[str, str], Orphan] = {}
         self._errors: list[str] = []
@@ -131,29 +148,12 @@ class _Search(NoNotices):
         """Record a provider's warning as a `gc` error, because it may mean that a host was not
         searched.
         """
-        self._errors += filter(None, [text])
+        if text:
+            self._errors.append(text)
 
-    def run(self, sources: list[tuple[LoadedShape, dict[str, str]]], files: int) -> GcReport:
-        """Search for orphaned machines, and return the report of the `gc` command.
-
-        Each entry of `sources` is a shape file and the environment variables that its providers
-        need.  The first `files` entries were named on the command line.  For those, the report also
-        lists matching machines that have another owner.
-        """
-        threads, seen = [], []
-        run_ids = {loaded.shape.run_id for loaded, _ in sources}
-        for number, (loaded, variables) in enumerate(sources):
-            shape = loaded.shape if number < files else None
-            run_identity.use_engine_of(loaded, variables)
-            for name, entry in loaded.providers.items():
-                if (name, entry, entry.pinned, variables) in seen and shape is None:
-                    continue
-                seen.append((name, entry, entry.pinned, variables))
-                try:
-                    given = loaded.make_provider(name), entry.place(name), run_ids, shape
-                    threads.append(threading.Thread(None, self._ask, args=given, daemon=True))
-                except ProviderError as error:
-                    self._errors.append(str(error))
+    def run(self, sources: list[_Source]) -> GcReport:
+        """Search for orphaned machines, and return the report of the `gc` command."""
+        threads = [*self._threads_for(sources)]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -166,32 +166,62 @@ class _Search(NoNotices):
             self._errors.append(f"no other owner has a machine {unknown}; `gc FILE` lists them")
         return GcReport(machines, tuple(dict.fromkeys(self._errors)), foreign)
 
-    def _ask(
+    def _threads_for(self, sources: list[_Source]) -> Iterator[threading.Thread]:
+        """Make each different provider of the sources, and yield a thread that would search it."""
+        seen = []
+        run_ids = {source.loaded.shape.run_id for source in sources}
+        for source in sources:
+            loaded = source.loaded
+            named_shape = loaded.shape if source.is_named else None
+            run_identity.use_engine_of(loaded, source.variables)
+            for name, entry in loaded.providers.items():
+                settings = name, entry, entry.pinned, source.variables
+                if settings in seen and not source.is_named:
+                    continue
+                seen.append(settings)
+                try:
+                    provider = loaded.make_provider(name)
+                    place = entry.place(name)
+                except ProviderError as error:
+                    self._errors.append(str(error))
+                    continue
+                search = partial(self._search_and_close, provider, place, run_ids, named_shape)
+                yield threading.Thread(target=search, daemon=True)
+
+    def _search_and_close(
         self, provider: Provider, place: str, run_ids: set[RunId], shape: ClusterShape | None
     ) -> None:
         who = f"provider {provider.kind}"
-        asked = run_ids
-        can = Capabilities.of(provider)
         try:
-            if can.runs is not None:
-                run_ids = {*begin_call(LISTING_TIMEOUT, who, "list its runs", can.runs.list_runs)()}
-            if can.notices is not None:
-                can.notices.send_notices_to(self)
-            for run_id in sorted(run_ids):
-                if not _is_known(run_id, place):
-                    with self._locks.setdefault(place, threading.Lock()), suppress(RunHeld):
-                        self._collect(provider, place, run_id)
-            if can.outages is not None:  # A host may be silent without any error so far.
-                for run_id in asked | run_ids:
-                    unchecked = can.outages.unchecked(run_id)
-                    self._errors += (f"not checked: {entry.text}" for entry in unchecked)
-                    self._reported_nodes += filter(can.outages.owns, abandoned.given_up(run_id))
-            if shape is not None and can.name_collisions is not None:
-                self._collect_foreign(can.name_collisions, place, shape)
+            self._search(provider, place, run_ids, shape)
         except Exception as error:  # noqa: BLE001 - the other providers are still asked
-            self._errors.append(str(error) if who in str(error) else f"{who}: {error}")
+            text = str(error)
+            self._errors.append(text if who in text else f"{who}: {text}")
         with suppress(StartFailed):
-            begin_call(timedelta(seconds=5), who, "close", provider.close)()
+            begin_call(CLOSE_TIMEOUT, who, "close", provider.close)()
+
+    def _search(
+        self, provider: Provider, place: str, run_ids: set[RunId], shape: ClusterShape | None
+    ) -> None:
+        """Search one provider.  One that cannot list its runs is asked about `run_ids`."""
+        who = f"provider {provider.kind}"
+        can = Capabilities.of(provider)
+        listed = run_ids
+        if can.runs is not None:
+            listed = {*begin_call(LISTING_TIMEOUT, who, "list its runs", can.runs.list_runs)()}
+        if can.notices is not None:
+            can.notices.send_notices_to(self)
+        for run_id in sorted(listed):
+            if not _is_known(run_id, place):
+                with self._locks.setdefault(place, threading.Lock()), suppress(RunHeld):
+                    self._collect(provider, place, run_id)
+        if can.outages is not None:  # A host may be silent without any error so far.
+            for run_id in run_ids | listed:
+                unchecked = can.outages.unchecked(run_id)
+                self._errors += (f"not checked: {entry.text}" for entry in unchecked)
+                self._reported_nodes += filter(can.outages.owns, abandoned.given_up(run_id))
+        if shape is not None and can.name_collisions is not None:
+            self._collect_foreign(can.name_collisions, place, shape)
 
     def _collect(self, provider: Provider, place: str, run_id: RunId) -> None:
         """Record the provider's machines for `run_id` as orphans, unless the run is known here.
@@ -214,18 +244,23 @@ class _Search(NoNotices):
                 alive = listed.state is LeaseState.LIVE
                 orphan = Orphan(provider.kind, run_id, listed.identity.node, machine, alive)
                 self._found[place, machine] = orphan
-            for first in range(0, len(leases) if self._removes else 0, AT_ONCE):
-                end = partial(self._remove, provider, place)
-                for answer in [
-                    begin_call(
-                        DRAIN_TIMEOUT, who, f"end {listed.lease.lease_id}", partial(end, listed)
-                    )
-                    for listed in leases[first : first + AT_ONCE]
-                ]:
-                    try:
-                        answer()
-                    except StartFailed as error:
-                        self._errors.append(str(error))
+            if self._removes:
+                for first in range(0, len(leases), AT_ONCE):
+                    self._remove_together(provider, place, leases[first : first + AT_ONCE])
+
+    def _remove_together(
+        self, provider: Provider, place: str, leases: Sequence[ListedLease]
+    ) -> None:
+        who = f"provider {provider.kind}"
+        answers = []
+        for listed in leases:
+            remove = partial(self._remove, provider, place, listed)
+            answers.append(begin_call(DRAIN_TIMEOUT, who, f"end {listed.lease.lease_id}", remove))
+        for answer in answers:
+            try:
+                answer()
+            except StartFailed as error:
+                self._errors.append(str(error))
 
     def _remove(self, provider: Provider, place: str, listed: ListedLease) -> None:
         _until_gone(partial(provider.destroy_lease, listed.identity, listed.lease.handle))
@@ -233,6 +268,7 @@ class _Search(NoNotices):
         self._found[key] = replace(self._found[key], removed=True)
 
     def _collect_foreign(self, provider: FindsNamesakes, place: str, shape: ClusterShape) -> None:
+        """Record other owners' machines that look like the shape's, and destroy the named ones."""
         who = f"provider {provider.kind}"
         listing = partial(provider.list_namesakes, shape)
         for namesake in begin_call(LISTING_TIMEOUT, who, "list other owners' machines", listing)():
@@ -250,6 +286,7 @@ class _Search(NoNotices):
 
 
 def _until_gone(destroy: Callable[[], bool]) -> None:
+    """Call `destroy` until the machine is gone, and give up just before the caller's timeout."""
     deadline = time.monotonic() + DRAIN_TIMEOUT.total_seconds() - 2
     while not destroy():
         if time.monotonic() > deadline:

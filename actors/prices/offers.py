@@ -112,21 +112,22 @@ def offers_for(
         spent: dollars already spent, which lowers the highest bid shown for spot machines.
     """
     asked = _selected(loaded, groups)
-    to_make = (group.provider for group in asked if providers is None)
-    names = [name for name in to_make if _may_rent(loaded.providers[name].kind)]
-    with providers_of(loaded, names, timeout) as (made, errors):
+    to_make = []
+    if providers is None:
+        to_make = [g.provider for g in asked if _may_rent(loaded.providers[g.provider].kind)]
+    shown = None if is_whole else limit or 0
+    with providers_of(loaded, to_make, timeout) as (made, errors):
         known = made if providers is None else providers
-        offers, refusals = _ask(asked, known, timeout, None if is_whole else limit or 0)
+        offers, refusals = _ask(asked, known, timeout, shown)
         prices = {name: Capabilities.of(provider).prices for name, provider in known.items()}
         paid = {name for name, price in prices.items() if price != "free"}
         for group in asked:
-            if any(offer.price_limit for offer in offers.get(group.group_id, ())):
+            found = offers.get(group.group_id, ())
+            if any(offer.price_limit for offer in found):
                 spec = first_node(group)
                 alone = ends_after(known[group.provider], spec)
                 share = price_share(loaded.shape, spec, paid, alone, spent)
-                offers[group.group_id] = [
-                    offer.with_limit(share) for offer in offers[group.group_id]
-                ]
+                offers[group.group_id] = [offer.with_limit(share) for offer in found]
     rows = []
     for group in asked:
         error = errors.get(group.provider) or refusals.get(group.group_id)
@@ -146,13 +147,15 @@ def offers_for(
 
 
 def _selected(loaded: LoadedShape, names: Sequence[str]) -> list[RunNodeGroupSpec]:
+    """Return the named groups, or all if no name is given.  Raises ShapeError."""
     known: list[str] = [group.group_id for group in loaded.shape.groups]
     for name in names:
-        if name not in known:
-            near = nearest(name, known)
-            meant = f" (did you mean {quoted(near)}?)" if near else ""
-            has = ", ".join(known) or "none"
-            raise ShapeError(f"{loaded.file} has no group {quoted(name)}{meant}; it has {has}")
+        if name in known:
+            continue
+        cause = f"{loaded.file} has no group {quoted(name)}"
+        if near := nearest(name, known):
+            cause += f" (did you mean {quoted(near)}?)"
+        raise ShapeError(f"{cause}; it has {', '.join(known) or 'none'}")
     return [group for group in loaded.shape.groups if not names or group.group_id in names]
 
 
@@ -181,18 +184,18 @@ def _ask(
     answers: dict[str, _Answer] = {}
     for group in groups:
         can = Capabilities.of(providers.get(group.provider))
-        if can.renting is not None and can.is_paid:
-            key = group.provider, msgspec.json.encode(group.shape, order="sorted")
-            if key not in calls:
-                search = partial(can.renting.list_offers, group.shape)
-                if can.first_offers and shown is not None:  # Groups may compete for an offer.
-                    needed = sum(
-                        other.at_once for other in groups if other.provider == group.provider
-                    )
-                    search = partial(can.first_offers, group.shape, max(needed, shown) + FEW_OFFERS)
-                ask = partial(_checked_offers, search, timeout)
-                calls[key] = begin_call(timeout, f"provider {key[0]}", "list its offers", ask)
-            answers[group.group_id] = calls[key]
+        if can.renting is None or not can.is_paid:
+            continue
+        key = group.provider, msgspec.json.encode(group.shape, order="sorted")
+        if key not in calls:
+            search = partial(can.renting.list_offers, group.shape)
+            if can.first_offers and shown is not None:
+                # The groups of one provider may compete for an offer.
+                needed = sum(other.at_once for other in groups if other.provider == group.provider)
+                search = partial(can.first_offers, group.shape, max(needed, shown) + FEW_OFFERS)
+            ask = partial(_checked_offers, search, timeout)
+            calls[key] = begin_call(timeout, f"provider {group.provider}", "list its offers", ask)
+        answers[group.group_id] = calls[key]
     offers: dict[str, Sequence[Offer]] = {}
     errors: dict[str, str] = {}
     for name, answer in answers.items():
@@ -253,11 +256,13 @@ def _shortfalls(
     offers: estimates.Offers,
     budget: Budget | None,
 ) -> Iterator[Finding]:
+    """Report the groups whose prices a budget lacks, and those with too few machines on offer."""
     for group, row in zip(groups, rows, strict=True):
         if row.error or row.prices == "free":
             continue
         there = sum(number for _, number in estimates.chosen(offers[row.group], row.machines))
-        if budget is not None and (row.prices == "unknown" or row.per_hour is None):
+        lacks_price = row.prices == "unknown" or row.per_hour is None
+        if budget is not None and lacks_price:
             text = f"provider {row.provider} does not tell what the machines of {row.group} cost"
             advice = "a budget refuses them: remove it, or use a provider that knows its prices"
             yield Finding("budget", "error", text, advice)
@@ -288,7 +293,11 @@ def providers_of(
                 errors[name] = cause_of(error)
         yield made, errors
     finally:
-        for closed in [begin_call(_CLOSE_TIMEOUT, n, "close", p.close) for n, p in made.items()]:
+        closings = [
+            begin_call(_CLOSE_TIMEOUT, name, "close", provider.close)
+            for name, provider in made.items()
+        ]
+        for closed in closings:
             with suppress(StartFailed):
                 closed()
 
