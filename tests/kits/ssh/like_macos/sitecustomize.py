@@ -67,6 +67,8 @@ def checking(call):
 sysconfig.get_config_vars()  # Their file is named after the platform.
 sys.platform = "darwin"
 sys.modules["_scproxy"] = types.SimpleNamespace(_get_proxy_settings=dict, _get_proxies=dict)
+# Debian's Python lacks this too.  It searches the libraries of macOS, and here finds none.
+sys.modules["ctypes.macholib.dyld"] = types.SimpleNamespace(dyld_find=lambda _name: None)
 for module, pattern in LACKS.items():
     for name in [name for name in vars(module) if re.fullmatch(pattern, name)]:
         delattr(module, name)
