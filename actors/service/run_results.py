@@ -13,7 +13,12 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.killed import as_stored
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
-from cluster_reconciler.actors.control.run_dir.results import Accounts, with_account, with_accounts
+from cluster_reconciler.actors.control.run_dir.results import (
+    Accounts,
+    task_of,
+    with_account,
+    with_accounts,
+)
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.reports.accounts import account_of, accounts_of, without_success
@@ -62,17 +67,10 @@ def at_the_end(status: RunStatus, before: BeforeDrain | None) -> RunStatus:
     status = replace(status, nodes=views, converged=False)
     if before is None:
         return status
-    unfinished = {job.node for job in jobs_of(status) if not job.result}
-    outdated = {
-        name
-        for name, node in before.nodes.items()
-        if name in unfinished and not is_current(node, before.desired)
-    }
-    status = replace(
-        status,
-        outdated=tuple(view.node for view in views if view.node in outdated),
-        removed=tuple(_removed(before)),
-    )
+    unfinished = (LogicalNodeId(job.node) for job in jobs_of(status) if not job.result)
+    begun = filter(before.nodes.__contains__, unfinished)
+    outdated = tuple(name for name in begun if not is_current(before.nodes[name], before.desired))
+    status = replace(status, outdated=outdated, removed=tuple(_removed(before)))
     return _with_nodes(status, before.nodes, before)
 
 
@@ -97,11 +95,13 @@ def final_results(
     fetching = {group.group for group in status.groups if group.outputs_to}
 
     def settled(view: NodeView) -> NodeView:
+        if view.result is None or task_of(view) in recorded:
+            return view
         if node := last.get(LogicalNodeId(view.node)):
             is_owed = owes_outputs(node)
         else:
             is_owed = view.node in left and view.group in fetching and not view.outputs
-        return replace(view, state=view.result) if view.result and not is_owed else view
+        return view if is_owed else replace(view, state=view.result)
 
     status = replace(
         status, nodes=tuple(map(settled, status.nodes)), removed=tuple(map(settled, status.removed))
@@ -126,12 +126,13 @@ def _with_nodes(status: RunStatus, nodes: Nodes, before: BeforeDrain) -> RunStat
     """
     accounts = accounts_of(nodes.values(), before.desired, before.at)
     versions = Versions(before.desired)
+    outdated = set(status.outdated)
 
     def updated(view: NodeView) -> NodeView:
         name = LogicalNodeId(view.node)
         if name not in nodes or view.state == view.result:
             return view
-        if name in status.outdated:  # The shape of a killed shutdown no longer says so.
+        if name in outdated:  # The shape of a killed shutdown no longer says so.
             view = replace(view, has_old_code=False, has_old_command=False)  # That try is undone.
             return with_account(view, account_of(without_success(nodes[name]), None))
         if accounts[name].result is None or view.result == "cancelled":

@@ -81,6 +81,14 @@ def test_the_final_status_shows_what_a_jobs_record_says():
     assert (status.failure, status.finished, status.run.failed) == ("w-0: no space", True, 1)
 
 
+def test_a_failure_that_the_record_blames_on_an_earlier_shutdown_is_shown_as_stopped():
+    failed = replace(RUNS, tries=1, end=UNHEARD.end, fetch=Fetched(1))
+
+    status = drained(RUNS, failed, recorded={("w", "w-0"): JobAccount(outcome="stopped")})
+
+    assert (status.nodes[0].state, status.failure) == ("stopped", None)
+
+
 def test_the_cause_of_a_run_is_that_of_the_job_that_failed_first():
     views = tuple(replace(VIEW, node=f"w-{number}") for number in range(3))
     ends = (0, "lost outputs", -9), (1, "late", 0), (1, "early", -5)
