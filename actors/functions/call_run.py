@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
+from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.teardown import way_out
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
@@ -24,11 +25,15 @@ from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.resume.progress import progress_of
 from cluster_reconciler.actors.service.project_provider import from_project
 from cluster_reconciler.actors.service.run_identity import stored_file
+from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.background import up
 from cluster_reconciler.actors.start.detached import launch_in
-from cluster_reconciler.actors.system.text import counted
+from cluster_reconciler.actors.start.last_run import Request
+from cluster_reconciler.actors.start.loop import Actions, follow_table
+from cluster_reconciler.actors.start.program_run import inform, mode_of
+from cluster_reconciler.actors.start.table import Step, Way
 from cluster_reconciler.executors.kinds import DEFAULT
-from cluster_reconciler.messages import NodeGroupId
+from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.start_mode import Mode
 
 OWN_KINDS = frozenset({"process", "docker", "ssh", "slurm", "kubernetes"})
@@ -64,8 +69,8 @@ class CallRun:
             shape = {"groups": {self.name: self._group(kind, table)}, "budget": settings.budget}
             if isinstance(settings.provider, Mapping):
                 shape["providers"] = {self._provider: table}
-            if not settings.resume:
-                self._end_earlier_run()
+            if folder := self.files.run():
+                self._meet_earlier_run(folder)
             self._is_new = self.files.run() is None
             self.run = self._open({key: part for key, part in shape.items() if part is not None})
             status = self.run.status(details=False)
@@ -117,17 +122,26 @@ class CallRun:
         keys = group_keys(str(self.files.path), self._settings.python or python, given)
         return defaults | keys | {"open_matrix": True}
 
-    def _end_earlier_run(self) -> None:
-        """End the run of a killed script, unless that would stop calls."""
-        if (folder := self.files.run()) is None or folder.is_ending():
-            return
-        run = Run(folder)
-        if count := sum(not job.result for job in jobs_of(run.status(details=False))):
-            raise RequestRefused(
-                f"run {self.name} has {counted(count, 'unfinished call')} of an earlier script; "
-                f"pass resume=True to continue it, or end it with {run.hint('down')}"
-            )
-        _take_down(run, folder)
+    def _meet_earlier_run(self, folder: RunFolder) -> None:
+        """Take the steps of the table of starts that come before `up`."""
+        # The shape file is not written yet, and these rows need only the name.
+        named = LoadedShape(
+            (),
+            name=self.name,
+            file="",
+            shape=ClusterShape(groups=()),
+            run_id_line=None,
+            is_short=False,
+        )
+        mode = mode_of(self._settings.resume)
+        request = Request(
+            way=Way.EXECUTOR, mode=mode, loaded=named, inform=inform, wording=ARGUMENTS
+        )
+        actions: Actions[bool] = {
+            Step.END: lambda _: _take_down(Run(folder), folder),
+            Step.GO_ON_AS_FUNCTION: lambda _: True,
+        }
+        follow_table(request, lambda: folder, actions)
 
     def _open(self, shape: Mapping[str, object], *, may_repeat: bool = True) -> Run:
         is_up = self.files.run() is not None
@@ -153,7 +167,7 @@ class CallRun:
 
     def take_over(self) -> None:
         """Replace the run's dead reconciler.  The user has accepted the price at the start."""
-        resume = ["--resume"] if self._settings.resume else []
+        resume = [FLAGS[Mode.RESUME]] if self._settings.resume else []
         arguments = [*resume, f"--provider={self._provider}", "--", self._file]
         launch_in(self.folder, arguments, lambda _: None)
 

@@ -4,12 +4,12 @@ import os
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from cluster_reconciler.actors.control.client.selection import id_taken
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
 from cluster_reconciler.actors.runtime.takeover.leases import LISTING_TIMEOUT, begin_call
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
@@ -17,16 +17,18 @@ from cluster_reconciler.executors.provider import LeaseState, Provider
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import RunId
 
+Started = TypeVar("Started")
+
 OWN_ID = "give this cluster a `run_id` or a name of its own"
 
 
 def guarded(
-    start: Callable[[], RunningCluster],
+    start: Callable[[], Started],
     run_id: RunId,
     providers: Sequence[Provider],
     store: Path | None,
     own_folder: RunFolder | None = None,
-) -> RunningCluster:
+) -> Started:
     """Start a cluster by calling `start`, unless it would conflict with another run.
 
     Raise RunLocked if a saved run has the same `run_id` and still has machines at these providers.

@@ -283,10 +283,8 @@ class RunService:
                 if can.reads_ended_machines:
                     self._late_readers.add(provider.kind)
 
-    def start_unfiled(self, run: StoredRun, start: Callable[[], RunningCluster]) -> DesiredShape:
-        """Start and serve a cluster whose shape comes from a Python program, not from a file."""
-        self.hold(run).listen(self.report)
-        cluster = start()
+    def start_unfiled(self, cluster: RunningCluster) -> DesiredShape:
+        """Attach this service to a cluster whose shape comes from a program, not from a file."""
         no_file = LoadedShape((), file="", shape=cluster.shape, run_id_line=None, is_short=False)
         self.desired = DesiredShape(cluster, self.phase, no_file)
         return self.desired

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.actors.control.api.costs import spent_text
 from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord, runs_dir
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.provider import ProviderError
 
 
 def remember_spent(record: RunRecord, spend: SpendView) -> None:
@@ -30,22 +30,12 @@ def forget_spent(record: RunRecord) -> None:
         _mark_of(record).unlink()
 
 
-def why_repeated(loaded: LoadedShape) -> str | None:
-    """Return a warning if the file's last run has used up the same `budget.total`, or else None."""
-    budget = loaded.shape.budget
-    if budget is None:
-        return None
-    mark = _mark(loaded.shape.run_id, loaded.name or full_name(loaded.file))
-    try:
-        spend = msgspec.json.decode(mark.read_bytes(), type=SpendView)
-    except (OSError, msgspec.DecodeError):
-        return None
-    if budget.total != spend.budget_total:
-        return None
-    return (
-        f"the budget has stopped the last run with {spent_text(spend)}, "
-        "and this start would spend that again"
-    )
+def last_spend(loaded: LoadedShape) -> SpendView | None:
+    """Return what the file's last run has spent, if its budget has stopped it, or else None."""
+    with suppress(OSError, ProviderError, msgspec.DecodeError):
+        mark = _mark(loaded.shape.run_id, loaded.name or full_name(loaded.file))
+        return msgspec.json.decode(mark.read_bytes(), type=SpendView)
+    return None
 
 
 def _mark_of(record: RunRecord) -> Path:

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
@@ -17,6 +17,8 @@ from cluster_reconciler.actors.swarm.listener import SwarmListener
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.messages import ClusterShape
+
+Started = TypeVar("Started")
 
 
 def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
@@ -52,10 +54,10 @@ def start_guarded(
 
 def start_cluster(
     loaded: LoadedShape,
-    start: Callable[..., RunningCluster],
+    start: Callable[..., Started],
     check: Callable[[Sequence[Provider]], None] = lambda _: None,
     folder: RunFolder | None = None,
-) -> RunningCluster:
+) -> Started:
     """Create the shape file's providers and the listener for node heartbeats, and start the
     cluster.
 

@@ -35,7 +35,12 @@ from cluster_reconciler.actors.service.phase import Phase
 from cluster_reconciler.actors.service.report import Reporter, RunListener, UpReport
 from cluster_reconciler.actors.service.run_results import has_jobs, has_nothing_to_run
 from cluster_reconciler.actors.service.run_service import RunService, RunSettings, Start
-from cluster_reconciler.actors.service.start_cluster import start_cluster, start_guarded, store_of
+from cluster_reconciler.actors.service.start_cluster import (
+    Started,
+    start_cluster,
+    start_guarded,
+    store_of,
+)
 from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.service.verdicts import judged
@@ -168,16 +173,17 @@ class Supervisor:
 
     # -- in a program, which decides itself when the run ends -------------------------------------
 
-    def serve(self, start: Callable[[RunService], DesiredShape]) -> RunningCluster:
-        """Start a cluster inside a Python program, and return it.
+    def serve(self, start: Callable[[RunService], Started]) -> Started:
+        """Have `start` give the service a cluster inside a Python program, and return its result.
 
         The run ends when the program closes the cluster, or when the user runs `down`.
         """
         try:
-            desired = start(self.service)
+            started = start(self.service)
         except BaseException:
             self.service.end(None, None)
             raise
+        desired = self._desired
         cluster = desired.cluster
         cluster.internals.hooks.before_drain.append(partial(self.service.seal, desired))
         cluster.internals.hooks.after_close.append(self._end_served)
@@ -187,7 +193,7 @@ class Supervisor:
             cluster.close(drain=False)  # The run stays stored, as after a kill.
             raise
         self._served.set_result(None)
-        return cluster
+        return started
 
     def _down(self) -> None:
         if self._settings.in_program:

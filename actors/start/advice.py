@@ -2,24 +2,27 @@
 
 from collections.abc import Callable, Mapping
 
-from cluster_reconciler.actors.control.client.selection import hint, start_hint
+from cluster_reconciler.actors.control.client.selection import hint, id_taken, start_hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.service.run_identity import is_of_another_project
 from cluster_reconciler.actors.service.stored_run import RunKept
 from cluster_reconciler.actors.start.last_run import LastRun
 from cluster_reconciler.actors.start.table import Fact, Refusal, Way
+from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.messages.start_mode import Mode
 
 
 def error_for(refusal: Refusal, last: LastRun) -> RequestRefused:
     """Return the error that gives the cause of a refusal, and what the user can do."""
+    is_in_program = last.request.way in {Way.SERVED_FILE, Way.UNSERVED_FILE}
     kind = RequestRefused
     if refusal is Refusal.SAME_BUDGET:
         kind = BudgetUsedUp
-    elif refusal is Refusal.STILL_UP and last.request.way is Way.SERVED_FILE:
-        kind = RunKept  # A program gets `RunLocked`, in every mode.
+    elif is_in_program and refusal in {Refusal.STILL_UP, Refusal.NOT_SERVED}:
+        kind = RunKept  # The program gets `RunLocked`, as from the lock.
     return kind(_TEXTS[refusal](last))
 
 
@@ -83,6 +86,22 @@ def _would_end_nodes(last: LastRun) -> str:
     )
 
 
+def _not_served(last: LastRun) -> str:
+    if is_of_another_project(last.loaded.file, last.folder):
+        return id_taken(last.folder, "give this file a `name` of its own")
+    run = StoredSource(last.folder).info()
+    takes_over = "" if run.pid else ", or take it over with serve=True"
+    return f"run {run.name} of {run.file} is up; {end_it(last.folder)}{takes_over}"
+
+
+def _unfinished(last: LastRun) -> str:
+    calls = counted(last.unfinished, "unfinished call")
+    return (
+        f"run {last.loaded.name} has {calls} of an earlier script; "
+        f"pass resume=True to continue it, or {end_it(last.folder)}"
+    )
+
+
 _TEXTS: Mapping[Refusal, Callable[[LastRun], str]] = {
     Refusal.FOREIGN: lambda last: str(last.why_foreign),
     Refusal.STILL_UP: _still_up,
@@ -96,5 +115,7 @@ _TEXTS: Mapping[Refusal, Callable[[LastRun], str]] = {
     Refusal.STARTED_ELSEWHERE: _started_elsewhere,
     Refusal.OTHER_SHAPE: _other_shape,
     Refusal.WOULD_END_NODES: _would_end_nodes,
+    Refusal.UNFINISHED: _unfinished,
+    Refusal.NOT_SERVED: _not_served,
     Refusal.SAME_BUDGET: lambda last: f"{last.why_same_budget}; change budget.total to start it",
 }

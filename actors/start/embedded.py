@@ -10,17 +10,18 @@ from functools import partial
 from hashlib import sha256
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.client.selection import current_directory, hint, id_taken
+from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.api.wording import ARGUMENTS
+from cluster_reconciler.actors.control.client.selection import current_directory, id_taken
 from cluster_reconciler.actors.control.errors import ControlError
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
 from cluster_reconciler.actors.control.run_dir.projects import full_name
-from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.journal import Journal
 from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
 from cluster_reconciler.actors.resume.progress import ProgramShape
@@ -34,12 +35,15 @@ from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, una
 from cluster_reconciler.actors.service.chosen_provider import remembered_provider
 from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
 from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFiles, output_event
-from cluster_reconciler.actors.service.run_identity import folder_of, is_of_another_project
-from cluster_reconciler.actors.service.start_cluster import start_cluster, store_of
+from cluster_reconciler.actors.service.run_identity import folder_of
+from cluster_reconciler.actors.service.start_cluster import start_cluster, start_guarded, store_of
 from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
 from cluster_reconciler.actors.start import program_run
+from cluster_reconciler.actors.start.last_run import Request
+from cluster_reconciler.actors.start.loop import follow_table
+from cluster_reconciler.actors.start.table import Step, Way
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTooNew
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
@@ -48,7 +52,6 @@ from cluster_reconciler.messages import ClusterShape, RunId
 from cluster_reconciler.messages.start_mode import Mode
 
 if TYPE_CHECKING:
-    from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
     from cluster_reconciler.actors.service.run_service import RunService
 
 
@@ -65,10 +68,10 @@ def from_file(
         raise TypeError(f"from_file has no argument {unknown[0]}; beside the file it takes {known}")
     if not isinstance(serve, bool):
         raise ValueError("serve: expected True or False; the run has the name in its file")
-    has_store = options.get("store") is not None
-    file_start = _FileStart()
-    start = partial(file_start, **options)
-    mode = program_run.mode_of(options.get("resume", False))
+    launch_options: dict[str, Any] = {**options}
+    store = launch_options.pop("store", None)
+    has_store = store is not None
+    mode = program_run.mode_of(launch_options.pop("resume", False))
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
     loaded = load_shape(path, provider=provider or remembered_provider(os.fsdecode(path)))
@@ -79,52 +82,57 @@ def from_file(
     for warning in loaded.warnings:
         logger.warning("{}", warning)
     if serve or (mode.resumes and not has_store):
-        _serve_file(partial(start, resume=False), loaded, mode)
-        file_start.files.mode = mode
+        files = _serve(partial(_served_file, loaded, launch_options), mode)
     else:
-        _refuse_stored_run(loaded)
-        # Without a store nobody could take the nodes over.
-        alone = loaded if has_store else replace(loaded, unattended=None, finishes_jobs=False)
-        begin = partial(start_cluster, alone, partial(start, serve=loaded))
-        if loaded.notify:
-            _serve(lambda service: service.start_unstored(begin(), loaded))
-        else:
-            begin()
-    return _with_own_id(file_start.files)
+        own_store = checked_store(store) if has_store else None
+        files = _unserved_file(loaded, launch_options, own_store, mode)
+    return _with_own_id(files)
 
 
-class _FileStart:
-    """Starts the cluster of a shape file when it is called, and keeps that cluster's files."""
+def _served_file(loaded: LoadedShape, options: dict[str, Any], service: "RunService") -> OwnFiles:
+    from cluster_reconciler.actors.start.reconciler import open_run  # noqa: PLC0415 - slow
 
-    files: OwnFiles
-
-    def __call__(
-        self,
-        shape: ClusterShape,
-        *,
-        serve: LoadedShape,
-        store: RunStore | Path | None = None,
-        resume: object = False,
-        **options: Any,  # noqa: ANN401 - those of `checked_launch`
-    ) -> RunningCluster:
-        self.files = started(checked_launch(shape, **options), store, serve, resume)
-        return self.files.cluster
-
-
-def _serve_file(
-    start: Callable[..., RunningCluster], loaded: LoadedShape, mode: Mode
-) -> RunningCluster:
     def start_in(file: LoadedShape, folder: RunFolder | None) -> RunningCluster:
-        stored = partial(start, store=store_of(file, folder), serve=file)
-        return start_cluster(file, stored, folder=folder)
+        start = partial(start_guarded, store=store_of(file, folder), **options)
+        return start_cluster(file, start, folder=folder)
 
-    def begin(service: "RunService") -> "DesiredShape":
-        from cluster_reconciler.actors.start.reconciler import open_run  # noqa: PLC0415 - slow
+    desired = open_run(service, loaded, start_in)
+    assert not isinstance(desired, RunStatus), "no row shows results to a served file"
+    files = OwnFiles(desired.cluster, desired.file, RunFolder(service.stored.folder.path))
+    files.mode = service.settings.mode
+    return files
 
-        # No row shows results to a served file.
-        return cast("DesiredShape", open_run(service, loaded, start_in))
 
-    return _serve(begin, mode)
+def _unserved_file(
+    loaded: LoadedShape, options: dict[str, Any], store: RunStore | None, mode: Mode
+) -> OwnFiles:
+    request = _request(Way.UNSERVED_FILE, mode, loaded)
+    try:
+        with suppress(ProviderError):  # Without a state directory no run is stored.
+            follow_table(
+                request, partial(folder_of, loaded), {Step.GO_ON_AS_PROGRAM: lambda _: True}
+            )
+    except RunKept as kept:
+        raise RunLocked(str(kept)) from None
+    # Without a store nobody could take the nodes over.
+    alone = loaded if store else replace(loaded, unattended=None, finishes_jobs=False)
+
+    def start(shape: ClusterShape, **more: Any) -> OwnFiles:  # noqa: ANN401 - of `checked_launch`
+        return _Program(checked_launch(shape, **options, **more), loaded, store, mode).unserved()
+
+    def start_notifying(service: "RunService") -> OwnFiles:
+        files = start_cluster(alone, start)
+        service.start_unstored(files.cluster, loaded)
+        return files
+
+    return _serve(start_notifying) if loaded.notify else start_cluster(alone, start)
+
+
+def _request(way: Way, mode: Mode, loaded: LoadedShape, program: str = "") -> Request:
+    inform = program_run.inform
+    return Request(
+        way=way, mode=mode, loaded=loaded, inform=inform, wording=ARGUMENTS, program=program
+    )
 
 
 def _with_own_id(files: OwnFiles) -> OwnFiles:
@@ -136,32 +144,18 @@ def _with_own_id(files: OwnFiles) -> OwnFiles:
     return files
 
 
-def _refuse_stored_run(loaded: LoadedShape) -> None:
-    """Raise RunLocked if a run of this shape file already has a state file, because starting
-    another cluster would duplicate that run's nodes.
-    """
-    with suppress(ProviderError):  # Without a state directory no run is stored.
-        if (folder := folder_of(loaded)).store.exists():
-            if is_of_another_project(loaded.file, folder):
-                raise RunLocked(id_taken(folder, "give this file a `name` of its own"))
-            run = StoredSource(folder).info()
-            takes_over = "" if run.pid else ", or take it over with serve=True"
-            end = hint(folder, "down", anywhere=True)
-            raise RunLocked(f"run {run.name} of {run.file} is up; end it with {end}{takes_over}")
-
-
 def started(
     launch: Launch, store: RunStore | Path | None, serve: object, resume: object
 ) -> OwnFiles:
     """Start a cluster, and implement `store`, `serve` and `resume` of `Cluster.start`.
 
     If `serve` is True, commands such as `status` can reach the cluster by its run id.  If it is a
-    string, they can reach it by that name.  `from_file`, which does its own serving, passes the
-    loaded shape file instead.
+    string, they can reach it by that name.
     """
-    mode, store = program_run.mode_of(resume), None if store is None else checked_store(store)
+    mode = program_run.mode_of(resume)
+    store = None if store is None else checked_store(store)
     name = serve if isinstance(serve, str) else ""
-    if not (isinstance(serve, bool | LoadedShape) or (name and name.isprintable())):
+    if not (isinstance(serve, bool) or (name and name.isprintable())):
         raise ValueError(f"serve: expected True, False or a name for the run, found {serve!r}")
     if mode.resumes and not (store or name):
         raise ValueError(
@@ -174,13 +168,9 @@ def started(
     if store and isinstance(serve, bool) and shape.run_id == DEFAULT_RUN:
         shape = in_run(shape, _id_for(store.path, resumes=mode.resumes))
         takes_id = shape.run_id != DEFAULT_RUN
-    loaded = serve if isinstance(serve, LoadedShape) else _described(shape, name, store)
-    start = _Start(launch, loaded, store, mode)
-    if name or serve is True:
-        _serve(partial(start.served, name))
-    else:
-        guarded(start.unserved, shape.run_id, launch.providers, store.path if store else None)
-    return _with_own_id(start.files) if takes_id else start.files
+    program = _Program(launch, _described(shape, name, store), store, mode)
+    files = _serve(partial(program.served, name)) if serve else program.unserved()
+    return _with_own_id(files) if takes_id else files
 
 
 def _id_for(store: Path, *, resumes: bool) -> RunId:
@@ -212,108 +202,111 @@ def _described(shape: ClusterShape, name: str, store: RunStore | None) -> Loaded
     """Return a program's shape with the name and the project by which its records are found."""
     project = str(current_directory() or "")
     if store is not None:
-        project, name = os.path.realpath(store.path.parent), name or store.path.name
+        project = os.path.realpath(store.path.parent)
+        name = name or store.path.name
     return ProgramShape(
         (), name=name, file="", shape=shape, run_id_line=None, is_short=False, project=project
     )
 
 
-class _Start:
+class _Program:
     """Gives a program's cluster its folder and its earlier results, and starts it."""
 
-    files: OwnFiles
-    """The files of the cluster that was started last."""
-
     def __init__(
-        self,
-        launch: Launch,
-        loaded: LoadedShape,
-        store: RunStore | None,
-        mode: Mode,
+        self, launch: Launch, loaded: LoadedShape, store: RunStore | None, mode: Mode
     ) -> None:
-        providers = launch.providers
-        self._begin, self._loaded, self._providers = launch.begin, loaded, providers
-        self._store, self._mode = store, mode
+        self._launch = launch
+        self._providers = launch.providers
+        self._loaded = loaded
+        self._store = store
+        self._mode = mode
         self._is_recorded = bool(loaded.name or loaded.file)
-        self._unattended = max(filter(None, map(unattended_of, providers)), default=timedelta(0))
-        self._finishes = any(map(finishes_jobs, providers))
-        self._private: PrivateFiles | None = None
+        times = filter(None, map(unattended_of, launch.providers))
+        self._unattended = max(times, default=timedelta(0))
+        self._finishes = any(map(finishes_jobs, launch.providers))
 
-    def unserved(self) -> RunningCluster:
-        """Start the cluster without serving it here.  `from_file` does its own serving."""
-        store = self._store
-        if store and store.project:  # The service has prepared this run, and writes its logs.
-            cluster = self._begin(store, self._loaded.shape)
-            self.files = OwnFiles(cluster, self._loaded, RunFolder(store.path.parent))
-            return cluster
-        private = PrivateFiles(store.path if store else None)
-        self._private = private
-        if self._is_recorded:
+    def unserved(self) -> OwnFiles:
+        """Start the cluster with a folder that no subcommand sees."""
+        path = self._store.path if self._store else None
+        private = PrivateFiles(path)
+
+        def start() -> OwnFiles:
             private.create()
-        return self._start(private.folder, self._prepared(private.folder, private.renew))
+            shape = self._prepared(private.folder, private.renew)
+            return self._start(private.folder, shape, private)
 
-    def served(self, name: str, service: "RunService") -> "DesiredShape":
+        return guarded(start, self._loaded.shape.run_id, self._providers, path)
+
+    def served(self, name: str, service: "RunService") -> OwnFiles:
         """Start the cluster as a run that the subcommands can reach."""
-        run_id, path = self._loaded.shape.run_id, self._store.path if self._store else None
+        run_id = self._loaded.shape.run_id
+        path = self._store.path if self._store else None
         program = os.path.realpath(path) if path else str(current_directory())
         try:
-            run = _locked(run_id, name, program, has_store=bool(path), resumes=self._mode.resumes)
+            run = _locked(run_id, name, program, takes_over=bool(path) or self._mode.resumes)
         except (OSError, ProviderError) as error:
             advice = "set XDG_STATE_HOME to another folder"
             raise StartFailed(f"the run cannot be served: {error}; {advice}") from None
         folder = run.folder
         folder.state_file = path or folder.store
-        if self._store is None and (self._mode.resumes or folder.store.exists()):
-            self._store = RunStore(folder.store)
 
-        def renew() -> None:
+        def set_aside() -> None:
             nonlocal run
-            run = _renewed(folder) if run.record else run
+            if run.record:
+                archive(folder)
+                folder.release()
+                run = StoredRun(folder)
 
+        if self._store is None and self._mode.resumes:
+            self._store = RunStore(folder.store)
         try:
-            shape = self._prepared(folder, renew)
+            shape = self._prepared(folder, set_aside, program)
         except BaseException:
             run.abandon()
             raise
+        # An earlier start with `resume` has its store in the folder, and may have left nodes.
+        if self._store is None and folder.store.exists():
+            self._store = RunStore(folder.store)
         run.of_program(name, run_id, self._unattended, program, finishes_jobs=self._finishes)
-        start = partial(self._start, folder, shape)
-        return service.start_unfiled(
-            run, partial(guarded, start, run_id, self._providers, path, folder)
-        )
+        service.hold(run).listen(service.report)
+        files = guarded(partial(self._start, folder, shape), run_id, self._providers, path, folder)
+        service.start_unfiled(files.cluster)
+        return files
 
-    def _prepared(self, folder: RunFolder, renew: Callable[[], None]) -> ClusterShape:
-        if self._mode.resumes:
-            tear_down = partial(self._tear_down, folder)
-            return program_run.prepare_resumed(self._loaded, folder, self._mode, renew, tear_down)
-        if self._is_recorded:
-            program_run.prepare_plain(self._loaded, folder, renew)
-        return self._loaded.shape
+    def _prepared(
+        self, folder: RunFolder, set_aside: Callable[[], None], program: str = ""
+    ) -> ClusterShape:
+        if not self._is_recorded:  # Nothing tells an earlier run from any other.
+            set_aside()
+            return self._loaded.shape
+        request = _request(Way.PROGRAM, self._mode, self._loaded, program)
+        tear_down = partial(self._tear_down, folder)
+        return program_run.Preparation(request, folder, set_aside, tear_down).run()
 
     def _cluster(
         self, folder: RunFolder, shape: ClusterShape, *, only_drains: bool = False
     ) -> RunningCluster:
         records = program_run.records_in(folder, self._loaded) if self._is_recorded else None
-        cluster = self._begin(self._store, shape, records=records, only_drains=only_drains)
-        # Whoever only drains an earlier start writes its last lines, and archives them afterwards.
-        private = None if only_drains else self._private
-        self.files = OwnFiles(cluster, self._loaded, folder, private)
-        self.files.mode = self._mode
+        return self._launch.begin(self._store, shape, records=records, only_drains=only_drains)
+
+    def _start(
+        self, folder: RunFolder, shape: ClusterShape, private: PrivateFiles | None = None
+    ) -> OwnFiles:
+        cluster = self._cluster(folder, shape)
+        files = OwnFiles(cluster, self._loaded, folder, private)
+        files.mode = self._mode
         if private:
             LogWriter(cluster, folder.path)
-        return cluster
-
-    def _start(self, folder: RunFolder, shape: ClusterShape) -> RunningCluster:
-        cluster = self._cluster(folder, shape)
         try:
             if self._store:
                 leaves_nodes = bool(self._unattended) or self._finishes
-                program_run.note_start(folder, self._loaded.shape, leaves_nodes=leaves_nodes)
+                program_run.note_start(folder, self._loaded, leaves_nodes=leaves_nodes)
             if self._mode.resumes:
                 cluster.rerun_failed()  # Those of a stored run that was taken over.
         except BaseException:
             cluster.end(close_providers=False)  # The run stays stored, as after a kill.
             raise
-        return cluster
+        return files
 
     def _tear_down(self, folder: RunFolder) -> None:
         """Fetch the outputs and last lines of the earlier start, and remove its machines."""
@@ -322,7 +315,7 @@ class _Start:
             if send_unread_to := Capabilities.of(provider).send_unread_to:
                 send_unread_to(lambda *line: journal.add_output(output_event(*line)))
         empty = replace(self._loaded.shape, groups=()).canonical()
-        cluster = self._cluster(RunFolder(folder.path), empty, only_drains=True)
+        cluster = self._cluster(folder, empty, only_drains=True)
         recorder = cluster.internals.recorder
         try:
             cluster.internals.subscriptions.tap_output(journal.add_output)
@@ -335,7 +328,7 @@ class _Start:
                 recorder.keep_logs()
 
 
-def _locked(run_id: RunId, name: str, program: str, *, has_store: bool, resumes: bool) -> StoredRun:
+def _locked(run_id: RunId, name: str, program: str, *, takes_over: bool) -> StoredRun:
     """Lock and return the on-disk state of a run that is started through the Python API.
 
     Raises RunLocked if another run has the same `run_id`.  The two runs might share providers, and
@@ -344,27 +337,13 @@ def _locked(run_id: RunId, name: str, program: str, *, has_store: bool, resumes:
     folder = RunFolder(runs_dir() / f"{run_id}-{sha256(name.encode()).hexdigest()[:8]}")
     for other in folders_with_id(run_id):
         record = other.record()
-        may_have_nodes = record and (record.leaves_nodes or has_store or resumes)
+        may_have_nodes = record and (record.leaves_nodes or takes_over)
         if other.path != folder.path or (record and may_have_nodes and record.program != program):
             raise RunLocked(id_taken(other, OWN_ID))
-    run = StoredRun(folder)
-    # An earlier start with `resume` has its store in the folder, and may have left nodes running.
-    has_store |= bool(run.record and run.record.program == program and folder.store.exists())
-    if run.record is None or resumes or (has_store and not folder.is_ending()):
-        return run
-    return _renewed(folder)
-
-
-def _renewed(folder: RunFolder) -> StoredRun:
-    """Archive the locked folder of an earlier start, and lock an empty one in its place."""
-    archive(folder)  # Attempt numbers may repeat, so the new output must not go on in the old.
-    folder.release()
     return StoredRun(folder)
 
 
-def _serve(
-    start: Callable[["RunService"], "DesiredShape"], mode: Mode = Mode.PLAIN
-) -> RunningCluster:
+def _serve(start: Callable[["RunService"], OwnFiles], mode: Mode = Mode.PLAIN) -> OwnFiles:
     from cluster_reconciler.actors.service import report, run_service, supervisor  # noqa: PLC0415 - slow
 
     class Listener(report.RunListener):

@@ -1,5 +1,6 @@
 """Gathers the facts about the last run that the table asks for.  It changes nothing."""
 
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
@@ -8,20 +9,24 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.api.costs import spent_text
+from cluster_reconciler.actors.control.api.jobs import jobs_of
+from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.control.client.connection import Connection
+from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs, id_of
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
-from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.records.writer import noted_start, start_id
 from cluster_reconciler.actors.resume.progress import Inform, history_of
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.service import run_identity, spent_budget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.all_done import AllDone, all_done
+from cluster_reconciler.actors.start.program_notes import ProgramNotes, read_notes
 from cluster_reconciler.actors.start.table import Fact, Way
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages.start_mode import Mode
@@ -44,6 +49,8 @@ class Request(Struct, frozen=True, kw_only=True):
     is_once: bool = False
     applies: bool = False
     """Whether a run that is up may be changed to the shape in `loaded`."""
+    program: str = ""
+    """The value for `RunRecord.program`, if a program serves its own shape."""
 
 
 class LastRun:
@@ -69,12 +76,31 @@ class LastRun:
     @cached_property
     def stored(self) -> Stored | None:
         """Return the content of the state file, or None if that is missing or damaged."""
-        return stored_in(self.folder)
+        # A program may name any path, and a pipe would block.
+        return stored_in(self.folder) if os.path.isfile(self.folder.state_file) else None
+
+    @cached_property
+    def notes(self) -> ProgramNotes:
+        """Return what a program asked for when it started the run."""
+        return read_notes(self.folder)
+
+    @cached_property
+    def file_of_program(self) -> str:
+        """Return the shape file from which a program has started the run, or "" if it had none."""
+        noted = noted_start(self.folder.store)
+        if self.notes.file or not (noted and noted.file):
+            return self.notes.file
+        return os.path.join(noted.project, noted.file)  # The notes of release 0.5.0 lack it.
 
     @cached_property
     def results(self) -> RunStatus | None:
         """Return the results that the run has saved at the beginning of its end."""
         return StoredSource(self.folder).results()
+
+    @cached_property
+    def unfinished(self) -> int:
+        """Return the number of the run's jobs that have no result yet."""
+        return sum(not job.result for job in jobs_of(Run(self.folder).status(details=False)))
 
     @cached_property
     def last_file(self) -> LoadedShape | None:
@@ -118,18 +144,56 @@ class LastRun:
     @cached_property
     def why_same_budget(self) -> str | None:
         """Return a warning if a new run would spend the budget that the last one has used up."""
-        why = spent_budget.why_repeated(self.loaded)
-        if why and self.request.mode.resumes and history_of(self.loaded).starts:
+        budget = self.loaded.shape.budget
+        if budget is None or budget.total is None:
+            return None
+        starts = history_of(self.loaded).starts
+        if starts and self.request.mode.resumes:
             return None  # The new run goes on counting from the records.
-        return why
+        spend = spent_budget.last_spend(self.loaded)
+        # Only a service leaves that marker.
+        if self.request.way is Way.PROGRAM and starts and (start := starts[-1].record).is_spent:
+            spend = SpendView(start.spent or 0, 0, 0, budget_total=start.budget_total)
+        if spend is None or spend.budget_total != budget.total:
+            return None
+        return (
+            f"the budget has stopped the last run with {spent_text(spend)}, "
+            "and this start would spend that again"
+        )
 
 
 def _leaves_nodes(last: LastRun) -> bool:
     return last.record is not None and (last.record.leaves_nodes or last.record.background)
 
 
+def _is_unrelated(last: LastRun) -> bool:
+    if last.record is None:
+        return True
+    if last.request.way is Way.PROGRAM:
+        return last.record.program != last.request.program
+    return run_identity.is_foreign(last.loaded, last.record)
+
+
+def _has_moved(last: LastRun) -> bool:
+    if not (last.loaded.file and last.stored and last.file_of_program):
+        return False
+    if last.stored.shape.run_id != last.loaded.shape.run_id:
+        return False  # The cluster refuses the state file of another run.
+    return not os.path.exists(last.file_of_program)
+
+
+def _has_never_begun(last: LastRun) -> bool:
+    if last.stored is None or last.stored.attempts or start_id(last.folder.store):
+        return False
+    return bool(history_of(last.loaded).starts)
+
+
 def _is_cut_off(last: LastRun) -> bool:
-    if last.record is None or _leaves_nodes(last) or not start_id(last.folder.store):
+    if not start_id(last.folder.store):  # Only a run with jobs has records.
+        return False
+    if last.request.way is Way.PROGRAM:
+        return not last.notes.leaves_nodes
+    if last.record is None or _leaves_nodes(last):
         return False
     # Only a takeover follows a project that has moved.
     return Path(full_name(last.loaded.file)) in last.folder.origin().files
@@ -154,11 +218,14 @@ def _has_other_shape(last: LastRun) -> bool:
 
 _LOOKUPS: Mapping[Fact, Callable[[LastRun], object]] = {
     Fact.FOREIGN: lambda last: last.why_foreign,
-    Fact.UNRELATED: lambda last: (
-        not last.record or run_identity.is_foreign(last.loaded, last.record)
-    ),
+    Fact.UNRELATED: _is_unrelated,
     Fact.RECORDED: lambda last: last.record,
-    Fact.STORED: lambda last: last.folder.state_file.exists(),
+    Fact.STORED: lambda last: os.path.exists(last.folder.state_file),
+    Fact.DAMAGED: lambda last: Fact.STORED in last and last.stored is None,
+    Fact.MOVED: _has_moved,
+    Fact.HAS_MACHINES: lambda last: last.stored and last.stored.attempts,
+    Fact.NEVER_BEGUN: _has_never_begun,
+    Fact.OVER: lambda last: Fact.STORED not in last or Fact.DRAINING in last,
     Fact.UP: lambda last: last.folder.is_up(),
     Fact.IN_SLURM: lambda last: (
         last.folder.has_passes() and StoredSource(last.folder).info().state == "running"
@@ -167,6 +234,7 @@ _LOOKUPS: Mapping[Fact, Callable[[LastRun], object]] = {
     Fact.ALIVE: lambda last: last.record and (_leaves_nodes(last) or Fact.UP in last),
     Fact.CUT_OFF: _is_cut_off,
     Fact.IDLE: _is_idle,
+    Fact.UNFINISHED: lambda last: last.unfinished,
     Fact.ENDING: lambda last: last.folder.is_ending(),
     # The reconciler begins `down` itself, but may have been killed first.
     Fact.SPENT: lambda last: last.stored and last.stored.used_up and last.stored.draining,

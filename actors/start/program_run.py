@@ -1,24 +1,18 @@
-"""Resumes a run whose providers and state file belong to a Python program.
-
-The steps are those of `up --resume`.  They differ only in that no `run.json` describes the run, and
-that no other process can create the providers to end an earlier start.
-"""
+"""Takes the steps of the table for a run whose providers and state file belong to a program."""
 
 import os
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
-import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.wording import ARGUMENTS
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.records.writer import start_id
+from cluster_reconciler.actors.control.run_dir.folder import Origin, RunFolder
+from cluster_reconciler.actors.control.run_dir.projects import full_name, inode_of
 from cluster_reconciler.actors.resume.advice import plain_start_warnings
-from cluster_reconciler.actors.resume.mending import mend_store
-from cluster_reconciler.actors.resume.progress import history_of, project_folder
+from cluster_reconciler.actors.resume.mending import follow_move, mend_store
+from cluster_reconciler.actors.resume.progress import History, project_folder
 from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
@@ -30,21 +24,18 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
     with_counts,
     with_scales,
 )
+from cluster_reconciler.actors.service.run_identity import settled
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start.endings import FINISHED_FIRST
+from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.loop import Actions, follow_table
+from cluster_reconciler.actors.start.program_notes import ProgramNotes, write_notes
+from cluster_reconciler.actors.start.table import Step
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, StoreTooNew
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.start_mode import Mode
-
-_ASKED = "program.json"
-
-
-class _Asked(Struct, frozen=True):
-    """What a program asked for at its last start."""
-
-    counts: dict[str, int] = {}
-    leaves_nodes: bool = True
 
 
 def mode_of(resume: object) -> Mode:
@@ -57,22 +48,8 @@ def mode_of(resume: object) -> Mode:
 
 
 def inform(text: str) -> None:
-    """Log a warning, with Python's `resume` argument in place of `--resume` and `--stale`.
-
-    Commands in backticks stay as they are.
-    """
-    parts = text.split("`")
-    parts[::2] = (
-        part.replace("--resume", "resume=True").replace("--stale", 'resume="stale"')
-        for part in parts[::2]
-    )
-    logger.warning("{}", printable("`".join(parts)))
-
-
-def warn_of_repeats(loaded: LoadedShape) -> None:
-    """Log how many finished tasks a start without `resume` repeats."""
-    for text in plain_start_warnings(loaded, ARGUMENTS):
-        inform(text)
+    """Log a warning, since a program has no terminal."""
+    logger.warning("{}", printable(text))
 
 
 def records_in(folder: RunFolder, loaded: LoadedShape) -> RunStore:
@@ -86,91 +63,114 @@ def records_in(folder: RunFolder, loaded: LoadedShape) -> RunStore:
     )
 
 
-def note_start(folder: RunFolder, shape: ClusterShape, *, leaves_nodes: bool) -> None:
-    """Save the program's own counts, by which the next start tells an edit from a `scale`."""
-    with suppress(OSError):  # The cluster reports a disk that cannot be written.
-        folder.write(_ASKED, msgspec.json.encode(_Asked(counts_of(shape), leaves_nodes)))
+def note_start(folder: RunFolder, loaded: LoadedShape, *, leaves_nodes: bool) -> None:
+    """Save what the next start must know about this one."""
+    file = full_name(loaded.file) if loaded.file else ""
+    inode = inode_of(Path(file).parent) if file else 0
+    write_notes(folder, ProgramNotes(counts_of(loaded.shape), leaves_nodes, file, inode))
 
 
-def prepare_plain(loaded: LoadedShape, folder: RunFolder, renew: Callable[[], None]) -> None:
-    """Prepare for a start without `resume`.  `renew` sets the folder of an ended start aside."""
-    path = folder.state_file
-    if os.path.isfile(path):
-        # The cluster itself reports a store that is in use or damaged.
-        with suppress(RunLocked), _locked(path):
-            if (stored := stored_in(folder)) and stored.draining:
-                if not stored.attempts:  # The folder must stay while machines may be left.
-                    renew()
-                warn_of_repeats(loaded)
-    elif not os.path.exists(path):
-        renew()
-        warn_of_repeats(loaded)
+class Preparation:
+    """Brings a program's folder and state file into the state from which its cluster starts."""
+
+    def __init__(
+        self,
+        request: Request,
+        folder: RunFolder,
+        set_aside: Callable[[], None],
+        tear_down: Callable[[], None],
+    ) -> None:
+        """`set_aside` archives the last run's folder, and `tear_down` removes its machines."""
+        self._request = request
+        self._folder = folder
+        self._set_aside = set_aside
+        self._tear_down = tear_down
+        self._loaded = request.loaded
+        """The program's shape, with the counts that were scaled in the last run."""
+        self._held = ExitStack()
+        """The lock on the state file, which the cluster takes for itself afterwards."""
+
+    def run(self) -> ClusterShape:
+        """Return the shape to start with.  Raises ControlError or ClusterError."""
+        actions: Actions[ClusterShape] = {
+            Step.SET_ASIDE: lambda _: self._set_aside(),
+            Step.LOCK: self._lock,
+            Step.FOLLOW_MOVE: _follow_move,
+            Step.MEND: self._mend,
+            Step.FINISH: self._finish,
+            Step.WARN: _warn_of_repeats,
+            Step.WARN_OF_BUDGET: lambda last: inform(str(last.why_same_budget)),
+            Step.BEGIN: self._begin,
+            Step.TAKE_OVER: self._take_over,
+        }
+        with self._held:
+            return follow_table(self._request, lambda: self._folder, actions)
+
+    def _lock(self, last: LastRun) -> None:
+        path = last.folder.state_file
+        # Otherwise nothing is written here, and the cluster reports a path that it cannot use.
+        if self._request.mode.resumes or os.path.isfile(path):
+            try:
+                self._held.enter_context(RunStore(path).lock())
+            except BlockingIOError:
+                raise RunLocked(f"another cluster uses {path}; close it first") from None
+
+    def _mend(self, last: LastRun) -> None:
+        _refuse_foreign(last.folder.state_file, last.loaded.shape)
+        mend_store(last.folder, last.loaded, inform)
+        stored = stored_in(last.folder)
+        if stored and not stored.draining:
+            shape = _with_kept_counts(last.loaded.shape, last.notes, stored)
+            self._loaded = replace(last.loaded, shape=shape)
+
+    def _finish(self, last: LastRun) -> None:
+        inform(FINISHED_FIRST)
+        self._held.close()
+        self._tear_down()
+        self._lock(last)
+
+    def _begin(self, _: LastRun) -> ClusterShape:
+        self._set_aside()
+        mode = self._request.mode
+        if not mode.resumes:
+            return self._loaded.shape
+        return self._with_earlier_work(checked_history(self._loaded, mode, ARGUMENTS))
+
+    def _take_over(self, last: LastRun) -> ClusterShape:
+        if not self._request.mode.resumes:
+            return self._loaded.shape
+        if last.stored:
+            shape = successor(last.stored.shape, self._loaded.shape)
+            self._loaded = replace(self._loaded, shape=shape)
+        return self._with_earlier_work(None)
+
+    def _with_earlier_work(self, history: History | None) -> ClusterShape:
+        mode = self._request.mode
+        return with_earlier_work(self._folder, self._loaded, mode, history, inform, ARGUMENTS)
 
 
-def prepare_resumed(
-    loaded: LoadedShape,
-    folder: RunFolder,
-    mode: Mode,
-    renew: Callable[[], None],
-    tear_down: Callable[[], None],
-) -> ClusterShape:
-    """Write the results that `mode` keeps to the state file, and return the shape to start with.
-
-    `tear_down` removes the machines of an earlier start, and `renew` sets its folder aside.
-    Raises ControlError or ClusterError.
-    """
-    path, asked = folder.state_file, _Asked()
-    with suppress(OSError, msgspec.DecodeError):
-        asked = msgspec.json.decode((folder.path / _ASKED).read_bytes(), type=_Asked)
-    with _locked(path):
-        _refuse_foreign(path, loaded.shape)
-        if path.exists():
-            mend_store(folder, loaded, inform)
-        stored = stored_in(folder)
-    if stored and not stored.draining:
-        loaded = replace(loaded, shape=_with_kept_counts(loaded.shape, asked, stored))
-    # A takeover would count the jobs that died with the program as failed.
-    is_cut_off = bool(start_id(folder.store)) and not asked.leaves_nodes
-    if stored and (is_cut_off or folder.is_ending() or (stored.draining and stored.attempts)):
-        inform("the last run has not come to its end yet; that is completed first")
-        tear_down()
-    with _locked(path):
-        stored, history = stored_in(folder), None
-        if not path.exists() or (stored and _is_over(stored, loaded, folder)):
-            renew()
-            history = checked_history(loaded, mode, ARGUMENTS)
-        elif stored:
-            loaded = replace(loaded, shape=successor(stored.shape, loaded.shape))
-        return with_earlier_work(folder, loaded, mode, history, inform, ARGUMENTS)
+def _follow_move(last: LastRun) -> None:
+    origin = Origin(owner=last.file_of_program, inode=last.notes.inode)
+    follow_move(last.folder, origin, settled(last.loaded), inform)
 
 
-def _is_over(stored: Stored, loaded: LoadedShape, folder: RunFolder) -> bool:
-    """Return whether the stored start has ended, or has failed before it could record anything."""
-    has_begun = stored.attempts or start_id(folder.store)
-    return stored.draining or (not has_begun and bool(history_of(loaded).starts))
+def _warn_of_repeats(last: LastRun) -> None:
+    for text in plain_start_warnings(last.loaded, ARGUMENTS):
+        inform(text)
 
 
-def _with_kept_counts(shape: ClusterShape, asked: _Asked, stored: Stored) -> ClusterShape:
-    scaled, own = (
-        with_scales(shape, with_counts(shape, asked.counts), stored.shape),
-        counts_of(shape),
-    )
+def _with_kept_counts(shape: ClusterShape, notes: ProgramNotes, stored: Stored) -> ClusterShape:
+    scaled = with_scales(shape, with_counts(shape, notes.counts), stored.shape)
+    own = counts_of(shape)
     for group, count in counts_of(scaled).items():
         if count != own[group]:
             inform(f"{group} stays scaled to {count}, the shape says {own[group]}")
     return scaled.canonical()
 
 
-def _locked(path: Path) -> ExitStack:
-    try:
-        return RunStore(path).lock()
-    except BlockingIOError:
-        raise RunLocked(f"another cluster uses {path}; close it first") from None
-
-
 def _refuse_foreign(path: Path, shape: ClusterShape) -> None:
     """Raise StartFailed unless the state file is one that this run may rewrite."""
-    if path.exists() and not path.is_file():
+    if not path.is_file():
         raise StartFailed(f"the store {path} is no regular file; name a file")
     try:
         stored = RunStore(path).read()

@@ -27,24 +27,36 @@ class Way(Enum):
     FOLLOWING = "following"
     """A foreground command follows a new background reconciler, for the sake of `idle_timeout`."""
     FUNCTION = "`up()`"
-    """The function `up` needs a background reconciler, also for `ClusterExecutor`."""
+    """The function `up` needs a background reconciler."""
+    EXECUTOR = "executor"
+    """`ClusterExecutor` looks at the run of an earlier script, and then goes on as `up()`."""
     SERVED_FILE = "served file"
     """A program is the reconciler of a shape file's run, by `Cluster.from_file(serve=True)`."""
+    UNSERVED_FILE = "unserved file"
+    """`Cluster.from_file` stays away from the run's folder, and then goes on as a program."""
+    PROGRAM = "program"
+    """A program has made the providers, so that no other process can end its last run."""
 
 
 class Fact(Enum):
     """Names something that may be true of the last run.  The values are for docs/design.md."""
 
     FOREIGN = "it belongs to another project or program, or to a newer release"
-    UNRELATED = "it has neither this file's name nor its path, but may be replaced"
+    UNRELATED = "it is of another file or program, but may be replaced"
     RECORDED = "its folder has a `run.json`"
     STORED = "it has a state file"
+    DAMAGED = "its state file cannot be read"
+    MOVED = "its shape file is now in another folder"
+    HAS_MACHINES = "its state file lists machines"
+    NEVER_BEGUN = "it has failed before it had a machine or a record, and earlier runs have records"
+    OVER = "it has no state file, or is draining"
     UP = "a reconciler runs, or Slurm has one queued"
     IN_SLURM = "no reconciler runs, but Slurm has one queued"
     BACKGROUND = "it was started in the background"
     ALIVE = "it is up, or its nodes outlive their reconciler"
     CUT_OFF = "it has jobs, which end with their reconciler"
     IDLE = "its jobs have ended, and its machines wait for `idle_timeout`"
+    UNFINISHED = "it has jobs without a result"
     ENDING = "`down` was begun"
     SPENT = "its budget has stopped it"
     DRAINING = "its state file says that all nodes are to go"
@@ -52,7 +64,7 @@ class Fact(Enum):
     FINISHED = "it is sealed, and all its jobs had ended"
     UNREPORTED = "it is archived, all its jobs had ended, and nobody has seen the results"
     ALL_DONE = "it is archived, and the records leave no job to run"
-    SAME_BUDGET = "it is archived, and a new run would spend the budget that it has used up"
+    SAME_BUDGET = "a new run would spend the budget that it has used up"
     OTHER_PROVIDER = "it has another `--provider`"
     OTHER_SHAPE = "it has another shape, and the start was not told to apply its own"
     NEEDS_CLUSTER = "this start has an option, such as `--keep`, that needs a cluster"
@@ -62,9 +74,11 @@ class Fact(Enum):
 class Step(Enum):
     """Names what a start does next.  The values are for docs/design.md."""
 
+    END = "end it"
+    GO_ON_AS_FUNCTION = "go on as `up()`"
     ATTACH = "attach, and apply the shape if told to"
     REUSE = "run the jobs on its machines, or else end it"
-    END_IDLE = "end it"
+    END_IDLE = "end it, unless it has just got work"
     FINISH = "finish it first"
     FINISH_AND_SHOW = "finish it, and show its results"
     SHOW_UNREPORTED = "show its results"
@@ -76,6 +90,11 @@ class Step(Enum):
     LOCK = "lock the run"
     DRAIN = "carry out `down`"
     RECORD = "follow a moved folder, repair the state file, and write `run.json`"
+    WARN_OF_BUDGET = "warn that the budget is spent again"
+    GO_ON_AS_PROGRAM = "go on as a program"
+    SET_ASIDE = "archive its folder"
+    FOLLOW_MOVE = "correct the paths in its state file"
+    MEND = "repair its state file, and keep its scaled counts"
     TAKE_OVER = "take over"
     BEGIN = "begin"
 
@@ -92,6 +111,8 @@ class Refusal(Enum):
     OTHER_SHAPE = "other shape"
     WOULD_END_NODES = "would end nodes"
     SAME_BUDGET = "same budget"
+    UNFINISHED = "unfinished"
+    NOT_SERVED = "not served"
 
 
 class Row(Struct, frozen=True):
@@ -131,12 +152,34 @@ _REPORTERS = LAUNCHERS | {Way.FOREGROUND, Way.SERVICE}
 _NEWCOMERS = _REPORTERS | {Way.SERVED_FILE}
 """The ways that have to look for the last run, which a pass is given."""
 
+_PROGRAM = frozenset({Way.PROGRAM})
+
 _PLAIN = frozenset({Mode.PLAIN})
 _RESUMING = frozenset(Mode) - _PLAIN
 _BY_RECORDS = frozenset({Mode.RESUME, Mode.STALE})
-_OVER = (Fact.ENDING, Fact.SPENT)
+_ON_ITS_WAY_OUT = (Fact.ENDING, Fact.SPENT)
 
 ROWS = (
+    Row(
+        frozenset({Way.EXECUTOR}),
+        Refusal.UNFINISHED,
+        "the calls of the earlier script would be stopped",
+        modes=_PLAIN,
+        all_of=(Fact.UNFINISHED,),
+        none_of=(Fact.ENDING,),
+    ),
+    Row(
+        frozenset({Way.EXECUTOR}),
+        Step.END,
+        "its results must not answer the new calls",
+        modes=_PLAIN,
+        none_of=(Fact.ENDING,),
+    ),
+    Row(
+        frozenset({Way.EXECUTOR}),
+        Step.GO_ON_AS_FUNCTION,
+        "a run that is still there gets the new shape",
+    ),
     Row(
         _NEWCOMERS,
         Refusal.FOREIGN,
@@ -160,21 +203,21 @@ ROWS = (
         Refusal.CANNOT_MOVE,
         "a move would repeat the running jobs",
         all_of=(Fact.ALIVE, Fact.OTHER_PROVIDER),
-        none_of=_OVER,
+        none_of=_ON_ITS_WAY_OUT,
     ),
     Row(
         frozenset({Way.FUNCTION}),
         Refusal.OTHER_SHAPE,
         "even a takeover would apply the new shape",
         all_of=(Fact.ALIVE, Fact.OTHER_SHAPE),
-        none_of=_OVER,
+        none_of=_ON_ITS_WAY_OUT,
     ),
     Row(
         frozenset({Way.FUNCTION}),
         Step.ATTACH,
         "a script may be run again at any time",
         all_of=(Fact.RECORDED, Fact.UP),
-        none_of=_OVER,
+        none_of=_ON_ITS_WAY_OUT,
     ),
     Row(
         _NEWCOMERS,
@@ -182,7 +225,7 @@ ROWS = (
         "`restart` and `apply` do this for a run that is up",
         modes=_RESUMING,
         all_of=(Fact.UP,),
-        none_of=_OVER,
+        none_of=_ON_ITS_WAY_OUT,
     ),
     Row(
         _REPORTERS,
@@ -227,7 +270,7 @@ ROWS = (
         _NEWCOMERS - {Way.SERVICE},
         Step.FINISH_DOWN,
         "the user wants a new run; what cannot be removed is taken over",
-        any_of=_OVER,
+        any_of=_ON_ITS_WAY_OUT,
     ),
     Row(
         _NEWCOMERS,
@@ -316,5 +359,92 @@ ROWS = (
         RECONCILERS,
         Step.BEGIN,
         "the mode says which recorded results the new run keeps",
+    ),
+    Row(
+        frozenset({Way.UNSERVED_FILE}),
+        Refusal.NOT_SERVED,
+        "a second cluster would duplicate its nodes",
+        all_of=(Fact.STORED,),
+    ),
+    Row(
+        frozenset({Way.UNSERVED_FILE}),
+        Step.GO_ON_AS_PROGRAM,
+        "the last run is now the one in the program's own store, if it has one",
+    ),
+    Row(
+        _PROGRAM,
+        Step.SET_ASIDE,
+        "attempt numbers may repeat, so the new output must not go on in the old",
+        modes=_PLAIN,
+        all_of=(Fact.RECORDED,),
+        any_of=(Fact.ENDING, Fact.UNRELATED),
+    ),
+    Row(
+        _PROGRAM,
+        Step.LOCK,
+        "a state file has one cluster, so a second one is refused here",
+    ),
+    Row(
+        _PROGRAM,
+        Step.FOLLOW_MOVE,
+        "other paths would make other specs, and repeat the jobs",
+        all_of=(Fact.MOVED,),
+    ),
+    Row(
+        _PROGRAM,
+        Step.MEND,
+        "the records may prove successes that the state file has lost",
+        modes=_RESUMING,
+        all_of=(Fact.STORED,),
+    ),
+    Row(
+        _PROGRAM,
+        Step.FINISH,
+        "as above, but with the program's own providers",
+        modes=_RESUMING,
+        all_of=(Fact.STORED,),
+        any_of=(Fact.CUT_OFF, Fact.ENDING),
+        none_of=(Fact.DAMAGED,),
+    ),
+    Row(
+        _PROGRAM,
+        Step.FINISH,
+        "a new run would forget those machines",
+        modes=_RESUMING,
+        all_of=(Fact.DRAINING, Fact.HAS_MACHINES),
+    ),
+    Row(
+        _PROGRAM,
+        Step.WARN,
+        "a new run begins with no results",
+        modes=_PLAIN,
+        all_of=(Fact.OVER,),
+    ),
+    Row(
+        _PROGRAM,
+        Step.WARN_OF_BUDGET,
+        "a program cannot be asked; a state file that is spent stops the cluster by itself",
+        all_of=(Fact.OVER, Fact.SAME_BUDGET),
+        none_of=(Fact.SPENT,),
+    ),
+    Row(
+        _PROGRAM,
+        Step.BEGIN,
+        "the folder must stay while machines may be left",
+        modes=_PLAIN,
+        all_of=(Fact.OVER,),
+        none_of=(Fact.HAS_MACHINES,),
+    ),
+    Row(
+        _PROGRAM,
+        Step.BEGIN,
+        "the mode says which recorded results the new run keeps",
+        modes=_RESUMING,
+        any_of=(Fact.OVER, Fact.NEVER_BEGUN),
+    ),
+    Row(
+        _PROGRAM,
+        Step.TAKE_OVER,
+        "its nodes and results are still there",
     ),
 )

@@ -13,6 +13,8 @@ FINAL = {
     Step.SHOW_UNREPORTED,
     Step.SHOW_RECORDS,
     Step.JOIN,
+    Step.GO_ON_AS_FUNCTION,
+    Step.GO_ON_AS_PROGRAM,
     Step.DRAIN,
     Step.TAKE_OVER,
     Step.BEGIN,
@@ -129,7 +131,9 @@ spent           PLAIN  | FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_
 
 def first_decision(way, mode, facts):
     """Return the first step that is no routine.  That is the lock only if another process has it."""
-    routine = {Step.WARN, Step.RECORD} if Fact.UP in facts else {Step.WARN, Step.RECORD, Step.LOCK}
+    routine = {Step.WARN, Step.RECORD, Step.MEND}
+    if Fact.UP not in facts:
+        routine.add(Step.LOCK)
     row = next_row(way, mode, facts)
     while row.step in routine:
         row = next_row(way, mode, facts, row)
@@ -144,3 +148,21 @@ def test_each_way_to_start_decides_as_it_was_released(line):
     decisions = [first_decision(way, Mode[mode], SITUATIONS[situation]) for way in WAYS]
 
     assert decisions == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("facts", "plain", "resumed"),
+    [
+        ({Fact.OVER}, Step.BEGIN, Step.BEGIN),
+        ({Fact.STORED}, Step.TAKE_OVER, Step.TAKE_OVER),
+        ({Fact.STORED, Fact.CUT_OFF}, Step.TAKE_OVER, Step.FINISH),
+        ({Fact.STORED, Fact.CUT_OFF, Fact.DAMAGED}, Step.TAKE_OVER, Step.TAKE_OVER),
+        ({Fact.STORED, Fact.NEVER_BEGUN}, Step.TAKE_OVER, Step.BEGIN),
+        ({Fact.STORED, Fact.RECORDED, Fact.ENDING}, Step.SET_ASIDE, Step.FINISH),
+        ({Fact.STORED, Fact.OVER, Fact.DRAINING}, Step.BEGIN, Step.BEGIN),
+        ({Fact.STORED, Fact.OVER, Fact.DRAINING, Fact.HAS_MACHINES}, Step.TAKE_OVER, Step.FINISH),
+    ],
+)
+def test_a_program_decides_as_it_was_released(facts, plain, resumed):
+    assert first_decision(Way.PROGRAM, Mode.PLAIN, facts) == plain.name
+    assert first_decision(Way.PROGRAM, Mode.RESUME, facts) == resumed.name
