@@ -28,10 +28,10 @@ from cluster_reconciler.actors.service.run_identity import stored_file
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.background import up
 from cluster_reconciler.actors.start.detached import launch_in
-from cluster_reconciler.actors.start.last_run import Request
+from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_table
 from cluster_reconciler.actors.start.program_run import inform, mode_of
-from cluster_reconciler.actors.start.table import Step, Way
+from cluster_reconciler.actors.start.table import StartStep, Way
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.start_mode import Mode
@@ -134,12 +134,12 @@ class CallRun:
             is_short=False,
         )
         mode = mode_of(self._settings.resume)
-        request = Request(
+        request = StartRequest(
             way=Way.EXECUTOR, mode=mode, loaded=named, inform=inform, wording=ARGUMENTS
         )
         actions: Actions[bool] = {
-            Step.END: lambda _: _take_down(Run(folder), folder),
-            Step.GO_ON_AS_FUNCTION: lambda _: True,
+            StartStep.END: lambda _: _take_down(Run(folder), folder),
+            StartStep.GO_ON_AS_FUNCTION: lambda _: True,
         }
         follow_table(request, lambda: folder, actions)
 

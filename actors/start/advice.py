@@ -9,19 +9,19 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.service.run_identity import is_of_another_project
 from cluster_reconciler.actors.service.stored_run import RunKept
 from cluster_reconciler.actors.start.last_run import LastRun
-from cluster_reconciler.actors.start.table import Fact, Refusal, Way
+from cluster_reconciler.actors.start.table import Fact, StartRefusal, Way
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.kinds import DEFAULT
 from cluster_reconciler.messages.start_mode import Mode
 
 
-def error_for(refusal: Refusal, last: LastRun) -> RequestRefused:
+def error_for(refusal: StartRefusal, last: LastRun) -> RequestRefused:
     """Return the error that gives the cause of a refusal, and what the user can do."""
     is_in_program = last.request.way in {Way.SERVED_FILE, Way.UNSERVED_FILE}
     kind = RequestRefused
-    if refusal is Refusal.SAME_BUDGET:
+    if refusal is StartRefusal.SAME_BUDGET:
         kind = BudgetUsedUp
-    elif is_in_program and refusal in {Refusal.STILL_UP, Refusal.NOT_SERVED}:
+    elif is_in_program and refusal in {StartRefusal.STILL_UP, StartRefusal.NOT_SERVED}:
         kind = RunKept  # The program gets `RunLocked`, as from the lock.
     return kind(_TEXTS[refusal](last))
 
@@ -102,20 +102,22 @@ def _unfinished(last: LastRun) -> str:
     )
 
 
-_TEXTS: Mapping[Refusal, Callable[[LastRun], str]] = {
-    Refusal.FOREIGN: lambda last: str(last.why_foreign),
-    Refusal.STILL_UP: _still_up,
-    Refusal.UP_ALREADY: lambda last: (
+_TEXTS: Mapping[StartRefusal, Callable[[LastRun], str]] = {
+    StartRefusal.FOREIGN: lambda last: str(last.why_foreign),
+    StartRefusal.STILL_UP: _still_up,
+    StartRefusal.UP_ALREADY: lambda last: (
         f"the run is up already, and nothing was changed; {_wait_or_end(last.folder)}"
     ),
-    Refusal.IN_SLURM: lambda last: (
+    StartRefusal.IN_SLURM: lambda last: (
         f"the run is up already, in Slurm's hands; {_wait_or_end(last.folder)}"
     ),
-    Refusal.CANNOT_MOVE: _cannot_move,
-    Refusal.STARTED_ELSEWHERE: _started_elsewhere,
-    Refusal.OTHER_SHAPE: _other_shape,
-    Refusal.WOULD_END_NODES: _would_end_nodes,
-    Refusal.UNFINISHED: _unfinished,
-    Refusal.NOT_SERVED: _not_served,
-    Refusal.SAME_BUDGET: lambda last: f"{last.why_same_budget}; change budget.total to start it",
+    StartRefusal.CANNOT_MOVE: _cannot_move,
+    StartRefusal.STARTED_ELSEWHERE: _started_elsewhere,
+    StartRefusal.OTHER_SHAPE: _other_shape,
+    StartRefusal.WOULD_END_NODES: _would_end_nodes,
+    StartRefusal.UNFINISHED: _unfinished,
+    StartRefusal.NOT_SERVED: _not_served,
+    StartRefusal.SAME_BUDGET: lambda last: (
+        f"{last.why_same_budget}; change budget.total to start it"
+    ),
 }

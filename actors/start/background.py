@@ -41,9 +41,9 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.start.advice import end_it
 from cluster_reconciler.actors.start.detached import DetachedStart, folder_for
 from cluster_reconciler.actors.start.endings import mark_reported
-from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.program_run import inform, mode_of
-from cluster_reconciler.actors.start.table import Step, Way
+from cluster_reconciler.actors.start.table import StartStep, Way
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages.start_mode import Mode
@@ -97,7 +97,7 @@ def up(
     limit = None if timeout is None else duration("timeout", timeout)
     caller = _Caller(accept_price, progress or (lambda _: None))
     with _loaded(shape, name, providers, provider) as loaded:
-        request = Request(
+        request = StartRequest(
             way=Way.FUNCTION,
             mode=mode,
             loaded=loaded,
@@ -147,6 +147,7 @@ class _Caller:
         self._accept_price = accept_price
         self.progress = progress
         self.has_launched = False
+        self.has_attached = False
 
     def note(self, text: str) -> None:
         inform(text)
@@ -218,7 +219,7 @@ def _valid(loading: Loading) -> LoadedShape:
     return loading.loaded
 
 
-def _start(request: Request, caller: _Caller, *, restart: bool) -> RunFiles:
+def _start(request: StartRequest, caller: _Caller, *, restart: bool) -> RunFiles:
     """Start the run, and return its folder, or that of the ended run if nothing is left to do."""
     loaded = request.loaded
     mode = request.mode
@@ -227,12 +228,14 @@ def _start(request: Request, caller: _Caller, *, restart: bool) -> RunFiles:
         "--keep": request.needs_cluster,
         f"--provider={loaded.default_provider}": bool(loaded.default_provider),
     }
-    start = DetachedStart(request, caller, [*filter(options.get, options), "--", loaded.file])
-    start.actions[Step.ATTACH] = partial(_attach, caller=caller, restart=restart)
-    outcome = start.open()
+    arguments = [*filter(options.get, options), "--", loaded.file]
+    attach = partial(_attach, caller=caller, restart=restart)
+    outcome = DetachedStart(
+        request, caller, arguments, more_actions={StartStep.ATTACH: attach}
+    ).open()
     if isinstance(outcome, RunFolder):
-        # `start.folder` stays None after `_attach`.  A client judges its own rows.
-        if start.folder and mode is Mode.RESUME and not loaded.shape.added_rows():
+        has_open_matrix = bool(loaded.shape.added_rows())  # A client judges its own rows.
+        if mode is Mode.RESUME and not (caller.has_attached or has_open_matrix):
             _warn_of_stale(outcome)
         return outcome
     mark_reported(outcome.results)
@@ -264,6 +267,7 @@ def _attach(last: LastRun, caller: _Caller, *, restart: bool) -> RunFolder | Non
         if folder.pid() is not None and not folder.is_ending():
             raise
         return None
+    caller.has_attached = True
     if request.mode is Mode.STALE:
         inform(f"the run is still up, and {ARGUMENTS[Mode.STALE]} repeats jobs only after its end")
     return folder

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from time import monotonic
+from types import MappingProxyType
 from typing import Protocol, TypeVar
 
 from msgspec import Struct
@@ -25,9 +26,9 @@ from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start import idle_run
 from cluster_reconciler.actors.start.endings import ENDINGS, end_idle
-from cluster_reconciler.actors.start.last_run import LastRun, Request
-from cluster_reconciler.actors.start.loop import follow_table
-from cluster_reconciler.actors.start.table import Fact, Step
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
+from cluster_reconciler.actors.start.loop import Actions, follow_table
+from cluster_reconciler.actors.start.table import Fact, StartStep
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
 
@@ -72,15 +73,17 @@ class DetachedStart:
 
     def __init__(
         self,
-        request: Request,
+        request: StartRequest,
         caller: DetachedCaller,
         arguments: Sequence[str],
         *,
         has_own_options: bool = False,
+        more_actions: Actions[RunFolder] = MappingProxyType({}),
     ) -> None:
         """Prepare the start.  `arguments` are those of a new reconciler's `up` command.
 
         `has_own_options` says that the reconciler of an idle run cannot follow them.
+        `more_actions` takes the steps that only this way to start has.
         """
         self._request = request
         self._caller = caller
@@ -92,11 +95,12 @@ class DetachedStart:
         """The place in the run's events from which the user is to see them."""
         self.folder: RunFolder | None = None
         """The run's folder, once the last run has been dealt with."""
-        self.actions: dict[Step, Callable[[LastRun], RunFolder | RunStatus | None]] = {
+        self._actions: Actions[RunFolder | RunStatus] = {
             **ENDINGS,
-            Step.REUSE: self._reuse,
-            Step.LAUNCH: self._launch,
-            Step.JOIN: self._join,
+            **more_actions,
+            StartStep.REUSE: self._reuse,
+            StartStep.LAUNCH: self._launch,
+            StartStep.JOIN: self._join,
         }
 
     def open(self) -> RunFolder | Shown:
@@ -118,7 +122,7 @@ class DetachedStart:
 
     def _open(self) -> RunFolder | Shown:
         find_folder = partial(folder_for, self._request.loaded)
-        outcome = follow_table(self._request, find_folder, self.actions)
+        outcome = follow_table(self._request, find_folder, self._actions)
         return Shown(outcome) if isinstance(outcome, RunStatus) else outcome
 
     def _run(self, *, wait: bool) -> RunStatus | Shown:

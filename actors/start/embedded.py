@@ -41,9 +41,9 @@ from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
 from cluster_reconciler.actors.start import program_run
-from cluster_reconciler.actors.start.last_run import Request
+from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import follow_table
-from cluster_reconciler.actors.start.table import Step, Way
+from cluster_reconciler.actors.start.table import StartStep, Way
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused, StoreTooNew
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
@@ -110,7 +110,7 @@ def _unserved_file(
     try:
         with suppress(ProviderError):  # Without a state directory no run is stored.
             follow_table(
-                request, partial(folder_of, loaded), {Step.GO_ON_AS_PROGRAM: lambda _: True}
+                request, partial(folder_of, loaded), {StartStep.GO_ON_AS_PROGRAM: lambda _: True}
             )
     except RunKept as kept:
         raise RunLocked(str(kept)) from None
@@ -128,9 +128,9 @@ def _unserved_file(
     return _serve(start_notifying) if loaded.notify else start_cluster(alone, start)
 
 
-def _request(way: Way, mode: Mode, loaded: LoadedShape, program: str = "") -> Request:
+def _request(way: Way, mode: Mode, loaded: LoadedShape, program: str = "") -> StartRequest:
     inform = program_run.inform
-    return Request(
+    return StartRequest(
         way=way, mode=mode, loaded=loaded, inform=inform, wording=ARGUMENTS, program=program
     )
 

@@ -20,7 +20,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource, saved
 from cluster_reconciler.actors.resume.advice import plain_start_warnings, summary_lines
 from cluster_reconciler.actors.start.last_run import LastRun
 from cluster_reconciler.actors.start.loop import Actions
-from cluster_reconciler.actors.start.table import Fact, Step
+from cluster_reconciler.actors.start.table import Fact, StartStep
 from cluster_reconciler.actors.system.text import printable
 
 RETRY_TIMEOUT_S = 10.0
@@ -154,13 +154,13 @@ def _stop_retrying(folder: RunFolder, pid: int) -> None:
 
 
 ENDINGS: Actions[RunStatus] = {
-    Step.END_IDLE: end_idle,
-    Step.FINISH: _finish,
-    Step.FINISH_AND_SHOW: lambda last: _shown(last, _completed(last)),
-    Step.SHOW_UNREPORTED: lambda last: _shown(last, last.unreported),
-    Step.SHOW_RECORDS: _show_records,
-    Step.FINISH_DOWN: _finish_down,
-    Step.WARN: _warn,
+    StartStep.END_IDLE: end_idle,
+    StartStep.FINISH: _finish,
+    StartStep.FINISH_AND_SHOW: lambda last: _shown(last, _completed(last)),
+    StartStep.SHOW_UNREPORTED: lambda last: _shown(last, last.unreported),
+    StartStep.SHOW_RECORDS: _show_records,
+    StartStep.FINISH_DOWN: _finish_down,
+    StartStep.WARN: _warn,
 }
 """The steps that all starts of a shape file share.  Whoever gets results from one of them must show
 those, and call `mark_reported`.

@@ -1,15 +1,22 @@
 """Predicts for `plan` which results a start would keep."""
 
-from contextlib import suppress
-
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.control.api.wording import FLAGS
+from cluster_reconciler.actors.records.reader import RecordedStart
 from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume.history import tasks_of
-from cluster_reconciler.actors.resume.progress import Inform, Progress, history_of, progress_of
+from cluster_reconciler.actors.resume.progress import (
+    History,
+    Inform,
+    Progress,
+    history_of,
+    progress_of,
+)
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
+from cluster_reconciler.actors.start.table import Way, is_finished_first
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -21,20 +28,29 @@ def progress_to_plan(loaded: LoadedShape, mode: Mode, inform: Inform) -> Progres
     not count, because the run had set out to repeat them.
     """
     history = history_of(loaded)
-    with suppress(ProviderError):
+    own = _start_that_goes_on(loaded, mode, history)
+    if own is None:
+        return progress_of(loaded, mode, inform, history)
+    tasks = tasks_of(own)
+    older = (
+        replace(past, jobs={job.id: job for job in past.jobs.values() if job.task not in tasks})
+        for past in history.starts
+        if past is not own
+    )
+    history = replace(history, starts=[*older, own])
+    return progress_of(loaded, mode, inform, history).of_takeover()
+
+
+def _start_that_goes_on(loaded: LoadedShape, mode: Mode, history: History) -> RecordedStart | None:
+    """Return the records of the last run, if `up` would take it over and not finish it."""
+    try:
         folder = run_identity.folder_of(loaded)
-        record, start = folder.record(), start_id(folder.store)
-        own = next((past for past in history.starts if past.record.id == start), None)
-        has_nodes = record and (record.leaves_nodes or record.background)
-        if own and has_nodes and not (folder.is_ending() or StoredSource(folder).results()):
-            tasks = tasks_of(own)
-            older = (
-                replace(
-                    past, jobs={job.id: job for job in past.jobs.values() if job.task not in tasks}
-                )
-                for past in history.starts
-                if past is not own
-            )
-            history = replace(history, starts=[*older, own])
-            return progress_of(loaded, mode, inform, history).of_takeover()
-    return progress_of(loaded, mode, inform, history)
+    except ProviderError:
+        return None  # Without a state directory no run is stored.
+    request = StartRequest(
+        way=Way.FOREGROUND, mode=mode, loaded=loaded, inform=lambda _: None, wording=FLAGS
+    )
+    if is_finished_first(request.way, mode, LastRun(request, folder)):
+        return None
+    start = start_id(folder.store)
+    return next((past for past in history.starts if past.record.id == start), None)

@@ -32,7 +32,7 @@ from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages.start_mode import Mode
 
 
-class Request(Struct, frozen=True, kw_only=True):
+class StartRequest(Struct, frozen=True, kw_only=True):
     """Describes a start: what the user has asked for, and how to talk to them."""
 
     way: Way
@@ -60,7 +60,7 @@ class LastRun:
     is looked up when it is first needed.  Make a new object after anything has changed.
     """
 
-    def __init__(self, request: Request, folder: RunFolder) -> None:
+    def __init__(self, request: StartRequest, folder: RunFolder) -> None:
         self.request = request
         self.loaded = request.loaded
         self.folder = folder

@@ -5,17 +5,17 @@ from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.start.advice import error_for
-from cluster_reconciler.actors.start.last_run import LastRun, Request
-from cluster_reconciler.actors.start.table import Refusal, Step, next_row
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
+from cluster_reconciler.actors.start.table import StartRefusal, StartStep, next_row
 
 Outcome = TypeVar("Outcome")
 
-Actions = Mapping[Step, Callable[[LastRun], Outcome | None]]
+Actions = Mapping[StartStep, Callable[[LastRun], Outcome | None]]
 """The function for each step.  It returns the outcome of the start, or None to let it go on."""
 
 
 def follow_table(
-    request: Request, find_folder: Callable[[], RunFolder], actions: Actions[Outcome]
+    request: StartRequest, find_folder: Callable[[], RunFolder], actions: Actions[Outcome]
 ) -> Outcome:
     """Gather facts, decide and act, until a step has an outcome.  Raises ControlError.
 
@@ -25,7 +25,7 @@ def follow_table(
     while True:
         last = LastRun(request, find_folder())
         row = next_row(request.way, request.mode, last, after=row)
-        if isinstance(row.step, Refusal):
+        if isinstance(row.step, StartRefusal):
             raise error_for(row.step, last)
         if (outcome := actions[row.step](last)) is not None:
             return outcome

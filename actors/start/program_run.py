@@ -27,10 +27,10 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
 from cluster_reconciler.actors.service.run_identity import settled
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.endings import FINISHED_FIRST
-from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_table
 from cluster_reconciler.actors.start.program_notes import ProgramNotes, write_notes
-from cluster_reconciler.actors.start.table import Step
+from cluster_reconciler.actors.start.table import StartStep
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused, StoreTooNew
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.log import logger
@@ -75,7 +75,7 @@ class Preparation:
 
     def __init__(
         self,
-        request: Request,
+        request: StartRequest,
         folder: RunFolder,
         set_aside: Callable[[], None],
         tear_down: Callable[[], None],
@@ -93,15 +93,15 @@ class Preparation:
     def run(self) -> ClusterShape:
         """Return the shape to start with.  Raises ControlError or ClusterError."""
         actions: Actions[ClusterShape] = {
-            Step.SET_ASIDE: lambda _: self._set_aside(),
-            Step.LOCK: self._lock,
-            Step.FOLLOW_MOVE: _follow_move,
-            Step.MEND: self._mend,
-            Step.FINISH: self._finish,
-            Step.WARN: _warn_of_repeats,
-            Step.WARN_OF_BUDGET: lambda last: inform(str(last.why_same_budget)),
-            Step.BEGIN: self._begin,
-            Step.TAKE_OVER: self._take_over,
+            StartStep.SET_ASIDE: lambda _: self._set_aside(),
+            StartStep.LOCK: self._lock,
+            StartStep.FOLLOW_MOVE: _follow_move,
+            StartStep.MEND: self._mend,
+            StartStep.FINISH: self._finish,
+            StartStep.WARN: _warn_of_repeats,
+            StartStep.WARN_OF_BUDGET: lambda last: inform(str(last.why_same_budget)),
+            StartStep.BEGIN: self._begin,
+            StartStep.TAKE_OVER: self._take_over,
         }
         with self._held:
             return follow_table(self._request, lambda: self._folder, actions)

@@ -16,9 +16,9 @@ from cluster_reconciler.actors.service.run_service import RunService, RunSetting
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.endings import ENDINGS
-from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_table
-from cluster_reconciler.actors.start.table import Step, Way
+from cluster_reconciler.actors.start.table import StartStep, Way
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages.start_mode import Mode
@@ -42,7 +42,7 @@ def open_run(
         return service.start_draining(start_cluster)
     if settings.mode is Mode.FAILED and not has_jobs(loaded.shape):
         raise RequestRefused(f'--failed: {settings.file} has no job (restart = "on-failure")')
-    request = Request(
+    request = StartRequest(
         way=_way_of(settings),
         mode=settings.mode,
         loaded=loaded,
@@ -75,7 +75,7 @@ def _unstorable(error: Exception) -> RequestRefused:
 class _OwnStart:
     """Locks the run, prepares its folder, and hands it to the service."""
 
-    def __init__(self, service: RunService, request: Request, start_cluster: Start) -> None:
+    def __init__(self, service: RunService, request: StartRequest, start_cluster: Start) -> None:
         self._service = service
         self._settings = service.settings
         self._request = request
@@ -94,11 +94,11 @@ class _OwnStart:
             return self._start_unstored(error)
         actions: Actions[DesiredShape | RunStatus] = {
             **ENDINGS,
-            Step.LOCK: self._lock,
-            Step.DRAIN: lambda _: self._service.start_draining(self._start_cluster),
-            Step.RECORD: self._record,
-            Step.TAKE_OVER: lambda _: self._start(None),
-            Step.BEGIN: self._begin,
+            StartStep.LOCK: self._lock,
+            StartStep.DRAIN: lambda _: self._service.start_draining(self._start_cluster),
+            StartStep.RECORD: self._record,
+            StartStep.TAKE_OVER: lambda _: self._start(None),
+            StartStep.BEGIN: self._begin,
         }
         return follow_table(self._request, self._find_folder, actions)
 

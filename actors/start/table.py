@@ -1,8 +1,8 @@
 """Decides what a start does about the last run.  The rules are data; docs/design.md prints them.
 
 A start goes down `ROWS` once, and takes the step of the first row that fits.  If that step does not
-end the start, the facts are gathered anew, and the search goes on below that row.  So no step is
-repeated, and the rows below `Step.LOCK` see facts that no other start can change.
+end the start, the facts are gathered anew, and the search goes on below that row.  So no row is
+used twice, and the rows below `StartStep.LOCK` see facts that no other start can change.
 """
 
 from collections.abc import Container
@@ -19,7 +19,7 @@ class Way(Enum):
     FOREGROUND = "`up`"
     """The command `up` or `run` is the reconciler."""
     SERVICE = "service"
-    """This process is a background reconciler: `up --service`, or one from `Step.LAUNCH`."""
+    """This process is a background reconciler: `up --service`, or one from `StartStep.LAUNCH`."""
     SLURM = "Slurm"
     """This process is a pass: it continues a run whose reconciler Slurm runs."""
     DETACHED = "`-d`"
@@ -71,7 +71,7 @@ class Fact(Enum):
     ONCE = "this start ends as soon as its nodes run"
 
 
-class Step(Enum):
+class StartStep(Enum):
     """Names what a start does next.  The values are for docs/design.md."""
 
     END = "end it"
@@ -99,7 +99,7 @@ class Step(Enum):
     BEGIN = "begin"
 
 
-class Refusal(Enum):
+class StartRefusal(Enum):
     """Names a reason for which nothing is started.  `advice.py` has the texts."""
 
     FOREIGN = "foreign"
@@ -115,11 +115,11 @@ class Refusal(Enum):
     NOT_SERVED = "not served"
 
 
-class Row(Struct, frozen=True):
+class StartRow(Struct, frozen=True):
     """One rule of the table.  It fits the starts of `ways` and `modes` whose facts are as given."""
 
     ways: frozenset[Way]
-    step: Step | Refusal
+    step: StartStep | StartRefusal
     why: str
     modes: frozenset[Mode] = frozenset(Mode)
     all_of: tuple[Fact, ...] = ()
@@ -137,19 +137,27 @@ class Row(Struct, frozen=True):
         return not self.any_of or any(fact in facts for fact in self.any_of)
 
 
-def next_row(way: Way, mode: Mode, facts: Container[Fact], after: Row | None = None) -> Row:
+def next_row(
+    way: Way, mode: Mode, facts: Container[Fact], after: StartRow | None = None
+) -> StartRow:
     """Return the first row that fits, or the first one below `after`."""
     first = 0 if after is None else ROWS.index(after) + 1
     return next(row for row in ROWS[first:] if row.fits(way, mode, facts))
+
+
+def is_finished_first(way: Way, mode: Mode, facts: Container[Fact]) -> bool:
+    """Return whether a start would finish the last run, instead of going on with it."""
+    steps = {StartStep.FINISH, StartStep.FINISH_AND_SHOW, StartStep.FINISH_DOWN}
+    return any(row.step in steps and row.fits(way, mode, facts) for row in ROWS)
 
 
 LAUNCHERS = frozenset({Way.DETACHED, Way.FOLLOWING, Way.FUNCTION})
 """The ways that leave the run to a reconciler in another process."""
 RECONCILERS = frozenset({Way.FOREGROUND, Way.SERVICE, Way.SLURM, Way.SERVED_FILE})
 """The ways in which this process locks the folder of a shape file's run."""
-_REPORTERS = LAUNCHERS | {Way.FOREGROUND, Way.SERVICE}
+REPORTERS = LAUNCHERS | {Way.FOREGROUND, Way.SERVICE}
 """The ways that can answer with the results of an ended run."""
-_NEWCOMERS = _REPORTERS | {Way.SERVED_FILE}
+NEWCOMERS = REPORTERS | {Way.SERVED_FILE}
 """The ways that have to look for the last run, which a pass is given."""
 
 _PROGRAM = frozenset({Way.PROGRAM})
@@ -160,291 +168,291 @@ _BY_RECORDS = frozenset({Mode.RESUME, Mode.STALE})
 _ON_ITS_WAY_OUT = (Fact.ENDING, Fact.SPENT)
 
 ROWS = (
-    Row(
+    StartRow(
         frozenset({Way.EXECUTOR}),
-        Refusal.UNFINISHED,
+        StartRefusal.UNFINISHED,
         "the calls of the earlier script would be stopped",
         modes=_PLAIN,
         all_of=(Fact.UNFINISHED,),
         none_of=(Fact.ENDING,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.EXECUTOR}),
-        Step.END,
+        StartStep.END,
         "its results must not answer the new calls",
         modes=_PLAIN,
         none_of=(Fact.ENDING,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.EXECUTOR}),
-        Step.GO_ON_AS_FUNCTION,
+        StartStep.GO_ON_AS_FUNCTION,
         "a run that is still there gets the new shape",
     ),
-    Row(
-        _NEWCOMERS,
-        Refusal.FOREIGN,
+    StartRow(
+        NEWCOMERS,
+        StartRefusal.FOREIGN,
         "its machines and results are somebody else's",
         all_of=(Fact.FOREIGN,),
     ),
-    Row(
+    StartRow(
         LAUNCHERS,
-        Step.REUSE,
+        StartStep.REUSE,
         "the machines were kept for this",
         all_of=(Fact.IDLE,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.FOREGROUND}),
-        Step.END_IDLE,
+        StartStep.END_IDLE,
         "this process has to be the reconciler",
         all_of=(Fact.IDLE,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.FUNCTION}),
-        Refusal.CANNOT_MOVE,
+        StartRefusal.CANNOT_MOVE,
         "a move would repeat the running jobs",
         all_of=(Fact.ALIVE, Fact.OTHER_PROVIDER),
         none_of=_ON_ITS_WAY_OUT,
     ),
-    Row(
+    StartRow(
         frozenset({Way.FUNCTION}),
-        Refusal.OTHER_SHAPE,
+        StartRefusal.OTHER_SHAPE,
         "even a takeover would apply the new shape",
         all_of=(Fact.ALIVE, Fact.OTHER_SHAPE),
         none_of=_ON_ITS_WAY_OUT,
     ),
-    Row(
+    StartRow(
         frozenset({Way.FUNCTION}),
-        Step.ATTACH,
+        StartStep.ATTACH,
         "a script may be run again at any time",
         all_of=(Fact.RECORDED, Fact.UP),
         none_of=_ON_ITS_WAY_OUT,
     ),
-    Row(
-        _NEWCOMERS,
-        Refusal.STILL_UP,
+    StartRow(
+        NEWCOMERS,
+        StartRefusal.STILL_UP,
         "`restart` and `apply` do this for a run that is up",
         modes=_RESUMING,
         all_of=(Fact.UP,),
         none_of=_ON_ITS_WAY_OUT,
     ),
-    Row(
-        _REPORTERS,
-        Step.FINISH_AND_SHOW,
+    StartRow(
+        REPORTERS,
+        StartStep.FINISH_AND_SHOW,
         "a restart after a kill must neither repeat the jobs nor spend the budget again",
         modes=_PLAIN,
         any_of=(Fact.SPENT, Fact.FINISHED),
         none_of=(Fact.UNRELATED,),
     ),
-    Row(
-        _NEWCOMERS,
-        Step.FINISH,
+    StartRow(
+        NEWCOMERS,
+        StartStep.FINISH,
         "its outputs and records must be complete before they are judged",
         modes=_RESUMING,
         any_of=(Fact.SPENT, Fact.SEALED),
         none_of=(Fact.UNRELATED,),
     ),
-    Row(
-        _NEWCOMERS,
-        Step.FINISH,
+    StartRow(
+        NEWCOMERS,
+        StartStep.FINISH,
         "a takeover would count the jobs that died with the reconciler as failed",
         modes=_BY_RECORDS,
         all_of=(Fact.CUT_OFF,),
         none_of=(Fact.UNRELATED,),
     ),
-    Row(
-        _REPORTERS,
-        Step.SHOW_UNREPORTED,
+    StartRow(
+        REPORTERS,
+        StartStep.SHOW_UNREPORTED,
         "the command that was to print them was killed",
         modes=_PLAIN,
         all_of=(Fact.UNREPORTED,),
     ),
-    Row(
-        _REPORTERS,
-        Step.SHOW_RECORDS,
+    StartRow(
+        REPORTERS,
+        StartStep.SHOW_RECORDS,
         "no cluster is needed; `--failed` still starts one, for its notification",
         modes=_BY_RECORDS,
         all_of=(Fact.ALL_DONE,),
         none_of=(Fact.NEEDS_CLUSTER,),
     ),
-    Row(
-        _NEWCOMERS - {Way.SERVICE},
-        Step.FINISH_DOWN,
+    StartRow(
+        NEWCOMERS - {Way.SERVICE},
+        StartStep.FINISH_DOWN,
         "the user wants a new run; what cannot be removed is taken over",
         any_of=_ON_ITS_WAY_OUT,
     ),
-    Row(
-        _NEWCOMERS,
-        Step.WARN,
+    StartRow(
+        NEWCOMERS,
+        StartStep.WARN,
         "a new run begins with no results",
         modes=_PLAIN,
         none_of=(Fact.RECORDED, Fact.STORED),
     ),
-    Row(
-        _NEWCOMERS - {Way.DETACHED, Way.FUNCTION},
-        Refusal.IN_SLURM,
+    StartRow(
+        NEWCOMERS - {Way.DETACHED, Way.FUNCTION},
+        StartRefusal.IN_SLURM,
         "the lock is free between two passes",
         all_of=(Fact.IN_SLURM,),
     ),
-    Row(
+    StartRow(
         LAUNCHERS,
-        Step.LAUNCH,
+        StartStep.LAUNCH,
         "the service goes down this table too; if another one is faster, the start goes on",
         none_of=(Fact.UP,),
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Step.LOCK,
+        StartStep.LOCK,
         "a run has one reconciler, so a second one is refused here",
     ),
-    Row(
+    StartRow(
         LAUNCHERS | RECONCILERS,
-        Refusal.FOREIGN,
+        StartRefusal.FOREIGN,
         "another start may have come in between",
         all_of=(Fact.FOREIGN,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.FOLLOWING}),
-        Refusal.UP_ALREADY,
+        StartRefusal.UP_ALREADY,
         "Ctrl-C would end a run that this command has not started",
     ),
-    Row(
+    StartRow(
         frozenset({Way.DETACHED}),
-        Refusal.CANNOT_MOVE,
+        StartRefusal.CANNOT_MOVE,
         "the option would be ignored",
         all_of=(Fact.OTHER_PROVIDER,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.DETACHED, Way.FUNCTION}),
-        Step.JOIN,
+        StartStep.JOIN,
         "the run is up, as was asked",
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Step.DRAIN,
+        StartStep.DRAIN,
         "`down` outlasts a kill and a reboot",
         all_of=(Fact.ENDING,),
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Refusal.WOULD_END_NODES,
+        StartRefusal.WOULD_END_NODES,
         "the nodes were meant to stay",
         all_of=(Fact.ONCE, Fact.BACKGROUND),
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Refusal.STARTED_ELSEWHERE,
+        StartRefusal.STARTED_ELSEWHERE,
         "only the other modes carry results to another provider",
         modes=frozenset(Mode) - _BY_RECORDS,
         all_of=(Fact.OTHER_PROVIDER,),
         none_of=(Fact.UNRELATED, Fact.DRAINING),
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Step.RECORD,
+        StartStep.RECORD,
         "`down` must be able to find every machine that is made from now on",
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Step.TAKE_OVER,
+        StartStep.TAKE_OVER,
         "its nodes and results are still there",
         all_of=(Fact.STORED,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.SERVED_FILE}),
-        Refusal.SAME_BUDGET,
+        StartRefusal.SAME_BUDGET,
         "the other ways ask with the price, which a program cannot",
         all_of=(Fact.SAME_BUDGET,),
     ),
-    Row(
+    StartRow(
         RECONCILERS,
-        Step.BEGIN,
+        StartStep.BEGIN,
         "the mode says which recorded results the new run keeps",
     ),
-    Row(
+    StartRow(
         frozenset({Way.UNSERVED_FILE}),
-        Refusal.NOT_SERVED,
+        StartRefusal.NOT_SERVED,
         "a second cluster would duplicate its nodes",
         all_of=(Fact.STORED,),
     ),
-    Row(
+    StartRow(
         frozenset({Way.UNSERVED_FILE}),
-        Step.GO_ON_AS_PROGRAM,
+        StartStep.GO_ON_AS_PROGRAM,
         "the last run is now the one in the program's own store, if it has one",
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.SET_ASIDE,
+        StartStep.SET_ASIDE,
         "attempt numbers may repeat, so the new output must not go on in the old",
         modes=_PLAIN,
         all_of=(Fact.RECORDED,),
         any_of=(Fact.ENDING, Fact.UNRELATED),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.LOCK,
+        StartStep.LOCK,
         "a state file has one cluster, so a second one is refused here",
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.FOLLOW_MOVE,
+        StartStep.FOLLOW_MOVE,
         "other paths would make other specs, and repeat the jobs",
         all_of=(Fact.MOVED,),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.MEND,
+        StartStep.MEND,
         "the records may prove successes that the state file has lost",
         modes=_RESUMING,
         all_of=(Fact.STORED,),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.FINISH,
+        StartStep.FINISH,
         "as above, but with the program's own providers",
         modes=_RESUMING,
         all_of=(Fact.STORED,),
         any_of=(Fact.CUT_OFF, Fact.ENDING),
         none_of=(Fact.DAMAGED,),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.FINISH,
+        StartStep.FINISH,
         "a new run would forget those machines",
         modes=_RESUMING,
         all_of=(Fact.DRAINING, Fact.HAS_MACHINES),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.WARN,
+        StartStep.WARN,
         "a new run begins with no results",
         modes=_PLAIN,
         all_of=(Fact.OVER,),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.WARN_OF_BUDGET,
+        StartStep.WARN_OF_BUDGET,
         "a program cannot be asked; a state file that is spent stops the cluster by itself",
         all_of=(Fact.OVER, Fact.SAME_BUDGET),
         none_of=(Fact.SPENT,),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.BEGIN,
+        StartStep.BEGIN,
         "the folder must stay while machines may be left",
         modes=_PLAIN,
         all_of=(Fact.OVER,),
         none_of=(Fact.HAS_MACHINES,),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.BEGIN,
+        StartStep.BEGIN,
         "the mode says which recorded results the new run keeps",
         modes=_RESUMING,
         any_of=(Fact.OVER, Fact.NEVER_BEGUN),
     ),
-    Row(
+    StartRow(
         _PROGRAM,
-        Step.TAKE_OVER,
+        StartStep.TAKE_OVER,
         "its nodes and results are still there",
     ),
 )

@@ -81,7 +81,7 @@ def start_table():
     """Return the rows of `start.table` as a Markdown table."""
     lines = ["| | who | mode | facts | step | why |", "|---|---|---|---|---|---|"]
     for number, row in enumerate(table.ROWS, start=1):
-        ways = ", ".join(way.value for way in table.Way if way in row.ways)
+        ways = _names_of(row.ways)
         modes = ", ".join(_word(mode) for mode in Mode if mode in row.modes)
         modes = "any" if len(row.modes) == len(Mode) else modes
         facts = [
@@ -89,7 +89,8 @@ def start_table():
             " or ".join(map(_word, row.any_of)),
             *(f"not {_word(fact)}" for fact in row.none_of),
         ]
-        step = "**refuse**" if isinstance(row.step, table.Refusal) else row.step.value
+        is_refusal = isinstance(row.step, table.StartRefusal)
+        step = f"**refuse:** {row.step.value}" if is_refusal else row.step.value
         cells = number, ways, modes, "; ".join(filter(None, facts)) or "any", step, row.why
         lines.append(f"| {' | '.join(map(str, cells))} |")
     return "\n".join(lines)
@@ -99,6 +100,16 @@ def start_facts():
     """Return a Markdown table that explains the facts of `start_table`."""
     rows = (f"| {_word(fact)} | {fact.value} |" for fact in table.Fact)
     return "\n".join(['| fact | meaning; "it" is the last run |', "|---|---|", *rows])
+
+
+def _names_of(ways):
+    """Return the ways in words, with the name of each group that they contain."""
+    names = []
+    for name, group in ("launchers", table.LAUNCHERS), ("reconcilers", table.RECONCILERS):
+        if group <= ways:
+            names.append(name)
+            ways -= group
+    return ", ".join([*names, *(way.value for way in table.Way if way in ways)])
 
 
 def _word(member):

@@ -24,7 +24,7 @@ from cluster_reconciler.actors.shapes.faults import format_faults
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
 from cluster_reconciler.actors.start.detached import DetachedStart, Shown, launch_in
 from cluster_reconciler.actors.start.endings import mark_reported
-from cluster_reconciler.actors.start.last_run import LastRun, Request
+from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.table import Fact, Way
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, FINISH
@@ -115,7 +115,7 @@ def launch(
 def _start(
     way: Way, loaded: LoadedShape, options: Options, output: Output, caller: "_Caller"
 ) -> DetachedStart:
-    request = Request(
+    request = StartRequest(
         way=way,
         mode=mode_of(options),
         loaded=loaded,

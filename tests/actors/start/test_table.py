@@ -4,23 +4,23 @@ from functools import cache
 
 import pytest
 
-from cluster_reconciler.actors.start.table import ROWS, Fact, Refusal, Step, Way, next_row
+from cluster_reconciler.actors.start.table import ROWS, Fact, StartRefusal, StartStep, Way, next_row
 from cluster_reconciler.messages.start_mode import Mode
 
 FINAL = {
-    *Refusal,
-    Step.FINISH_AND_SHOW,
-    Step.SHOW_UNREPORTED,
-    Step.SHOW_RECORDS,
-    Step.JOIN,
-    Step.GO_ON_AS_FUNCTION,
-    Step.GO_ON_AS_PROGRAM,
-    Step.DRAIN,
-    Step.TAKE_OVER,
-    Step.BEGIN,
+    *StartRefusal,
+    StartStep.FINISH_AND_SHOW,
+    StartStep.SHOW_UNREPORTED,
+    StartStep.SHOW_RECORDS,
+    StartStep.JOIN,
+    StartStep.GO_ON_AS_FUNCTION,
+    StartStep.GO_ON_AS_PROGRAM,
+    StartStep.DRAIN,
+    StartStep.TAKE_OVER,
+    StartStep.BEGIN,
 }
 """The steps after which a start never goes on."""
-STARTS_CLUSTER = {Step.DRAIN, Step.TAKE_OVER, Step.BEGIN}
+STARTS_CLUSTER = {StartStep.DRAIN, StartStep.TAKE_OVER, StartStep.BEGIN}
 
 
 class Undecided(Exception):
@@ -72,7 +72,7 @@ def test_every_start_comes_to_an_end_and_can_reach_each_of_its_rows(way, mode):
 @pytest.mark.parametrize("way", Way)
 @pytest.mark.parametrize("mode", Mode)
 def test_no_cluster_starts_before_the_run_is_locked(way, mode):
-    before_lock = reachable(way, mode, FINAL | {Step.LOCK})
+    before_lock = reachable(way, mode, FINAL | {StartStep.LOCK})
 
     assert not {row.step for row in before_lock} & STARTS_CLUSTER
 
@@ -80,7 +80,7 @@ def test_no_cluster_starts_before_the_run_is_locked(way, mode):
 def test_every_fact_step_and_refusal_has_a_row():
     facts = {fact for row in ROWS for fact in (*row.all_of, *row.any_of, *row.none_of)}
 
-    assert (facts, {row.step for row in ROWS}) == ({*Fact}, {*Step, *Refusal})
+    assert (facts, {row.step for row in ROWS}) == ({*Fact}, {*StartStep, *StartRefusal})
     assert len({*ROWS}) == len(ROWS)
 
 
@@ -131,9 +131,9 @@ spent           PLAIN  | FINISH_AND_SHOW FINISH_AND_SHOW FINISH_AND_SHOW FINISH_
 
 def first_decision(way, mode, facts):
     """Return the first step that is no routine.  That is the lock only if another process has it."""
-    routine = {Step.WARN, Step.RECORD, Step.MEND}
+    routine = {StartStep.WARN, StartStep.RECORD, StartStep.MEND}
     if Fact.UP not in facts:
-        routine.add(Step.LOCK)
+        routine.add(StartStep.LOCK)
     row = next_row(way, mode, facts)
     while row.step in routine:
         row = next_row(way, mode, facts, row)
@@ -153,14 +153,18 @@ def test_each_way_to_start_decides_as_it_was_released(line):
 @pytest.mark.parametrize(
     ("facts", "plain", "resumed"),
     [
-        ({Fact.OVER}, Step.BEGIN, Step.BEGIN),
-        ({Fact.STORED}, Step.TAKE_OVER, Step.TAKE_OVER),
-        ({Fact.STORED, Fact.CUT_OFF}, Step.TAKE_OVER, Step.FINISH),
-        ({Fact.STORED, Fact.CUT_OFF, Fact.DAMAGED}, Step.TAKE_OVER, Step.TAKE_OVER),
-        ({Fact.STORED, Fact.NEVER_BEGUN}, Step.TAKE_OVER, Step.BEGIN),
-        ({Fact.STORED, Fact.RECORDED, Fact.ENDING}, Step.SET_ASIDE, Step.FINISH),
-        ({Fact.STORED, Fact.OVER, Fact.DRAINING}, Step.BEGIN, Step.BEGIN),
-        ({Fact.STORED, Fact.OVER, Fact.DRAINING, Fact.HAS_MACHINES}, Step.TAKE_OVER, Step.FINISH),
+        ({Fact.OVER}, StartStep.BEGIN, StartStep.BEGIN),
+        ({Fact.STORED}, StartStep.TAKE_OVER, StartStep.TAKE_OVER),
+        ({Fact.STORED, Fact.CUT_OFF}, StartStep.TAKE_OVER, StartStep.FINISH),
+        ({Fact.STORED, Fact.CUT_OFF, Fact.DAMAGED}, StartStep.TAKE_OVER, StartStep.TAKE_OVER),
+        ({Fact.STORED, Fact.NEVER_BEGUN}, StartStep.TAKE_OVER, StartStep.BEGIN),
+        ({Fact.STORED, Fact.RECORDED, Fact.ENDING}, StartStep.SET_ASIDE, StartStep.FINISH),
+        ({Fact.STORED, Fact.OVER, Fact.DRAINING}, StartStep.BEGIN, StartStep.BEGIN),
+        (
+            {Fact.STORED, Fact.OVER, Fact.DRAINING, Fact.HAS_MACHINES},
+            StartStep.TAKE_OVER,
+            StartStep.FINISH,
+        ),
     ],
 )
 def test_a_program_decides_as_it_was_released(facts, plain, resumed):
