@@ -26,7 +26,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
     edits,
     scales,
 )
-from cluster_reconciler.actors.service.leaving.answer import leaving_of
+from cluster_reconciler.actors.service.leaving_answer import leaving_of
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeId
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of

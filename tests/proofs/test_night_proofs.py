@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.service.leaving import answer
+from cluster_reconciler.actors.service import leaving_answer as answer
 from cluster_reconciler.actors.store import run_record
 from cluster_reconciler.decider import checkpoints
 from cluster_reconciler.decider.folding import lives

@@ -23,7 +23,8 @@ from cluster_reconciler.actors.control.client import connection
 from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir.folder import runs_dir
-from cluster_reconciler.actors.service.leaving import answer, words
+from cluster_reconciler.actors.service import leaving_answer as answer
+from cluster_reconciler.actors.service.leaving import words
 from cluster_reconciler.actors.service.leaving.facts import terms_of
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.stored_run import StoredRun

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from cluster_reconciler import messages as msg
-from cluster_reconciler.actors.service.leaving.answer import cases_of
+from cluster_reconciler.actors.service.leaving_answer import cases_of
 from cluster_reconciler.decider.leaving import Fate, MachineEnd, Safe, Terms
 from cluster_reconciler.executors.providers.remote.machines.timers import RESULT_S
 from cluster_reconciler.messages.conflicts import lifecycle_of
