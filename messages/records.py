@@ -154,7 +154,7 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
 
     outcome: Outcome
     is_outdated: bool = False
-    """Whether this unsuccessful job was to run again, after a change, a restart or a resume."""
+    """Whether this failed job was to run again, after a change, a restart or a resume."""
     cause: str = ""
     exit_code: int | None = None
     began_at: datetime | None = None

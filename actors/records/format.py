@@ -78,6 +78,8 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     began_at: datetime
     stopping_at: datetime | None = None
     """When the run began to shut down.  A later failure of a job is blamed on that."""
+    outdated: tuple[str, ...] = ()
+    """The jobs that were to run again by then, after a change or a restart."""
     ended_at: datetime | None = None
     is_continuation: bool = False
     """Whether this start took over the results of earlier starts."""

@@ -18,7 +18,7 @@ from cluster_reconciler.actors.reports.accounts import account_of, accounts_of, 
 from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import suspect_after
-from cluster_reconciler.decider.lives.results import is_current, result_of
+from cluster_reconciler.decider.lives.results import result_of
 from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.made_from import settings_of
@@ -74,6 +74,8 @@ class JobRecords:
         self._costs: dict[LogicalNodeId, float | None] = {}
         self._steps: dict[str, EarlierStep] = {}
         self._has_observed = False
+        self._outdated = frozenset(start.outdated)
+        """The jobs that were to run again when a shutdown was killed, which left no shape."""
 
     def put(self, job: JobRecord, home: str = "") -> None:
         """Make this the latest record of its task."""
@@ -199,8 +201,7 @@ class JobRecords:
             return
         if self.desired.is_cancelled(name):
             return  # Its name now stands for another task, which has its own record.
-        # After a killed shutdown the shape is empty, so only the record knows of a change.
-        was_outdated = job is not None and job.is_outdated and not self.desired.shape.groups
+        was_outdated = name in self._outdated and not self.desired.shape.groups
         is_wanted = was_outdated or name in self.desired.nodes or name in self.desired.stopped
         if account.result is None or was_outdated:
             self._keep_late_success(node)
@@ -289,8 +290,6 @@ class JobRecords:
             return
         elif not (job and job.began_at and self._is_open(job)):
             return
-        if self.desired.shape.groups:
-            job = replace(job, is_outdated=is_wanted and not is_current(node, self.desired))
         is_over = is_over or node.record.stage is DESTROYED or node.attempt != job.attempt
         self._update(job, node, account_of(node, None), is_over=is_over)
 

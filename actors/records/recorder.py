@@ -32,6 +32,7 @@ from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import spend_of
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, ManagedNode, expand_shape
+from cluster_reconciler.decider.lives.results import is_current
 from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.named_inputs import left_out_of
@@ -480,7 +481,11 @@ class Recorder:
 
     def _stop(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:
         self._jobs.skip(Lives(state, desired, at, {}).why_skipped)
-        self._use(replace(self._start, stopping_at=self._to_wall_time(at)))
+        if desired.shape.groups:  # Otherwise the shutdown began under an earlier reconciler.
+            wanted = state.nodes.keys() & {*desired.nodes, *desired.stopped}
+            jobs = (name for name in sorted(wanted) if _is_job(state.nodes[name]))
+            outdated = tuple(name for name in jobs if not is_current(state.nodes[name], desired))
+            self._use(replace(self._start, stopping_at=self._to_wall_time(at), outdated=outdated))
 
 
 def wait_unless_stalled(
@@ -530,6 +535,7 @@ def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:
     return replace(
         noted,
         stopping_at=None,
+        outdated=(),
         run_id=shape.run_id,
         is_named=bool(store.run),
         project=store.project,
