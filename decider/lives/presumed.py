@@ -59,4 +59,6 @@ def _result_id(node: ManagedNode | None) -> str | None:
     if node is None or node.life is None or node.life.outcome is not JobResult.SUCCEEDED:
         return None
     fetch = node.life.fetch
-    return fetch.result_id or "" if type(fetch) is Fetched else ""
+    if type(fetch) is Fetched and fetch.result_id:
+        return fetch.result_id
+    return ""

@@ -353,7 +353,7 @@ class DesiredShape:
         shape = self.shape_for(loading.loaded, keeps_scales=False, restart=restart)
         report, edited, of_nodes = (self._restarting if restart else self._sparing)(report, shape)
         repeated = self._repeated(report)
-        if repeated:
+        if has_jobs(running) or has_jobs(shape):
             self._refuse_after_move(loading.loaded)
         scaled_counts = dict(counts_of(running).items() - counts_of(file.shape).items())
         undone = scales(new, with_counts(new, scaled_counts))
@@ -391,15 +391,16 @@ class DesiredShape:
     def _refuse_after_move(self, new: LoadedShape) -> None:
         """Raise RequestRefused if `new` is the run's shape file after its folder has moved.
 
-        A reconciler keeps the paths that it started with, so each new path would count as an edit.
+        A reconciler keeps the paths that it started with, so each new path would count as an edit,
+        and the records of the jobs would name the old project.
         """
         folder = self._folder
         record = folder.record() if folder else None
         if folder and record and (move := move_of(folder, record, new)):
             raise RequestRefused(
                 f"the project has moved from {printable(move.old)} while the run was up, so its "
-                f"finished jobs would run again; move it back, or end the run with "
-                f"{hint(folder, 'down', anywhere=True)} and use `up --resume`, which keeps them"
+                f"jobs would run again; move it back, or end the run with "
+                f"{hint(folder, 'down', anywhere=True)} and use `up --resume`, which keeps the results"
             )
 
     def _restarting(self, report: PlanReport, shape: ClusterShape) -> _NodeChanges:

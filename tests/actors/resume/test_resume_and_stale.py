@@ -240,6 +240,14 @@ def test_a_killed_run_continues_after_its_project_folder_is_renamed(user):
     assert not (user.folder / "project").exists()
 
 
+def test_apply_after_renaming_the_folder_is_refused_even_before_any_job_has_finished(user):
+    write_two_tasks(user, "sleep 300")
+    user("up -d")
+    (user.folder / "project").rename(user.folder / "renamed")
+
+    assert "the project has moved" in user("apply -r job cluster.toml --yes", code=2)
+
+
 def test_apply_after_renaming_the_folder_of_a_live_run_repeats_no_finished_job(user):
     write_sweep(user, "a")
     user("up -d --keep")
