@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.actors.resume.history import standing_in
-from cluster_reconciler.actors.resume.keeping import Keeping, Offer
+from cluster_reconciler.actors.resume.keeping import Keeping, OfferedJob
 from cluster_reconciler.actors.resume.progress import History, Progress, history_of
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
@@ -151,7 +151,7 @@ def _old_work(progress: Progress, keeping: Keeping, wording: Wording) -> Iterato
         )
 
 
-def cannot_place(offer: Offer, error: OSError) -> str:
+def cannot_place(offer: OfferedJob, error: OSError) -> str:
     """Return the refusal for a start that cannot bring a kept job's outputs to their new folder."""
     cause = f"the kept outputs of {offer.job.node} cannot be put into {offer.home}"
     return f"{cause}: {error.strerror or error}; move its folder there away, or make room"

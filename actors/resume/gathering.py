@@ -12,7 +12,12 @@ from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.reader import Records, with_each_checkpoint
 from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.actors.resume.history import spent_in
-from cluster_reconciler.actors.resume.keeping import Facts, Offer, Store, empty_store
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    OfferedJob,
+    StoreTrust,
+    empty_store,
+)
 from cluster_reconciler.actors.resume.progress import (
     History,
     Inform,
@@ -40,7 +45,7 @@ from cluster_reconciler.messages.verdicts import (
 
 def facts_of_new_run(
     loaded: LoadedShape, progress: Progress, mode: Mode, folder: RunFolder, inform: Inform
-) -> Facts:
+) -> EarlierWork:
     """Return the facts for a new run in `folder` that begins from the records of earlier starts."""
     shape = progress.shape
     history = progress.history
@@ -69,12 +74,14 @@ def facts_of_new_run(
         stored = replace(stored, notes=ended.notes, next_attempt=next_attempt)
     digests = command_digests(shape, loaded)
     presumed = presumptions(progress.assessment, mode)
-    return Facts(stored, Store.NEW, shape, tuple(offers), digests, mode, afresh, presumed)
+    return EarlierWork(
+        stored, StoreTrust.NEW, shape, tuple(offers), digests, mode, afresh, presumed
+    )
 
 
 def progress_of_takeover(
     loaded: LoadedShape,
-    facts: Facts,
+    facts: EarlierWork,
     start: str,
     inform: Inform,
 ) -> Progress | None:
@@ -93,12 +100,12 @@ def progress_of_takeover(
     return replace(progress.of_takeover(), shape=facts.shape)
 
 
-def with_own_jobs(facts: Facts, progress: Progress) -> Facts:
+def with_own_jobs(facts: EarlierWork, progress: Progress) -> EarlierWork:
     """Add to the facts of a takeover what its own records say."""
     found = progress.history.found
     returning = {offer.job.task for offer in facts.offers}
     own = (
-        Offer(job, found.home_of(job))
+        OfferedJob(job, found.home_of(job))
         for task, job in progress.records.items()
         if task not in returning
     )
@@ -107,7 +114,7 @@ def with_own_jobs(facts: Facts, progress: Progress) -> Facts:
     return replace(facts, offers=(*own, *facts.offers), afresh=afresh, presumed=presumed)
 
 
-def settled_offer(job: JobRecord, node: str, home: str, found: Records) -> Offer:
+def settled_offer(job: JobRecord, node: str, home: str, found: Records) -> OfferedJob:
     """Offer a job that has succeeded or was cancelled as the job of `node` in `home`."""
     kept = job
     if job.outcome == "cancelled":  # The user may start it again.
@@ -117,7 +124,7 @@ def settled_offer(job: JobRecord, node: str, home: str, found: Records) -> Offer
         kept = replace(kept, node=node, outputs=job.outputs and folder_name(node))
     if node != job.node:
         kept = replace(kept, ran_as=job.ran_as or job.node)
-    return Offer(kept, home, job)
+    return OfferedJob(kept, home, job)
 
 
 def command_digests(
@@ -161,7 +168,7 @@ def with_kept_rows(shape: ClusterShape, stored: Stored) -> ClusterShape:
 
 def _unfinished_offers(
     job: JobRecord, verdict: Verdict | None, home: str, found: Records, inform: Inform
-) -> Iterator[Offer]:
+) -> Iterator[OfferedJob]:
     """Offer the checkpoints and partial outputs of an unfinished job, if it has left any."""
     work = _with_usable_checkpoint(job, found, inform)
     # The job's start finds out whether the folder was moved, removed or restored, and says so.
@@ -172,7 +179,7 @@ def _unfinished_offers(
     if not (work.outputs or work.checkpoint):
         return
     work = replace(work, copies=tuple(_usable_copies(job, found)))
-    yield Offer(_newest_if_edited(work, verdict), home, job)
+    yield OfferedJob(_newest_if_edited(work, verdict), home, job)
 
 
 def _usable_copies(job: JobRecord, found: Records) -> Iterator[Copy]:

@@ -1,7 +1,7 @@
 """Decides which earlier results a start keeps, and builds its first stored state.  It does no I/O.
 
 A new run, a takeover, an edit that adds rows and the repair of a store all go through `keep`.  They
-differ only in the `Facts` that they gather.  Files are put in place afterwards.
+differ only in the `EarlierWork` that they gather.  Files are put in place afterwards.
 """
 
 from collections.abc import Collection, Mapping
@@ -36,7 +36,7 @@ from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.start_mode import Mode
 
 
-class Store(Enum):
+class StoreTrust(Enum):
     """Says how much a run's store knows of the jobs that are offered to it."""
 
     NEW = auto()
@@ -47,7 +47,7 @@ class Store(Enum):
     """It may be damaged, or older than the records."""
 
 
-class Offer(Struct, frozen=True):
+class OfferedJob(Struct, frozen=True):
     """An earlier job whose result or unfinished work a start could keep."""
 
     job: JobRecord
@@ -58,14 +58,14 @@ class Offer(Struct, frozen=True):
     """The record as another start has left it, or None if the job is this start's own."""
 
 
-class Facts(Struct, frozen=True):
+class EarlierWork(Struct, frozen=True):
     """All that decides what a start keeps."""
 
     stored: Stored
-    store: Store
+    store: StoreTrust
     shape: ClusterShape
     """The shape to start with, in which the rows of all offers have their numbers."""
-    offers: tuple[Offer, ...]
+    offers: tuple[OfferedJob, ...]
     """Of several offers for one node, the last that counts is kept."""
     digests: Mapping[tuple[str, str], str] = {}
     """The digest in the store for each group and digest of its command in a record."""
@@ -80,10 +80,10 @@ class Keeping(Struct, frozen=True):
     """The state to start from, and the offers that it includes, by node."""
 
     stored: Stored
-    kept: dict[str, Offer]
+    kept: dict[str, OfferedJob]
 
 
-def keep(facts: Facts, at: datetime) -> Keeping:
+def keep(facts: EarlierWork, at: datetime) -> Keeping:
     """Decide which offers count, and return the stored state that has them."""
     stored = facts.stored
     entries = {str(entry.node): entry for entry in (*stored.resting, *stored.attempts)}
@@ -114,19 +114,21 @@ def with_cancelled(stored: Stored, jobs: Collection[str]) -> Stored:
     return replace(stored, shape=shape.canonical()) if jobs else stored
 
 
-def _counts(offer: Offer, entry: StoredAttempt | None, facts: Facts) -> bool:
+def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) -> bool:
     """Return whether to keep an offer.  `entry` is the node's latest attempt in the store."""
     job = offer.job
     if job.node in facts.afresh:
         return False
-    if facts.store is Store.NEW:
+    if facts.store is StoreTrust.NEW:
         return True
     if job.outcome != "succeeded":
         return False  # Its machine may still have newer work than its record.
     if entry is None:
-        return facts.store is Store.DOUBTED or offer.source is not None
+        return facts.store is StoreTrust.DOUBTED or offer.source is not None
     life = entry.life or Life()
-    if facts.store is Store.INTACT:  # The success gets the present spec, so that no edit undoes it.
+    if (
+        facts.store is StoreTrust.INTACT
+    ):  # The success gets the present spec, so that no edit undoes it.
         return entry.attempt == job.attempt and life.is_done and not life.is_overtaken
     if entry.attempt == job.attempt:
         return life.result is None and entry in facts.stored.attempts
@@ -143,10 +145,10 @@ class _Ended(Struct, frozen=True):
 
 
 def _ended_jobs(
-    kept: Mapping[str, Offer],
+    kept: Mapping[str, OfferedJob],
     specs: Mapping[LogicalNodeId, LogicalNodeSpec],
     desired: ExpandedShape,
-    facts: Facts,
+    facts: EarlierWork,
     at: datetime,
 ) -> dict[LogicalNodeId, _Ended]:
     """Return the kept jobs that have left something, and whose node still stands for their task."""
@@ -167,7 +169,9 @@ def _ended_jobs(
     return ended
 
 
-def _success(offer: Offer, size: int, digests: Mapping[tuple[str, str], str], at: datetime) -> Life:
+def _success(
+    offer: OfferedJob, size: int, digests: Mapping[tuple[str, str], str], at: datetime
+) -> Life:
     job = offer.job
     command = job.made_from.command or ""
     return replace(
@@ -179,7 +183,7 @@ def _success(offer: Offer, size: int, digests: Mapping[tuple[str, str], str], at
     )
 
 
-def _unfinished(offer: Offer, at: datetime) -> Life:
+def _unfinished(offer: OfferedJob, at: datetime) -> Life:
     """Return the state from which a failed, stopped or cancelled job continues."""
     job = offer.job
     copies = tuple(replace(copy, folder=f"{offer.home}/{copy.folder}") for copy in job.copies)
@@ -193,7 +197,7 @@ def _unfinished(offer: Offer, at: datetime) -> Life:
     return life
 
 
-def _fetched(offer: Offer) -> Life:
+def _fetched(offer: OfferedJob) -> Life:
     folder = offer.job.outputs and f"{offer.home}/{offer.job.outputs}"
     return Life(1, fetch=Fetched(), fetched_to=folder, origin=offer.job.fetch)
 
@@ -272,7 +276,7 @@ def _with_unseen_ends(stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeS
     return replace(stored, attempts=tuple(map(prepared, stored.attempts)))
 
 
-def _with_reruns(stored: Stored, facts: Facts) -> Stored:
+def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
     """Return the stored state with the jobs marked that must, or may have to, run from scratch.
 
     Every job that starts afterwards gets the latest code, even if it is not marked.

@@ -18,7 +18,7 @@ from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume import advice
-from cluster_reconciler.actors.resume.keeping import Offer
+from cluster_reconciler.actors.resume.keeping import OfferedJob
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages.records import JobRecord
@@ -50,7 +50,7 @@ class KeptFiles:
             if checkpoint:
                 self._label(checkpoint, job, "")
 
-    def place(self, offers: Iterable[Offer]) -> list[Offer]:
+    def place(self, offers: Iterable[OfferedJob]) -> list[OfferedJob]:
         """Label the folders of these jobs, and link or copy them to where the offers have them.
 
         Return new offers for the unfinished jobs whose files have to stay where they are.  Raises
@@ -73,12 +73,12 @@ class KeptFiles:
                 stuck.append(replace(offer, home=self._found.home_of(source)))
         return stuck
 
-    def _place_outputs(self, offer: Offer, source: JobRecord) -> None:
+    def _place_outputs(self, offer: OfferedJob, source: JobRecord) -> None:
         is_in_place = (offer.job.node, offer.home) == (source.node, self._found.home_of(source))
         if offer.job.outputs and not is_in_place:
             self._place_fetch(self._found.outputs_of(source), offer, offer.job.outputs)
 
-    def _place_checkpoints(self, offer: Offer, source: JobRecord) -> None:
+    def _place_checkpoints(self, offer: OfferedJob, source: JobRecord) -> None:
         names = {offer.job.checkpoint, *(copy.folder for copy in offer.job.copies)}
         for name in sorted(names):
             folder = self._found.checkpoint_of(replace(source, checkpoint=name))
@@ -92,7 +92,7 @@ class KeptFiles:
             elif folder != target:
                 self._place_fetch(folder, offer, name)
 
-    def _place_fetch(self, folder: str | None, offer: Offer, name: str) -> None:
+    def _place_fetch(self, folder: str | None, offer: OfferedJob, name: str) -> None:
         """Link or copy a job's fetched outputs to `name` in its new home, unless they are there."""
         target = f"{offer.home}/{name}"
         origin = origins.read(target)

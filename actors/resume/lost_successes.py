@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.api.reports import RunEvent
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs.journal import EventReader
 from cluster_reconciler.actors.reports.events import EventKind
-from cluster_reconciler.actors.resume.keeping import Offer
+from cluster_reconciler.actors.resume.keeping import OfferedJob
 from cluster_reconciler.actors.resume.progress import History
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.messages import Step
@@ -31,7 +31,7 @@ class _Success(Struct):
 
 def known_successes(
     folder: RunFolder, history: History, stored: Stored
-) -> tuple[tuple[Offer, ...], dict[str, int]]:
+) -> tuple[tuple[OfferedJob, ...], dict[str, int]]:
     """Offer the successes in the run's event log and records to its saved state `stored`.
 
     Also return, by node, the newest attempt whose success an up-to-date store would know.  Even an
@@ -62,10 +62,10 @@ def known_successes(
                     outcome="succeeded",
                     outputs=folder_name(node) if success.is_fetched else "",
                 )
-                offers.append(Offer(assumed, lifecycle.outputs_to))
+                offers.append(OfferedJob(assumed, lifecycle.outputs_to))
             job = recorded.get(node)
             if job and job.outcome == "succeeded":
-                offers.append(Offer(job, history.found.home_of(job)))
+                offers.append(OfferedJob(job, history.found.home_of(job)))
                 if job.attempt > newest:  # An older success may have been dropped on purpose.
                     proven[node] = job.attempt
     return tuple(offers), proven

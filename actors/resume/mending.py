@@ -20,7 +20,7 @@ from cluster_reconciler.actors.records.reader import read
 from cluster_reconciler.actors.records.writer import note_start, noted_start, start_id
 from cluster_reconciler.actors.resume.gathering import command_digests
 from cluster_reconciler.actors.resume.history import with_lost_rows
-from cluster_reconciler.actors.resume.keeping import Facts, Store, keep, with_cancelled
+from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep, with_cancelled
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.lost_successes import known_successes
 from cluster_reconciler.actors.resume.progress import (
@@ -99,7 +99,7 @@ def mend_store(folder: RunFolder, last: LoadedShape, inform: Inform) -> None:
         base = replace(base, shape=_with_known_rows(base.shape, folder, start, history))
 
     offers, proven = known_successes(folder, history, base)
-    facts = Facts(base, Store.DOUBTED, base.shape, offers, command_digests(base.shape))
+    facts = EarlierWork(base, StoreTrust.DOUBTED, base.shape, offers, command_digests(base.shape))
     keeping = keep(facts, datetime.now(UTC))
     lost = [offer.job for offer in keeping.kept.values()]
     if not loss and any(job.attempt <= proven.get(job.node, 0) for job in lost):

@@ -16,7 +16,14 @@ from cluster_reconciler.actors.driver.interfaces import KeepResults
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.gathering import command_digests, settled_offer
-from cluster_reconciler.actors.resume.keeping import Facts, Keeping, Offer, Store, empty_store, keep
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    Keeping,
+    OfferedJob,
+    StoreTrust,
+    empty_store,
+    keep,
+)
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.progress import (
     History,
@@ -47,7 +54,7 @@ class Returning(Struct, frozen=True):
     def __str__(self) -> str:
         return advice.returning_line(len(self.jobs))
 
-    def offers(self, first_attempt: int) -> tuple[Offer, ...]:
+    def offers(self, first_attempt: int) -> tuple[OfferedJob, ...]:
         """Return the successes as offers to the run, with attempt numbers that it has not used."""
         homes = homes_of(self.loaded.shape, project_folder(self.loaded))
         offers = []
@@ -73,7 +80,7 @@ class Returning(Struct, frozen=True):
         shape = self.loaded.shape.with_rows(self.rows)
         offers = self.offers(first_attempt=1)  # The driver assigns the attempts.
         digests = command_digests(shape, self.loaded)
-        facts = Facts(empty_store(shape), Store.NEW, shape, offers, digests)
+        facts = EarlierWork(empty_store(shape), StoreTrust.NEW, shape, offers, digests)
         keeping = keep(facts, datetime.now(UTC))
         records = self.place(keeping)
         stored = keeping.stored

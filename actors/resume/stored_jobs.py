@@ -14,7 +14,7 @@ from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.writer import RecordFile, noted_start
 from cluster_reconciler.actors.resume import advice, gathering
-from cluster_reconciler.actors.resume.keeping import Facts, Store, keep
+from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.resume.progress import (
     History,
@@ -91,7 +91,7 @@ def _take_over(
         stored = replace(stored, shape=replace(stored.shape, rows=returning.rows))
     shape = gathering.with_kept_rows(loaded.shape, stored)
     digests = gathering.command_digests(shape, loaded)
-    facts = Facts(stored, Store.INTACT, shape, offers, digests, mode)
+    facts = EarlierWork(stored, StoreTrust.INTACT, shape, offers, digests, mode)
     progress = None
     if start and mode.resumes:
         progress = gathering.progress_of_takeover(loaded, facts, start.id, inform)

@@ -400,7 +400,7 @@ class DesiredShape:
             raise RequestRefused(
                 f"the project has moved from {printable(move.old)} while the run was up, so its "
                 f"jobs would run again; move it back, or end the run with "
-                f"{hint(folder, 'down', anywhere=True)} and use `up --resume`, which keeps the results"
+                f"{hint(folder, 'down', anywhere=True)} and use `up --resume`, which keeps results"
             )
 
     def _restarting(self, report: PlanReport, shape: ClusterShape) -> _NodeChanges:

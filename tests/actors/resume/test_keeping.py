@@ -6,7 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterShape, Group
-from cluster_reconciler.actors.resume.keeping import Facts, Offer, Store, empty_store, keep
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    OfferedJob,
+    StoreTrust,
+    empty_store,
+    keep,
+)
 from cluster_reconciler.decider import Life, expand_shape
 from cluster_reconciler.decider.lives.groups import is_outdated
 from cluster_reconciler.messages.lives import Copy
@@ -23,11 +29,11 @@ def job(command="old", provider="ssh", **keys):
 
 
 def offer(**fields):
-    return Offer(replace(RECORD, **fields), "/outputs")
+    return OfferedJob(replace(RECORD, **fields), "/outputs")
 
 
 def new_run(*offers, **facts):
-    return keep(Facts(empty_store(job()), Store.NEW, job(), offers, **facts), NOW).stored
+    return keep(EarlierWork(empty_store(job()), StoreTrust.NEW, job(), offers, **facts), NOW).stored
 
 
 def store_with(state):
@@ -46,24 +52,24 @@ def store_with(state):
 @pytest.mark.parametrize(
     ("store", "state", "offered", "is_kept"),
     [
-        (Store.INTACT, "done", offer(), True),
-        (Store.INTACT, "done", offer(attempt=4), False),
-        (Store.INTACT, "overtaken", offer(), False),
-        (Store.INTACT, "running", offer(), False),
-        (Store.INTACT, "absent", offer(), False),
-        (Store.INTACT, "absent", replace(offer(), source=RECORD), True),
-        (Store.DOUBTED, "absent", offer(), True),
-        (Store.DOUBTED, "absent", offer(outcome="stopped"), False),
-        (Store.DOUBTED, "running", offer(), True),
-        (Store.DOUBTED, "running", offer(attempt=4), False),
-        (Store.DOUBTED, "overtaken", offer(), False),
-        (Store.DOUBTED, "done", offer(attempt=6), True),
+        (StoreTrust.INTACT, "done", offer(), True),
+        (StoreTrust.INTACT, "done", offer(attempt=4), False),
+        (StoreTrust.INTACT, "overtaken", offer(), False),
+        (StoreTrust.INTACT, "running", offer(), False),
+        (StoreTrust.INTACT, "absent", offer(), False),
+        (StoreTrust.INTACT, "absent", replace(offer(), source=RECORD), True),
+        (StoreTrust.DOUBTED, "absent", offer(), True),
+        (StoreTrust.DOUBTED, "absent", offer(outcome="stopped"), False),
+        (StoreTrust.DOUBTED, "running", offer(), True),
+        (StoreTrust.DOUBTED, "running", offer(attempt=4), False),
+        (StoreTrust.DOUBTED, "overtaken", offer(), False),
+        (StoreTrust.DOUBTED, "done", offer(attempt=6), True),
     ],
 )
 def test_a_record_counts_unless_the_store_knows_better(store, state, offered, is_kept):
     stored = store_with(state)
 
-    keeping = keep(Facts(stored, store, job(), (offered,)), NOW)
+    keeping = keep(EarlierWork(stored, store, job(), (offered,)), NOW)
 
     assert keeping.kept == ({"t-0": offered} if is_kept else {})
     if is_kept:
@@ -77,7 +83,9 @@ def test_a_record_counts_unless_the_store_knows_better(store, state, offered, is
 @pytest.mark.parametrize("keys", [{}, {"provider": "lab"}, {"reuse": True}])
 def test_a_success_whose_machine_was_not_yet_removed_is_kept_in_spite_of_an_edit(keys):
     edited = expand_shape(job("new", **keys))
-    facts = Facts(store_with("done"), Store.INTACT, edited.shape, (offer(),), mode=Mode.RESUME)
+    facts = EarlierWork(
+        store_with("done"), StoreTrust.INTACT, edited.shape, (offer(),), mode=Mode.RESUME
+    )
 
     node = keep(facts, NOW).stored.nodes_with_lives(NOW)["t-0"]
 
@@ -89,7 +97,9 @@ def test_a_job_that_runs_from_scratch_keeps_nothing():
     facts = {"mode": Mode.STALE, "afresh": frozenset({"t-0"})}
     assert new_run(offer(), **facts).resting == ()
 
-    keeping = keep(Facts(store_with("done"), Store.INTACT, job(), (offer(),), **facts), NOW)
+    keeping = keep(
+        EarlierWork(store_with("done"), StoreTrust.INTACT, job(), (offer(),), **facts), NOW
+    )
 
     (entry,) = keeping.stored.attempts
     assert entry.life.is_overtaken and entry.life.is_discarded

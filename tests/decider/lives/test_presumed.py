@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.resume.keeping import Facts, Store, keep
+from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
 from cluster_reconciler.actors.testing.words import shape
 from cluster_reconciler.decider.lives.presumed import settled
 from cluster_reconciler.messages import Fetched
@@ -24,7 +24,7 @@ def repeating_prep():
         world.exit(node)
         world.run(60)
     grown = shape(PREP, TRAIN, NEW, generation=2).canonical()
-    facts = Facts(world.stored(), Store.INTACT, grown, (), mode=Mode.STALE)
+    facts = EarlierWork(world.stored(), StoreTrust.INTACT, grown, (), mode=Mode.STALE)
     presumed = {"train": (("prep-0", "files"),)}
     facts = replace(facts, afresh=frozenset({"prep-0"}), presumed=presumed)
     world.take_over(old_file=keep(facts, world.now).stored, edited=grown)

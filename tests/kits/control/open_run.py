@@ -10,7 +10,13 @@ from unittest.mock import Mock
 from msgspec.structs import replace
 
 from cluster_reconciler import connect
-from cluster_reconciler.actors.resume.keeping import Facts, Offer, Store, empty_store, keep
+from cluster_reconciler.actors.resume.keeping import (
+    EarlierWork,
+    OfferedJob,
+    StoreTrust,
+    empty_store,
+    keep,
+)
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
@@ -42,12 +48,12 @@ def run_after(count):
     loaded, rows = load(str(file)).loaded, tuple({"x": f"old{n}"} for n in range(count))
     job = JobRecord(id="", group=name, node="", outcome="succeeded")
     done = tuple(
-        Offer(replace(job, node=f"{name}-{n}", attempt=n + 1, values=rows[n]), "")
+        OfferedJob(replace(job, node=f"{name}-{n}", attempt=n + 1, values=rows[n]), "")
         for n in range(count)
     )
     shape = loaded.shape.with_added_rows({name: rows})
     empty = replace(empty_store(shape), next_attempt=count + 1)
-    stored = keep(Facts(empty, Store.NEW, shape, done), datetime.now(UTC)).stored
+    stored = keep(EarlierWork(empty, StoreTrust.NEW, shape, done), datetime.now(UTC)).stored
     RunStore(folder_of(loaded).store).write(stored)
     ended, caller = SimpleQueue(), Mock()
     listener = Mock(event=lambda event: event.kind == "destroyed" and ended.put(event.node))

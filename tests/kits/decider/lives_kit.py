@@ -8,7 +8,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.inherited import inherit
 from cluster_reconciler.actors.driver.job_ends import JobEnds
 from cluster_reconciler.actors.reports.events import state_word
-from cluster_reconciler.actors.resume.keeping import Facts, Store, keep
+from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
 from cluster_reconciler.actors.runtime.driver_actor import DriverActor
 from cluster_reconciler.actors.store.file import decoded, encoded
 from cluster_reconciler.actors.store.first_state import Listing, first_state
@@ -104,7 +104,7 @@ class World(SteppingWorld):
 
     def resumed(self, shape):
         """The state file, as `up --resume` with this shape leaves it."""
-        facts = Facts(self.stored(), Store.INTACT, shape, (), mode=Mode.RESUME)
+        facts = EarlierWork(self.stored(), StoreTrust.INTACT, shape, (), mode=Mode.RESUME)
         return keep(facts, self.now).stored
 
     def take_over(self, down=0, *, has_file=True, old_file=None, edited=None):
