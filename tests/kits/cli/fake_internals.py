@@ -4,7 +4,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
-from cluster_reconciler.actors.service import supervisor
+from cluster_reconciler.actors.cli.up import command
 
 IMPORT_START_WITH = f"""
 import sys
@@ -32,9 +32,8 @@ def start_with(start, patch=setattr):
     """Let `up` run the cluster that `start(loaded, trace, drain_timeout)` gives, without a folder."""
 
     def start_run(service, loaded, _start_cluster):
-        settings = service._settings
+        settings = service.settings
         cluster = start(loaded, settings.trace, settings.drain_timeout)
         return service.start_unstored(cluster, loaded)
 
-    patch(supervisor.RunService, "start", start_run)
-    patch(supervisor, "complete_ending", lambda *_, **__: None)
+    patch(command, "open_run", start_run)
