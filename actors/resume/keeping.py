@@ -126,9 +126,8 @@ def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) 
     if entry is None:
         return facts.store is StoreTrust.DOUBTED or offer.source is not None
     life = entry.life or Life()
-    if (
-        facts.store is StoreTrust.INTACT
-    ):  # The success gets the present spec, so that no edit undoes it.
+    if facts.store is StoreTrust.INTACT:
+        # The success gets the present spec, so that no edit undoes it.
         return entry.attempt == job.attempt and life.is_done and not life.is_overtaken
     if entry.attempt == job.attempt:
         return life.result is None and entry in facts.stored.attempts
