@@ -136,12 +136,12 @@ class Oracle:
         self._commands = self._present_commands()
 
     def submitted(self):
-        """Allow what an executor repeats even with `resume=True`: calls with other data or files."""
+        """Allow what an executor always repeats: calls whose data, variables or outputs differ."""
+        present = [f"{part}{self._project.versions[part, 'trial']}" for part in ("data", "env")]
         for task in {*self._project.tasks()} & self.latest.keys():
             start = self.latest[task]
-            data = f"data{self._project.versions['data', 'trial']}"
-            has_old_data = any(data not in read.version for read in (start.read, *start.continued))
-            if has_old_data or start.mark in self.deleted:
+            is_edited = any(part not in start.read.version for part in present)
+            if is_edited or start.mark in self.deleted:
                 self.asked.add(task)
 
     def taken_over(self, flag):

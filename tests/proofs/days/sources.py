@@ -148,18 +148,11 @@ def dashboard():
         until(lambda: server.printed().endswith("\n"), server.__str__)
         report = json.loads(server.printed())
         run = _get(report, "/api/runs")["chosen"]
-        seen = until(lambda: _if_judged(_get(report, f"/api/runs/{run}")), "the dashboard judges")
         table = _get(report, f"/api/runs/{run}/results")
+        seen = _get(report, f"/api/runs/{run}")
     finally:
         server.kill()
     return [of_nodes("the dashboard", seen["nodes"]), of_table("the dashboard's table", table)]
-
-
-def _if_judged(seen):
-    """Return the dashboard's status, unless it is one of the quick first ones of a live run."""
-    successes = [node for node in seen["nodes"] if node["state"] == "succeeded"]
-    is_judged = not successes or any(node["stale"] is not None for node in successes)
-    return seen if is_judged or not seen["run"]["pid"] else None
 
 
 def _get(report, path):

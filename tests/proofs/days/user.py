@@ -364,6 +364,8 @@ class User:
         """Return the sources that can be read now, besides `results`, `plan` and a copy."""
         if self._phase == "up" and not self._run.is_served:
             return []
+        if self._phase == "killed" and self._has_moved:  # The others say how to take it over.
+            return []
         readers = [sources.status, sources.python, sources.dashboard]
         if self._phase != "killed" and not self._has_no_end:  # `wait` needs a reconciler then.
             readers.append(sources.wait)
