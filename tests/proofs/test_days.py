@@ -24,7 +24,7 @@ def days(*words):
             model.terminate()  # After a timeout, this lets it end its jobs.
 
 
-@pytest.mark.parametrize("seed", [2, 3, 7, 10])
+@pytest.mark.parametrize("seed", [1, 2, 3, 7, 10])
 def test_random_days_break_no_law(seed):
     said = days(seed)
 
