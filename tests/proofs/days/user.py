@@ -266,18 +266,12 @@ class User:
         self._has_moved = True
 
     def move_and_apply(self):
-        """Hand a run that is up to the moved project, or do what the refusal of that advises."""
+        """Try to hand a run that is up to the moved project, and do what the refusal advises."""
         self.move()
         self._report(line := f"apply --yes -r {NAME} cluster.toml")
-        apply = command(line)
-        apply.output(0, 2, 5)
-        if apply.code == 2:
-            assert self._tasks_in("succeeded", "failed"), f"no job has finished, but {apply}"
-            self.down()
-            self.start("--resume")
-        else:
-            self._oracle.applied()
-            self._settle()
+        command(line).output(2)
+        self.down()
+        self.start("--resume")
 
     def copy(self):
         self._report("cp -r the project")
