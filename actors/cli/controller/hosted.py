@@ -179,6 +179,8 @@ def _follow(run: "Run", options: Options, output: Output) -> int:
     from cluster_reconciler.actors.cli.running import command, reporting
     from cluster_reconciler.actors.cli.up.follower import Follower
     from cluster_reconciler.actors.control.api.reports import LogLine
+    from cluster_reconciler.actors.control.client.run import connection_of
+    from cluster_reconciler.actors.control.run_dir.stored import saved_source
 
     has_no_end = options.logs and not (options.once or run.status(details=False).run.jobs)
     follower = Follower(run, has_output=options.logs, timeout=options.timeout)
@@ -192,6 +194,6 @@ def _follow(run: "Run", options: Options, output: Output) -> int:
         command.print_lines(run, [], lines, options, output)
     final = follower.outcome.result()
     if not final.run.jobs and run.has_ended():
-        final = run._reader.source.last_status()
+        final = saved_source(connection_of(run).readable()).last_status()
     report = reporting.print_success if final.run.jobs else reporting.print_summary
     return report(final, options, output)

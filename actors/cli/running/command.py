@@ -36,12 +36,12 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.control.client import selection
 from cluster_reconciler.actors.control.client.live import LookUp
-from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.client.run import Run, connection_of
 from cluster_reconciler.actors.control.client.tables import all_results
 from cluster_reconciler.actors.control.client.teardown import keeps_trying
 from cluster_reconciler.actors.control.client.waiting import kept_lines, why_held
 from cluster_reconciler.actors.control.errors import ControlError, NotUp, RequestRefused
-from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders
 from cluster_reconciler.actors.control.run_dir.stored import (
     RunFiles,
     StoredSource,
@@ -141,10 +141,11 @@ def status(options: Options, output: Output) -> int:
             gap = "\n" if options.watch else ""
             output.data(as_json(current) if options.json else text + gap)
         if current.run.state == "ended":
+            files = connection_of(run).readable()
             if current.warnings and not options.json:  # Those from the run's own time are over.
-                over = run._reader.source.last_status().warnings
+                over = saved_source(files).last_status().warnings
                 output.inform_escaped(*(text for text in current.warnings if text not in over))
-            way = selection.way_to_continue(run._run.readable(), background=current.run.background)
+            way = selection.way_to_continue(files, background=current.run.background)
             if way and not options.json:
                 output.inform_escaped(f"raise budget.total; {way}" if is_spent(current) else way)
             return DONE
@@ -171,10 +172,11 @@ def logs(options: Options, output: Output) -> int:
         follow=options.follow,
         idle=partial(_check_reader, output),
     )
-    output.inform_escaped(*tables.behind_lines(saved_source(run._run.readable()).info(), "log"))
+    files = connection_of(run).readable()
+    output.inform_escaped(*tables.behind_lines(saved_source(files).info(), "log"))
     has_lines = print_lines(run, names, lines, options, output)
     # A run without a folder is known only from its records.
-    if not has_lines and options.tail != 0 and not run._run.readable().path.exists():
+    if not has_lines and options.tail != 0 and not isinstance(files, RunFolder):
         output.inform(
             "no log is kept: nothing was printed, the run had no outputs, or the log was removed "
             "from .results/logs in the outputs folder"
@@ -284,7 +286,7 @@ def stop(options: Options, output: Output) -> int:
 
 
 def _stop_notes(run: Run, status: RunStatus) -> Iterator[str]:
-    if held := why_held(run._run, status):
+    if held := why_held(connection_of(run), status):
         yield held
     elif any(group.is_job and group.stopped for group in status.groups):
         yield "`up --resume` runs a stopped job again unless it has succeeded; `cancel` gives it up"
@@ -323,7 +325,9 @@ def _resume_notes(run: Run, status: RunStatus) -> Iterator[str]:
     """Yield how to run the remaining jobs, if the run has ended."""
     info = status.run
     if info.state == "ended" and info.succeeded + info.cancelled < info.jobs and not status.failure:
-        again = selection.rerun_of(run._run.readable(), info.file, background=info.background)
+        again = selection.rerun_of(
+            connection_of(run).readable(), info.file, background=info.background
+        )
         yield f"the run has ended; {again} runs the jobs that are left"
 
 
@@ -365,9 +369,9 @@ def _change(
 def wait(options: Options, output: Output) -> int:
     """Wait until the run's jobs have ended or, if it has no jobs, until all nodes are running."""
     run, _ = _run_and_words(options, output, most=0, results=True)
-    folder = run._run.folder
+    folder = connection_of(run).folder
     info = StoredSource(folder).info()
-    is_alone = info.state == "unattended" and not (run._run.has_ended() or folder.is_ending())
+    is_alone = info.state == "unattended" and not (run.has_ended() or folder.is_ending())
     if is_alone and info.finishes_jobs and StoredSource(folder).results() is None:
         from cluster_reconciler.actors.cli.up.detached import take_over_to_wait
 
@@ -419,7 +423,7 @@ def _print_rate(run: Run, output: Output) -> None:
     If the run has warned that another run uses the same name, repeat that warning.  This reads only
     the run's files, so it does not hang on an unresponsive reconciler.
     """
-    spend = StoredSource(run._run.folder).spend()
+    spend = StoredSource(connection_of(run).folder).spend()
     if spend and spend.machines:
         output.inform(cost_line(spend))
     with suppress(ControlError):
@@ -472,7 +476,7 @@ def _print_down(run: Run, report: DownReport, options: Options, output: Output) 
         output.inform_escaped(
             *str(report.error).split("\n"), *(f"  {lease}" for lease in report.left)
         )
-        retries = keeps_trying(run._run.folder) or f"{run.hint('down')} tries again"
+        retries = keeps_trying(connection_of(run).folder) or f"{run.hint('down')} tries again"
         output.inform_lines(f"machines may be left{'' if run.has_ended() else f'; {retries}'}")
         if any(map(is_kept_for_outputs, report.left)):
             output.inform_escaped(f"{run.hint('down --abandon-outputs')} gives their outputs up")
@@ -487,9 +491,11 @@ def _print_down(run: Run, report: DownReport, options: Options, output: Output) 
     output.inform_escaped(*(f"not checked: {text}" for text in report.unchecked))
     output.inform_escaped(*kept_lines(report.kept_outputs))
     if run.has_ended() and not options.quiet:
-        output.inform_escaped(*filter(None, [selection.way_to_continue(run._run.readable())]))
+        output.inform_escaped(
+            *filter(None, [selection.way_to_continue(connection_of(run).readable())])
+        )
     if options.run is None and not options.names:
-        output.inform_escaped(*selection.still_up_here(besides=run._run.folder))
+        output.inform_escaped(*selection.still_up_here(besides=connection_of(run).folder))
 
 
 def _run_and_words(

@@ -106,17 +106,17 @@ def _of_reconciler(request: Request, run: Connection, options: Options) -> HostL
         raise
 
 
-def _alone(request: Request, folder: RunFiles | None, options: Options, output: Output) -> HostList:
+def _alone(request: Request, files: RunFiles | None, options: Options, output: Output) -> HostList:
     # ruff: noqa: PLC0415  # these are slow to import, and a reconciler's answer needs none
     from cluster_reconciler.actors.cli.log import logging_to
     from cluster_reconciler.actors.service.hosts import answer_alone
 
-    is_up = folder is not None and not is_archived(folder)
+    is_up = files is not None and not is_archived(files)
     with logging_to(output, quiet=False):
-        listing = answer_alone(request, folder)
-    if folder is None or not is_up or isinstance(request, protocol.Hosts):
+        listing = answer_alone(request, files)
+    if files is None or not is_up or isinstance(request, protocol.Hosts):
         return listing
-    run = Connection(folder, progress(options, output))
+    run = Connection(files, progress(options, output))
     if run.folder.pid() is not None:  # It has just started, perhaps before the mark was stored.
         return _of_reconciler(request, run, options)
     if request.mark == "drained" and not options.no_wait and (left := control.not_empty(listing)):
@@ -124,8 +124,8 @@ def _alone(request: Request, folder: RunFiles | None, options: Options, output: 
     return listing
 
 
-def _outcome(host: HostView, folder: RunFiles | None) -> str:
-    resume = hint(folder, "hosts resume", host.name) if folder else f"`hosts resume {host.name}`"
+def _outcome(host: HostView, files: RunFiles | None) -> str:
+    resume = hint(files, "hosts resume", host.name) if files else f"`hosts resume {host.name}`"
     if host.state == "gone":
         return f"{host.name} is declared gone; if it returns, its old nodes are ended"
     if host.state == "draining":
@@ -142,14 +142,14 @@ def _outcome(host: HostView, folder: RunFiles | None) -> str:
     return f"{host.name} {empty}; {resume} takes it back into use"
 
 
-def _what_is_left(folder: RunFiles, request: protocol.MarkHosts) -> Iterator[str]:
+def _what_is_left(files: RunFiles, request: protocol.MarkHosts) -> Iterator[str]:
     """Yield a warning if the run cannot fully act on a change made with the `hosts` subcommand.
 
     That happens if the run's reconciler is not running, or if some services now fit on no host.
     Lack of room is not reported after `hosts resume`, because the services have not tried the
     resumed host yet.
     """
-    run = Connection(folder, None)
+    run = Connection(files, None)
     if run.has_ended():
         return
     if (status := control.status_of(run)) is None:

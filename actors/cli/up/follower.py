@@ -8,7 +8,8 @@ from datetime import datetime, timedelta
 from heapq import merge
 
 from cluster_reconciler.actors.control.api.reports import LogLine, RunEvent, RunStatus
-from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.client.live import reader_of
+from cluster_reconciler.actors.control.client.run import Run, connection_of
 from cluster_reconciler.actors.logs.journal import EventReader
 
 POLL_S = 0.05
@@ -44,10 +45,11 @@ class Follower:
 
         `idle()` is called between two polls.
         """
-        run, since = self._run._run, self._since
+        run = connection_of(self._run)
+        since = self._since
         events = EventReader(run.folder.path)
         past, read_more = (
-            self._run._reader.log_reader((), whole=bool(since)) if self._has_output else ((), None)
+            reader_of(run).log_reader((), whole=bool(since)) if self._has_output else ((), None)
         )
         nodes: set[str] = set()  # The stored status may not list a new node yet.
 

@@ -536,6 +536,11 @@ class Run:
         return teardown.down(self._run, timeout, abandon_outputs=abandon_outputs)
 
 
+def connection_of(run: Run) -> Connection:
+    """Return the run's connection, for subcommands that need more than the public API offers."""
+    return run._run
+
+
 def _all_copied(
     sessions: ExecSessions, nodes: Sequence[str], work: Callable[[str], CopyResult], parallel: int
 ) -> list[CopyResult]:

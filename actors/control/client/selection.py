@@ -55,35 +55,35 @@ def current_project() -> Path | None:
     return project_file(current_directory())
 
 
-def is_called(folder: RunFiles, name: str) -> bool:
-    """Return whether `name` refers to the run in `folder`.
+def is_called(files: RunFiles, name: str) -> bool:
+    """Return whether `name` refers to the run with these `files`.
 
     The accepted forms are NAME, NUMBER, NUMBER-HASH (the run's id), and NAME@HASH from `ps --all`.
     """
-    key = id_of(folder)
-    names = folder.origin().name, key, key.rpartition("-")[0]
-    if "@" in name and not is_archived(folder) and name == _label_of(folder):
+    key = id_of(files)
+    names = files.origin().name, key, key.rpartition("-")[0]
+    if "@" in name and not is_archived(files) and name == _label_of(files):
         return True
-    return bool(name) and (name in names or is_exactly(folder, name))
+    return bool(name) and (name in names or is_exactly(files, name))
 
 
-def is_exactly(folder: RunFiles, name: str | None) -> bool:
+def is_exactly(files: RunFiles, name: str | None) -> bool:
     """Return whether the run has ended and `name` is its id from `ps --all` or `results --all`."""
-    if name is None or "@" not in name or not is_archived(folder):
+    if name is None or "@" not in name or not is_archived(files):
         return False
-    return name == ended_id(folder) or name == _label_of(folder)
+    return name == ended_id(files) or name == _label_of(files)
 
 
-def ended_name(folder: RunFiles) -> str:
+def ended_name(files: RunFiles) -> str:
     """Return an ended run's NAME@HASH id, preferring the id that `results --all` shows."""
-    label = _label_of(folder)
-    return label if label and label.isprintable() else ended_id(folder)
+    label = _label_of(files)
+    return label if label and label.isprintable() else ended_id(files)
 
 
-def _label_of(folder: RunFiles) -> str | None:
+def _label_of(files: RunFiles) -> str | None:
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
-    start = recorded.start_of(folder)
+    start = recorded.start_of(files)
     return recorded.start_label(start) if start else None
 
 
@@ -200,10 +200,10 @@ def _was_started_here(run: Origin) -> bool:
     return project_of(start) == project.parent if project else start == current_directory()
 
 
-def _began_after(folder: RunFiles, ended: Sequence[RunFiles]) -> bool:
+def _began_after(files: RunFiles, ended: Sequence[RunFiles]) -> bool:
     if not ended:
         return True
-    record = folder.record() if isinstance(folder, RunFolder) else None
+    record = files.record() if isinstance(files, RunFolder) else None
     return record is not None and record.started_at.timestamp() > max(map(ended_at, ended))
 
 
@@ -432,18 +432,18 @@ def end_hint(folder: RunFolder, *, anywhere: bool = False) -> str:
     return f"{down} and then `gc --yes`" if needs_gc else down
 
 
-def hint(folder: RunFiles, verb: str, *words: str, anywhere: bool = False) -> str:
+def hint(files: RunFiles, verb: str, *words: str, anywhere: bool = False) -> str:
     """Format a subcommand for this run in backticks, for use in a message.
 
     `-r NAME` is added unless the current directory already selects the run.  Set `anywhere` to
     always add it, for a message that may be read in another directory.
     """
     chosen: Sequence[RunFiles] = [] if anywhere else candidates(run_folders(), None)
-    if not anywhere and not chosen and is_archived(folder):
-        ended = ended_runs() if folder.path.exists() else past_runs()
+    if not anywhere and not chosen and is_archived(files):
+        ended = ended_runs() if files.path.exists() else past_runs()
         chosen = candidates(ended, None)[:1]
-    is_chosen = [match.path for match in chosen] == [folder.path]
-    run = [] if is_chosen else _naming(unique_name(folder))
+    is_chosen = [match.path for match in chosen] == [files.path]
+    run = [] if is_chosen else _naming(unique_name(files))
     ends_options = ["--"] if any(word.startswith("-") for word in words) else []
     return f"`{shlex.join([*verb.split(), *run, *ends_options, *words])}`"
 
@@ -456,17 +456,17 @@ def start_hint(folder: RunFolder) -> str:
     return f"`up -d {shlex.quote(origin.own_file or 'FILE')}`"
 
 
-def unique_name(folder: RunFiles) -> str:
+def unique_name(files: RunFiles) -> str:
     """Return the run's name, or its id if another run has the same name."""
-    name = saved_source(folder).info().name
-    if is_archived(folder):
+    name = saved_source(files).info().name
+    if is_archived(files):
         meant = [f.path for f in (*run_folders(), *ended_runs()) if is_called(f, name)]
-        if meant == [folder.path] and name.isprintable():
+        if meant == [files.path] and name.isprintable():
             return name
         # In a copied project, the records' name may also select the original's run.
-        return ended_name(folder) if folder.path.exists() else ended_id(folder)
-    is_shared = any(is_called(f, name) and f.path != folder.path for f in run_folders())
-    return id_of(folder) if is_shared or not name.isprintable() else name
+        return ended_name(files) if files.path.exists() else ended_id(files)
+    is_shared = any(is_called(f, name) and f.path != files.path for f in run_folders())
+    return id_of(files) if is_shared or not name.isprintable() else name
 
 
 def _naming(name: str) -> list[str]:

@@ -174,9 +174,9 @@ def _group_view(group: GroupRecord, project: str) -> GroupView:
     )
 
 
-def start_of(folder: RunFolder | RecordedSource) -> StartRecord | None:
+def start_of(files: RunFolder | RecordedSource) -> StartRecord | None:
     """Return the record that was written when this run started, or None if there is none."""
-    return folder.start.record if isinstance(folder, RecordedSource) else noted_start(folder.store)
+    return files.start.record if isinstance(files, RecordedSource) else noted_start(files.store)
 
 
 def start_label(start: StartRecord) -> str:
@@ -184,38 +184,38 @@ def start_label(start: StartRecord) -> str:
     return f"{start.run}@{crc32(start.id.encode()) % 16**6:06x}"
 
 
-def records_of(folder: RunFolder | RecordedSource) -> tuple[Records, RecordedStart | None]:
+def records_of(files: RunFolder | RecordedSource) -> tuple[Records, RecordedStart | None]:
     """Read all records that are stored with this run's outputs.
 
     Return those records, and the part that belongs to this run, or None if no part does.
     """
-    if isinstance(folder, RecordedSource):
-        return folder.records, folder.start
-    if (noted := noted_start(folder.store)) is None:
+    if isinstance(files, RecordedSource):
+        return files.records, files.start
+    if (noted := noted_start(files.store)) is None:
         return read([]), None
     records = _read_with_named_homes(_homes_in(noted, noted.project), noted.project)
     start = next((start for start in records.starts if start.record.id == noted.id), None)
     return records, start and RecordedStart(start.record, noted.project, start.jobs)
 
 
-def jobs_recorded_in(folder: RunFolder | RecordedSource) -> list[JobRecord]:
+def jobs_recorded_in(files: RunFolder | RecordedSource) -> list[JobRecord]:
     """Return the last record of each task of this run, without reading those of other runs."""
-    if isinstance(folder, RecordedSource):
-        return [*folder.start.latest().values()]
-    noted = noted_start(folder.store)
+    if isinstance(files, RecordedSource):
+        return [*files.start.latest().values()]
+    noted = noted_start(files.store)
     starts = read(_homes_in(noted, noted.project), noted.id).starts if noted else []
     return [job for start in starts for job in start.latest().values()]
 
 
-def kept_logs(folder: RunFolder | RecordedSource) -> dict[str, Path]:
+def kept_logs(files: RunFolder | RecordedSource) -> dict[str, Path]:
     """Return the log folders that were saved with the run's outputs, by node name.
 
     Return {} if the run is still in the state directory, since its logs are read from there.
     """
-    if not isinstance(folder, RecordedSource):
+    if not isinstance(files, RecordedSource):
         return {}
-    jobs = folder.start.latest().values()
-    return {job.node: log for job in jobs if (log := kept_log(folder.records, job))}
+    jobs = files.start.latest().values()
+    return {job.node: log for job in jobs if (log := kept_log(files.records, job))}
 
 
 def kept_log(records: Records, job: JobRecord) -> Path | None:
@@ -240,8 +240,8 @@ def past_runs(directory: Path | None) -> list[RunFolder | RecordedSource]:
         if (start.record.id, os.path.realpath(start.project)) not in known
     )
 
-    def end_of(folder: RunFolder | RecordedSource) -> datetime:
-        start, at = start_of(folder), datetime.fromtimestamp(ended_at(folder), UTC)
+    def end_of(files: RunFolder | RecordedSource) -> datetime:
+        start, at = start_of(files), datetime.fromtimestamp(ended_at(files), UTC)
         return records.ordered_time(start.id, at) if start else at
 
     return sorted([*archived, *recorded], key=end_of, reverse=True)

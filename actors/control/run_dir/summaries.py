@@ -167,7 +167,7 @@ class Summaries:
         self,
         judged: Judged,
         names: Sequence[str],
-        folder: RunFiles,
+        files: RunFiles,
         wanted: Sequence[str] = (),
     ) -> ResultTable:
         """Build the result table for these jobs or groups, as `Run.results` describes.
@@ -176,16 +176,16 @@ class Summaries:
         """
         jobs = _chosen(judged.status, names)
         remarks = stale_lines((job for job in jobs if job.remarks), with_remarks=True)
-        rows, warnings = self.rows(judged, jobs, folder), (*judged.warnings, *remarks)
+        rows, warnings = self.rows(judged, jobs, files), (*judged.warnings, *remarks)
         warnings += unchecked_calls(job.values for job in jobs if job.result == "succeeded")
         return table_of(judged.status.run.name, rows, warnings=warnings, wanted=wanted)
 
     def series(
-        self, judged: Judged, names: Sequence[str], folder: RunFiles
+        self, judged: Judged, names: Sequence[str], files: RunFiles
     ) -> tuple[JobSeries, ...]:
         """Return the curves of these jobs or groups, as `Run.series` describes."""
         jobs, curves = _chosen(judged.status, names), []
-        for job, row in zip(jobs, self.rows(judged, jobs, folder, with_points=True), strict=True):
+        for job, row in zip(jobs, self.rows(judged, jobs, files, with_points=True), strict=True):
             facts = job.node, job.group, job.values, job.state
             curves.append(JobSeries(*facts, row.series, row.age, _joined(row.notes)))
         return tuple(curves)
@@ -194,7 +194,7 @@ class Summaries:
         self,
         judged: Judged,
         jobs: Sequence[NodeView],
-        folder: RunFiles,
+        files: RunFiles,
         *,
         with_points: bool = False,
     ) -> list[JobRow]:
@@ -206,10 +206,10 @@ class Summaries:
         known = [(job, groups[job.group]) for job in jobs if job.group in groups]
         writers = [(job, group) for job, group in known if group.summary]
         self._readers = {j.node: self._readers.get(j.node) or SummaryReader() for j, _ in writers}
-        summaries = self._fetched(judged, writers, folder, with_points)
+        summaries = self._fetched(judged, writers, files, with_points)
         times = self._add_live(summaries, writers, run.run_id)
         logs = {
-            job.node: self._printed(judged, job, group.scalars, folder, with_points)
+            job.node: self._printed(judged, job, group.scalars, files, with_points)
             for job, group in known
             if group.scalars and job.attempt is not None and job.state not in _WAITING
         }
@@ -220,7 +220,7 @@ class Summaries:
         gangs_with_lines = {
             job.group for job in members if job.node in logs and logs[job.node].series
         }
-        durations = _interrupted_durations(jobs, folder)
+        durations = _interrupted_durations(jobs, files)
 
         def row(job: NodeView) -> JobRow:
             summary, printed = summaries.get(job.node, _NONE), logs.get(job.node, Printed())
@@ -244,14 +244,14 @@ class Summaries:
         return [*map(row, jobs)]
 
     def _fetched(
-        self, judged: Judged, writers: _Jobs, folder: RunFiles, with_points: bool
+        self, judged: Judged, writers: _Jobs, files: RunFiles, with_points: bool
     ) -> dict[str, Summary]:
         """Return the summary of each ended job, by node name.
 
         A job that is being rerun is left out, because its outputs are out of date.
         """
         ended = [(job, group) for job, group in writers if job.state in _ENDED]
-        unread = {} if with_points else _from_records(ended, folder)
+        unread = {} if with_points else _from_records(ended, files)
         listed = cache(origins.names_in)
         summaries = {
             job.node: _read(self._readers[job.node], job, group, listed)
@@ -261,7 +261,7 @@ class Summaries:
         if summaries:
             from cluster_reconciler.actors.control.run_dir import masking  # noqa: PLC0415  # slow
 
-            summaries |= masking.masked_summaries(folder, (job for job, _ in ended), summaries)
+            summaries |= masking.masked_summaries(files, (job for job, _ in ended), summaries)
         summaries |= unread
         for node, recorded in judged.summaries.items():
             if recorded.fault or not summaries.get(node, _NONE).version:
@@ -305,11 +305,11 @@ class Summaries:
         judged: Judged,
         job: NodeView,
         patterns: dict[str, str],
-        folder: RunFiles,
+        files: RunFiles,
         with_points: bool,
     ) -> Printed:
         """Return the numbers in a job's log, or else those in its record."""
-        log = judged.logs.get(job.node) or output_folder(folder.path, job.node)
+        log = judged.logs.get(job.node) or output_folder(files.path, job.node)
         key, printed = self._ended_logs.pop(job.node, (None, None))
         if key != (job, patterns, log, with_points):
             printed = read_printed(log, patterns, job.attempt or 0, is_over=_is_over(job))
@@ -338,7 +338,7 @@ def _joined(notes: Iterable[str]) -> str:
     return "; ".join(filter(None, dict.fromkeys(notes)))
 
 
-def _from_records(jobs: _Jobs, folder: RunFiles) -> dict[str, Summary]:
+def _from_records(jobs: _Jobs, files: RunFiles) -> dict[str, Summary]:
     """Return the recorded numbers that can spare us parsing a job's files, by node name.
 
     The job must have succeeded, and neither its outputs nor its `summary` key may have changed.
@@ -354,13 +354,13 @@ def _from_records(jobs: _Jobs, folder: RunFiles) -> dict[str, Summary]:
 
     return {
         record.node: summary_of(record)
-        for record in recorded.jobs_recorded_in(folder)
+        for record in recorded.jobs_recorded_in(files)
         if (job := current.get((record.node, record.summary)))
         if record.extremes and record.outcome == "succeeded" and job.origin in {None, record.fetch}
     }
 
 
-def _interrupted_durations(jobs: Iterable[NodeView], folder: RunFiles) -> dict[str, float | None]:
+def _interrupted_durations(jobs: Iterable[NodeView], files: RunFiles) -> dict[str, float | None]:
     """Return for how long stopped and cancelled jobs ran, as their records say."""
     ended = {
         job.node: (job.state, job.values) for job in jobs if job.state in {"stopped", "cancelled"}
@@ -369,7 +369,7 @@ def _interrupted_durations(jobs: Iterable[NodeView], folder: RunFiles) -> dict[s
         return {}
     from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
 
-    records = recorded.jobs_recorded_in(folder)
+    records = recorded.jobs_recorded_in(files)
     return {r.node: r.duration for r in records if ended.get(r.node) == (r.outcome, r.values)}
 
 
