@@ -39,6 +39,8 @@ def judged(
     records = cache(lambda: read(recorder.homes()))
 
     def condition_of(record: JobRecord) -> Condition:
+        if record.id not in present:  # It is an earlier success, which only the records know.
+            return records().condition_of(record)
         job = jobs.get(record.node)
         if not (job and job.outputs):
             return "intact"
@@ -47,6 +49,7 @@ def judged(
 
     recorder.flush()
     done = {task: job for task, job in recorder.latest().items() if job.is_settled}
+    present = {job.id for job in done.values()}
     judge = FreshnessJudge(fingerprinter, recorder.homes(), condition_of)
     past = (job for run in {job.run for job in done.values()} for job in records().jobs_of(run))
     assessment = judge.assess(wanted_in(shape), sources_by_group(shape, file.elsewhere), done, past)

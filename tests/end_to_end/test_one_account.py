@@ -135,3 +135,20 @@ def test_the_step_after_a_failed_job_is_skipped_even_if_down_finds_no_reconciler
     user("down")
 
     assert ("skipped", "task has failed") in agreed_jobs()
+
+
+def test_a_later_step_is_current_in_the_live_run_while_deleted_outputs_are_made_again(user):
+    # given a step after a job whose outputs are gone
+    keys = 'restart = "never"\noutputs = "out"'
+    last = f'[groups.last]\ncommand = "echo 2 > out"\nafter = "task"\n{keys}'
+    write_jobs(user, f"{AFTER_GO}; echo 1 > out", f"{keys}\n{last}")
+    Path("go").touch()
+    user("up")
+    Path("go").unlink()
+    shutil.rmtree("outputs/task-0")
+
+    user("up -d --stale")
+    until(lambda: len(starts()) == 2)
+
+    stale = {node["node"]: node["stale"] for node in user.json("status")["nodes"]}
+    assert stale == {"last-0": [], "task-0": None}
