@@ -54,7 +54,7 @@ class Fact(Enum):
     IN_SLURM = "no reconciler runs, but Slurm has one queued"
     BACKGROUND = "it was started in the background"
     ALIVE = "it is up, or its nodes outlive their reconciler"
-    CUT_OFF = "it has jobs, which end with their reconciler"
+    CUT_OFF = "it has jobs, and has not moved, but its nodes do not outlive their reconciler"
     IDLE = "its jobs have ended, and its machines wait for `idle_timeout`"
     UNFINISHED = "it has jobs without a result"
     ENDING = "`down` was begun"
