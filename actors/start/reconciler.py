@@ -1,5 +1,8 @@
 """Takes the steps of the table for a start whose own process becomes the run's reconciler."""
 
+import os
+from pathlib import Path
+
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunStatus
@@ -88,10 +91,6 @@ class _OwnStart:
         """That file with the changes of commands such as `scale`."""
 
     def run(self) -> DesiredShape | RunStatus:
-        try:
-            self._find_folder()
-        except ProviderError as error:
-            return self._start_unstored(error)
         actions: Actions[DesiredShape | RunStatus] = {
             **ENDINGS,
             StartStep.LOCK: self._lock,
@@ -103,13 +102,17 @@ class _OwnStart:
         return follow_table(self._request, self._find_folder, actions)
 
     def _find_folder(self) -> RunFolder:
-        return self._folder or run_identity.folder_of(self._request.loaded)
+        try:
+            return self._folder or run_identity.folder_of(self._request.loaded)
+        except ProviderError:  # There is no state directory, but the records may still answer.
+            return RunFolder(Path(os.devnull, "run"))
 
     def _lock(self, last: LastRun) -> DesiredShape | None:
         must_exist = self._settings.only_takes_over or self._request.way is Way.SLURM
         try:
-            run = StoredRun(last.folder, create=not must_exist)
-        except OSError as error:
+            folder = self._folder or run_identity.folder_of(last.loaded)
+            run = StoredRun(folder, create=not must_exist)
+        except (OSError, ProviderError) as error:
             return self._start_unstored(error)
         self._service.hold(run)
         self._folder = run.folder

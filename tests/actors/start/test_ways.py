@@ -13,6 +13,8 @@ from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.providers import state_dir
 from tests.kits.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.process
@@ -103,3 +105,25 @@ def test_a_start_repeats_only_the_expected_tasks_of_the_last_run(user, situation
         has_started = way(resume)
 
     assert (ran() if has_started else REFUSED) == EXPECTED[situation, resume][WAYS.index(way)]
+
+
+def test_resuming_shows_finished_results_even_if_there_is_no_state_directory(user, monkeypatch):
+    # given a run that has ended, with its records beside its outputs
+    Path(FILE).write_text(
+        f'[groups.t]\ncommand = "echo 1 | tee out >>{Path.cwd()}/ran"\n'
+        'restart = "never"\noutputs = ["out"]\n'
+    )
+    assert main(["up"]) == exit_codes.DONE
+
+    # when the user has no home directory, as in a container with an unknown user id
+    def homeless(path):
+        raise ProviderError("there is no home directory")
+
+    with monkeypatch.context() as patch:
+        patch.delenv("XDG_STATE_HOME")
+        patch.setattr(state_dir, "expanded", homeless)
+        codes = main(["up", "--resume"]), main(["up", "--resume", "--keep"])
+
+    # then the records are enough to answer, but not to start a cluster
+    assert codes == (exit_codes.DONE, exit_codes.INVALID)
+    assert ran() == "1"
