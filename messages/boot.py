@@ -159,6 +159,11 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     """Absolute paths of `.env` files on the reconciler's machine, which are read at each start.  A
     later one overrides an earlier one, and `env` overrides all."""
 
+    @property
+    def is_job(self) -> bool:
+        """Return whether the command is a job, which runs to completion, rather than a service."""
+        return self.lifecycle is not None and self.lifecycle.is_job
+
     def __eq__(self, other: object) -> bool:
         """Compare two specs, ignoring the order of their mounts and output sources.
 

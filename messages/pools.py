@@ -84,6 +84,11 @@ def is_pool(spec: LogicalNodeSpec) -> bool:
     return lifecycle is not None and lifecycle.reuse and spec.group_id.endswith(POOL)
 
 
+def is_job(spec: LogicalNodeSpec) -> bool:
+    """Return whether the node is a job.  A node that only holds a machine for jobs is none."""
+    return spec.boot.is_job and not is_pool(spec)
+
+
 def is_pooled(spec: LogicalNodeSpec) -> bool:
     """Return whether the node is a task that runs on one of its group's reusable machines."""
     lifecycle = spec.boot.lifecycle

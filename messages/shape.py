@@ -262,6 +262,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
         pool, extra = group.pool, self.extra_machines.get(group.group_id)
         return replace(pool, count=pool.count + extra) if pool and pool.count and extra else pool
 
+    def job_groups(self) -> tuple[RunNodeGroupSpec, ...]:
+        """Return the user's groups whose nodes are jobs, also those with a count of 0."""
+        return tuple(group for group in self.groups if group.boot.is_job)
+
     def open_groups(self) -> tuple[NodeGroupId, ...]:
         """Return the groups that wait for more rows, and so keep the run from finishing."""
         names = (group.group_id for group in self.groups if group.open_matrix)
@@ -391,7 +395,7 @@ def _without_old_orders(shape: ClusterShape) -> ClusterShape:
     dropped for a node that the user has stopped.
     """
     nodes = {node for group in shape.with_pools() for node in shape.tasks_of(group)}
-    jobs = {g.group_id for g in shape.groups if g.boot.lifecycle and g.boot.lifecycle.is_job}
+    jobs = {group.group_id for group in shape.job_groups()}
     known = (node for node in shape.cancelled if node in nodes or group_of(node) in shape.rows)
     cancelled = with_their_gangs({node for node in known if group_of(node) in jobs}, shape)
     stopped = with_their_gangs(nodes & {*shape.stopped, *cancelled}, shape)

@@ -31,7 +31,7 @@ from cluster_reconciler.messages import (
     NodeGroupId,
 )
 from cluster_reconciler.messages.accounts import JobAccount, account_in
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_job
 from cluster_reconciler.messages.records import (
     EarlierStep,
     Fingerprints,
@@ -368,7 +368,7 @@ class JobRecords:
             return None
         steps: dict[str, EarlierStep] = {}
         for name in filter(lives.__contains__, group.after):
-            if (lifecycle := lives[name].boot.lifecycle) and lifecycle.is_job:
+            if lives[name].boot.is_job:
                 if name not in self._steps:
                     tasks = self.desired.shape.tasks_of(lives[name]).items()
                     keys = (task_key(name, *task) for task in tasks)
@@ -418,11 +418,6 @@ class JobRecords:
             after=steps and {name: EarlierStep(step.tasks) for name, step in steps.items()},
             checkpoint=(Fingerprints(),) if life.resumes else (),
         )
-
-
-def is_job(spec: LogicalNodeSpec) -> bool:
-    """Return whether the node is a job, and so gets a record."""
-    return bool(spec.boot.lifecycle and spec.boot.lifecycle.is_job) and not is_pool(spec)
 
 
 def _task_of(node: ManagedNode) -> TaskKey:

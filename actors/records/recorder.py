@@ -24,7 +24,7 @@ from cluster_reconciler.actors.records.format import StartRecord, start_name
 from cluster_reconciler.actors.records.groups import group_record
 from cluster_reconciler.actors.records.homes import recorded_names
 from cluster_reconciler.actors.records.job_inputs import Inputs, JobInputs
-from cluster_reconciler.actors.records.job_records import Describe, JobRecords, is_job
+from cluster_reconciler.actors.records.job_records import Describe, JobRecords
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import KEPT, noted_start
@@ -43,11 +43,10 @@ from cluster_reconciler.messages import (
     LogicalNodeId,
     NodeManagerCommand,
     OperationOutcome,
-    RunNodeGroupSpec,
     StartBootstrap,
 )
 from cluster_reconciler.messages.accounts import JobAccount
-from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.pools import is_job, is_pool
 from cluster_reconciler.messages.records import (
     Fingerprints,
     JobRecord,
@@ -140,7 +139,7 @@ class Recorder:
             self._observe([(node, costs.get(name)) for name, node in nodes if _is_job(node)])
         self._inputs.begin()
         self.look(self._driver.state.nodes)
-        if self._start.groups or _job_groups(self._desired.shape):
+        if self._start.groups or self._desired.shape.job_groups():
             self._observe([])
             if stored is not None:
                 self._note_shutdown(self._driver.state.nodes, self._until())
@@ -160,7 +159,7 @@ class Recorder:
 
     def scalars(self) -> dict[str, dict[str, str]]:
         """Return the patterns of each group that has `scalars`, also during the shutdown."""
-        lifecycles = ((g.group_id, g.boot.lifecycle) for g in _job_groups(self._desired.shape))
+        lifecycles = ((g.group_id, g.boot.lifecycle) for g in self._desired.shape.job_groups())
         return {name: own.scalars for name, own in lifecycles if own and own.scalars}
 
     def add_printed(self, found: Iterable[tuple[JobRecord, PrintedNumbers]]) -> None:
@@ -241,7 +240,7 @@ class Recorder:
             return False
         self._desired = desired
         self._stopping_at = None
-        if self._thread.ident is None and not _job_groups(desired.shape):
+        if self._thread.ident is None and not desired.shape.job_groups():
             return False
         self._describe_if_due()
         return True
@@ -462,7 +461,7 @@ class Recorder:
         if self._store is not None and shape.groups:
             groups = tuple(
                 group_record(group, shape, left_out_of(group, shape), self._start.project)
-                for group in _job_groups(shape)
+                for group in shape.job_groups()
             )
             total = shape.budget.total if shape.budget else None
             self._use(replace(self._start, groups=groups, budget_total=total))
@@ -509,10 +508,6 @@ def _recorded_facts(node: ManagedNode, life: Life, cost: float | None) -> object
 
 def _is_job(node: ManagedNode) -> bool:
     return is_job(node.record.desired)
-
-
-def _job_groups(shape: ClusterShape) -> list[RunNodeGroupSpec]:
-    return [group for group in shape.groups if group.boot.lifecycle and group.boot.lifecycle.is_job]
 
 
 def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:

@@ -146,11 +146,10 @@ def command_digests(
 def nodes_in(shape: ClusterShape) -> dict[TaskKey, str]:
     """Return each task's node name, even for tasks that the user has removed from a `matrix`."""
     nodes = {}
-    for group in shape.groups:
-        if group.boot.lifecycle and group.boot.lifecycle.is_job:
-            whole = replace(group, matrix=tuple(filter(None, shape.rows.get(group.group_id, ()))))
-            for node, row in shape.tasks_of(whole).items():
-                nodes[task_key(group.group_id, node, row)] = str(node)
+    for group in shape.job_groups():
+        whole = replace(group, matrix=tuple(filter(None, shape.rows.get(group.group_id, ()))))
+        for node, row in shape.tasks_of(whole).items():
+            nodes[task_key(group.group_id, node, row)] = str(node)
     return nodes
 
 

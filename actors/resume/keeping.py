@@ -31,7 +31,7 @@ from cluster_reconciler.messages import (
     NodeAttemptId,
 )
 from cluster_reconciler.messages.lives import Presumed
-from cluster_reconciler.messages.pools import is_pool, is_pooled
+from cluster_reconciler.messages.pools import is_job, is_pooled
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -154,7 +154,7 @@ def _ended_jobs(
     ended = {}
     for node, spec in specs.items():
         offer = kept.get(node)
-        if offer is None or not _is_job(spec) or offer.job.values != spec.values:
+        if offer is None or not is_job(spec) or offer.job.values != spec.values:
             continue
         job = offer.job
         if job.outcome == "succeeded":
@@ -267,7 +267,7 @@ def _with_unseen_ends(stored: Stored, specs: Mapping[LogicalNodeId, LogicalNodeS
         life = entry.life
         old = stored.spec_of(entry)
         new = specs.get(entry.node)
-        if life is None or new is None or not _is_job(new) or new.values != old.values:
+        if life is None or new is None or not is_job(new) or new.values != old.values:
             return entry
         life = replace(life, stands_for=None if new == old else new)
         return replace(entry, life=replace(life, reruns_until=END_OF_TIME if life.runs else None))
@@ -280,8 +280,7 @@ def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
 
     Every job that starts afterwards gets the latest code, even if it is not marked.
     """
-    lifecycles = {group.group_id: group.boot.lifecycle for group in stored.shape.groups}
-    jobs = {name for name, lifecycle in lifecycles.items() if lifecycle and lifecycle.is_job}
+    jobs = {group.group_id for group in stored.shape.job_groups()}
     code = {name: snapshot for name, snapshot in stored.shape.code.items() if name not in jobs}
 
     cancelled = set(stored.shape.cancelled)
@@ -303,11 +302,6 @@ def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
         attempts=tuple(map(marked, stored.attempts)),
         resting=tuple(map(marked, stored.resting)),
     )
-
-
-def _is_job(spec: LogicalNodeSpec) -> bool:
-    lifecycle = spec.boot.lifecycle
-    return lifecycle is not None and lifecycle.is_job and not is_pool(spec)
 
 
 def _removed(desired: ExpandedShape) -> dict[LogicalNodeId, LogicalNodeSpec]:

@@ -130,7 +130,7 @@ def returning_to(
 
 
 def _rows_in(shape: ClusterShape) -> Iterator[TaskKey]:
-    jobs = (group for group in shape.groups if group.boot.lifecycle and group.boot.lifecycle.is_job)
+    jobs = shape.job_groups()
     return (task_key(group.group_id, "", row) for group in jobs for row in group.matrix)
 
 

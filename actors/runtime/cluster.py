@@ -276,7 +276,7 @@ class RunningCluster(Orders):
     ) -> None:
         checked = shape.canonical()
         refuse_unable_providers(checked, self._providers)
-        jobs = [g.group_id for g in checked.groups if g.boot.lifecycle and g.boot.lifecycle.is_job]
+        jobs = [group.group_id for group in checked.job_groups()]
         with self._snapshots.lock, self._images.renewed(jobs, list):
             latest = self._snapshots.completed(checked, {})
             order = OrderNodes("rerun" if only_failed else "anew", (*jobs,), latest.code)

@@ -68,7 +68,7 @@ class LogWriter:
     def _is_job(self, node: str) -> bool:
         groups = (self._internals.before_drain or self._internals.assembly.driver).desired.lives
         group = groups.get(group_of(node))
-        return bool(group and group.boot.lifecycle and group.boot.lifecycle.is_job)
+        return group is not None and group.boot.is_job
 
     def _catch_up(self) -> None:
         """Give the journal the events that divide a node's log into its starts."""

@@ -179,7 +179,7 @@ class Orders(ABC):
         if self._driver.desired.open:
             return True
         groups = self._driver.desired.lives.values()
-        return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in groups)
+        return any(group.count and group.boot.is_job for group in groups)
 
 
 def abandonments(state: ClusterState) -> Iterator[NodeObserved]:

@@ -159,8 +159,7 @@ class ControlHandler:
         if desired and (generation := desired.cluster.internals.generation) != self._generation:
             self._generation = generation
             for group in (*desired.file.shape.groups, *desired.cluster.shape.groups):
-                lifecycle = group.boot.lifecycle
-                self._has_jobs[group.group_id] = lifecycle is not None and lifecycle.is_job
+                self._has_jobs[group.group_id] = group.boot.is_job
         return self._has_jobs.get(group_of(node), True)
 
     def begin(self, desired: DesiredShape) -> None:

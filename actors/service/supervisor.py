@@ -747,5 +747,4 @@ class Supervisor:
 
 
 def _is_job(node: str, shape: ClusterShape) -> bool:
-    lifecycles = (g.boot.lifecycle for g in shape.with_pools() if g.group_id == group_of(node))
-    return any(lifecycle and lifecycle.is_job for lifecycle in lifecycles)
+    return any(g.boot.is_job for g in shape.with_pools() if g.group_id == group_of(node))

@@ -64,7 +64,7 @@ def _news(folder: RunFolder) -> Iterator[JobNews]:
             spec = stored.spec_of(entry)
             if spec.provider != name or is_pooled(spec):
                 continue
-            if spec.boot.lifecycle and spec.boot.lifecycle.is_job and not entry.life.is_setup:
+            if spec.boot.is_job and not entry.life.is_setup:
                 identity = AttemptIdentity(stored.shape.run_id, entry.node, entry.attempt)
                 lives[identity] = entry.lease, entry.life.number
         if not lives:

@@ -513,8 +513,7 @@ def _joined(
     ending = entry.ending or (is_dead and entry.life is None) or unattended is None
     runs = entry.ready or (entry.life is not None and entry.life.runs)
     time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
-    is_job = spec.boot.lifecycle is not None and spec.boot.lifecycle.is_job
-    if runs and listing and listing.finishes_jobs and is_job:
+    if runs and listing and listing.finishes_jobs and spec.boot.is_job:
         time = ATTACH_TO_JOB
     node = InheritedNode(
         identity.attempt,

@@ -70,7 +70,7 @@ def _with_local_paths(spec: _Spec, move: Move) -> _Spec:
 def _with_all_paths(spec: _Spec, move: Move) -> _Spec:
     """Return `spec` with all of a job's paths moved, including its mounts."""
     local = _with_local_paths(spec, move)
-    if not (spec.boot.lifecycle and spec.boot.lifecycle.is_job):
+    if not spec.boot.is_job:
         return local
     mounts = tuple(replace(m, host_path=move.path(m.host_path)) for m in spec.boot.mounts)
     spec = _with_option(_with_option(spec, COPY, move), "workdir", move)

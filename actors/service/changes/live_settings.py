@@ -69,9 +69,8 @@ def refuse_to_move(
     used = {group.provider for group in (*running.groups, *new.shape.groups)}
     for name in sorted(used & providers.keys() & new.providers.keys()):
         if key := _moving_key(providers[name], new.providers[name]):
-            lifecycles = (group.boot.lifecycle for group in running.groups)
             again = "`up -d`"
-            if any(lifecycle and lifecycle.is_job for lifecycle in lifecycles):
+            if running.job_groups():
                 again = "`up -d --resume`, which keeps the results and outputs of its jobs"
             raise RequestRefused(
                 f"providers.{name}.{key} has changed, and a run that is up cannot move; "
