@@ -43,6 +43,7 @@ ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 FIRST_SEQUENCE = 1
 
 _SERVICE = Lifecycle()
+_NOT_BEGUN = Life()
 
 # Python 3.11 takes 0.15 µs to read a member of an enumeration, and 0.01 µs for a module's name.
 ACTIVE, DELETING = NodeIntent.ACTIVE, NodeIntent.DELETING
@@ -340,9 +341,17 @@ def lifecycle_of(node: ManagedNode) -> Lifecycle:
     return (spec.boot.lifecycle or _SERVICE).with_values(spec.values)
 
 
+def life_of(node: ManagedNode) -> Life:
+    """Return the state of the node's command.
+
+    If the command is not tracked, the result describes a command that has never started.
+    """
+    return node.life or _NOT_BEGUN
+
+
 def assignment_of(node: ManagedNode) -> Place | None:
     """Return the reusable machine that is assigned to this task, or None if none is."""
-    return None if node.life is None else node.life.place
+    return life_of(node).place
 
 
 def is_spoiled(node: ManagedNode) -> bool:
@@ -433,7 +442,7 @@ def keeps_disk(node: ManagedNode) -> bool:
 
 def is_stranded(node: ManagedNode) -> bool:
     """Return whether the node keeps a stopped machine that does not count against `parallel`."""
-    return node.life is not None and node.life.is_stranded and node.record.stage is not DESTROYED
+    return life_of(node).is_stranded and node.record.stage is not DESTROYED
 
 
 def has_slot(node: ManagedNode) -> bool:
@@ -468,7 +477,7 @@ def is_unread(node: ManagedNode) -> bool:
     That is possible if its machine keeps its disk when switched off, and the job's result has not
     been read from that disk yet.
     """
-    end = node.life.end if node.life else None
+    end = life_of(node).end
     return end is not None and end.cause is EndCause.LOST and owes_result(node)
 
 

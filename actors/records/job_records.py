@@ -19,7 +19,7 @@ from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import suspect_after
 from cluster_reconciler.decider.lives.results import result_of
-from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
+from cluster_reconciler.decider.state import DESTROYED, life_of, lifecycle_of, owes_outputs
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.made_from import settings_of
 from cluster_reconciler.executors.redaction import secret_references as references
@@ -102,7 +102,7 @@ class JobRecords:
         `given` has the hashes of its code and data.  `patch` is the path of the saved diff of
         uncommitted changes.
         """
-        life = node.life or Life()
+        life = life_of(node)
         before = self.latest.get(_task_of(node))
         if before and before.began_at and self._is_of(before, node):
             return  # The provider's call is being repeated.
@@ -176,7 +176,7 @@ class JobRecords:
             group = node.record.group_id
             judged[name] = self._nodes.setdefault(group, {})[name] = node
             self._costs[name] = cost
-            if lifecycle_of(node).together and not (node.life and node.life.runs):
+            if lifecycle_of(node).together and not life_of(node).runs:
                 groups.add(group)
         judged |= self._take_added(desired)
         if is_over or desired is not self.desired or not self._has_observed:
@@ -211,7 +211,7 @@ class JobRecords:
 
     def _keep_late_success(self, node: ManagedNode) -> None:
         """Record a success that a change has undone before it was collected."""
-        life = node.life or Life()
+        life = life_of(node)
         job = self.record_of(node)
         is_collected = life.is_done and not (lifecycle_of(node).together or owes_outputs(node))
         if is_collected and job and self._is_open(job):
@@ -261,7 +261,7 @@ class JobRecords:
 
     def _with_result(self, node: ManagedNode, account: JobAccount, *, is_wanted: bool) -> None:
         """Record that a job has succeeded or has finally failed."""
-        life = node.life or Life()
+        life = life_of(node)
         job = self.latest.get(_task_of(node))
         undone = self._by_id.get(job.replaces) if job and not job.began_at else None
         if undone and (life.version or self._is_of(undone, node)):
@@ -277,7 +277,7 @@ class JobRecords:
 
     def _without_result(self, node: ManagedNode, *, is_wanted: bool, is_over: bool) -> None:
         """Record the progress of an unfinished job, or that a finished job must run again."""
-        life = node.life or Life()
+        life = life_of(node)
         job = self.latest.get(_task_of(node))
         if job is None and (life.saved_to or life.fetched_to):  # An older release started it.
             job = self._new(node, life, self._known_of(node, life))
@@ -297,7 +297,7 @@ class JobRecords:
         self, job: JobRecord, node: ManagedNode, account: JobAccount, *, is_over: bool
     ) -> None:
         """Store `account` in the job's record.  `is_over` says that the command will not go on."""
-        life = node.life or Life()
+        life = life_of(node)
         name = node.record.logical_node_id
         before = job
         if account.result:
@@ -332,7 +332,7 @@ class JobRecords:
 
     def _is_of(self, job: JobRecord, node: ManagedNode) -> bool:
         """Return whether the record describes the current try of the node's command."""
-        life = node.life.number if node.life else 0
+        life = life_of(node).number
         return (job.start, job.attempt, job.life) == (self._start.id, node.attempt, life)
 
     def _blank(self, group: str, node: str, values: dict[str, str]) -> JobRecord:
@@ -478,7 +478,7 @@ def _with_paths(job: JobRecord, node: ManagedNode) -> tuple[JobRecord, str]:
 
     Return the record and the folder that those paths start from, which is "" if it has none.
     """
-    life = node.life or Life()
+    life = life_of(node)
     account = account_of(node, None)
     # `apply` may have changed `outputs_to` since the fetch.
     home = os.path.dirname(life.fetched_to) or lifecycle_of(node).outputs_to

@@ -33,7 +33,7 @@ from cluster_reconciler.actors.reports.money import spend_of
 from cluster_reconciler.actors.store.file import RunStore, Stored, StoreRefused
 from cluster_reconciler.decider import ClusterState, ExpandedShape, Life, ManagedNode, expand_shape
 from cluster_reconciler.decider.lives.results import is_current
-from cluster_reconciler.decider.state import DESTROYED, lifecycle_of, owes_outputs
+from cluster_reconciler.decider.state import DESTROYED, life_of, lifecycle_of, owes_outputs
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.messages import (
@@ -269,7 +269,7 @@ class Recorder:
         node = self._driver.state.nodes.get(name)
         if node is None or not (_is_job(node) or is_pool(node.record.desired)):
             return
-        life = node.life or Life()
+        life = life_of(node)
         is_command = _is_job(node) and not life.is_setup
         if type(command) is StartBootstrap and not command.adopt_only:
             given = self._inputs.at_start(node, life)

@@ -24,7 +24,7 @@ from cluster_reconciler.actors.runtime.saves import Kill, judged, kill_of
 from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.presumed import presumed_jobs
-from cluster_reconciler.decider.state import copies_folder, lifecycle_of
+from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
 from cluster_reconciler.executors import code, origins
 from cluster_reconciler.executors.checkpoints import COPY_NAME
 from cluster_reconciler.executors.log import logger
@@ -271,7 +271,7 @@ class Provenance:
         for folder in asked.inputs:
             maker = LogicalNodeId(unquote(os.path.basename(folder)))
             producer = self._state().nodes.get(maker)
-            fetch = producer.life.origin if producer and producer.life else ""
+            fetch = life_of(producer).origin if producer else ""
             current_path = self._locate(folder, maker, fetch, node)
             is_gone = lacks and producer and current_path and lacks(producer, current_path)
             # In a `workdir`, the step itself may move or consume the files.
@@ -449,7 +449,7 @@ class Provenance:
 
 
 def _put_back(node: ManagedNode) -> list[str]:
-    return [copy.folder for copy in (node.life or Life()).copies if copy.was_put_back]
+    return [copy.folder for copy in life_of(node).copies if copy.was_put_back]
 
 
 def _stamped(

@@ -10,8 +10,8 @@ from contextlib import suppress
 from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.decider import Life, ManagedNode
-from cluster_reconciler.decider.state import lifecycle_of
+from cluster_reconciler.decider import ManagedNode
+from cluster_reconciler.decider.state import life_of, lifecycle_of
 from cluster_reconciler.executors.node.checkpoints import HANDLER_S, QUIET_S, CheckpointScan
 from cluster_reconciler.messages import EndCause, Fetched, LifeEnd, OperationOutcome
 
@@ -48,7 +48,8 @@ def judged(
     """
     if type(fetched) is not Fetched or not fetched.files:
         return fetched
-    life, globs = node.life or Life(), lifecycle_of(node).checkpoints
+    life = life_of(node)
+    globs = lifecycle_of(node).checkpoints
     if fetched.is_cut is not UNSET or not globs or life.has_succeeded or life.is_setup:
         return fetched
     with suppress(OSError):

@@ -28,6 +28,7 @@ from cluster_reconciler.actors.runtime.monitors.images import Images
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.decider.lives.pins import with_old_settings
+from cluster_reconciler.decider.state import life_of
 from cluster_reconciler.executors import code, snapshot_store
 from cluster_reconciler.executors.copied_files import matching
 from cluster_reconciler.executors.named_inputs import (
@@ -247,7 +248,7 @@ def edits(
         return {}
     now, statuses = state(), nodes()
     by_group = _edited(shape, now, statuses, same_code)
-    done = {name for name, node in now.nodes.items() if node.life and node.life.is_done}
+    done = {name for name, node in now.nodes.items() if life_of(node).is_done}
     unfinished = (status for status in statuses if status.node not in done)
     for group, rebuilt in images.rebuilt(latest, unfinished).items():
         edit = by_group.get(group, Edit([], False))

@@ -16,7 +16,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
-from cluster_reconciler.decider.state import copies_folder, lifecycle_of
+from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.checkpoints import CopiesCheckpoints, CopyOrder
@@ -77,8 +77,9 @@ class RunCheckpoints:
             cancelled.set()
 
     def _start_of(self, node: ManagedNode) -> _Start | None:
-        record, life = node.record, node.life
-        if life is None or not lifecycle_of(node).checkpoints or life.is_setup or not life.runs:
+        record = node.record
+        life = life_of(node)
+        if not lifecycle_of(node).checkpoints or life.is_setup or not life.runs:
             return None
         identity = identity_in(record.run_id, record.logical_node_id, node.attempt)
         return (identity, life.number) if record.desired.provider in self._providers else None
@@ -92,7 +93,7 @@ class RunCheckpoints:
         """
         identity, life = start
         provider = self._providers[node.record.desired.provider]
-        last = node.life.saved_to if node.life else ""
+        last = life_of(node).saved_to
         topic = f"checkpoints of {identity}/{life}"
         written_at = failed_at = -math.inf
         pause, failures, failing_since = PROBE_S_MIN, 0, math.inf

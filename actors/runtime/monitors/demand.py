@@ -6,7 +6,7 @@ from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.decider import ClusterState, ManagedNode
 from cluster_reconciler.decider.life import JobResult
 from cluster_reconciler.decider.plan import ExpandedShape
-from cluster_reconciler.decider.state import DESTROYED, has_slot, is_released
+from cluster_reconciler.decider.state import DESTROYED, has_slot, is_released, life_of
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import LogicalNodeId, RunNodeGroupSpec
@@ -46,8 +46,7 @@ class RunDemand:
         managed = self._state().nodes.get(node)
         if managed is not None and is_pool(managed.record.desired):
             return False  # Its tasks need its GPUs.
-        life = managed and managed.life
-        return managed is not None and managed.pending is None and not (life and life.may_run)
+        return managed is not None and managed.pending is None and not life_of(managed).may_run
 
     def needs_slot(self, node: LogicalNodeId, provider: str) -> bool:
         """Return whether the provider should keep capacity on a host reserved for this node."""
@@ -58,7 +57,7 @@ class RunDemand:
             return True
         if is_pool(spec):
             return False  # Nobody can tell whether tasks will need another machine.
-        if managed is not None and managed.life is not None and managed.life.result is not None:
+        if managed is not None and life_of(managed).result is not None:
             return False
         if managed is not None and is_released(managed, self._state()):
             return False
@@ -87,7 +86,7 @@ class RunDemand:
         """Return whether the node waits only because its group has reached its `parallel` limit."""
         if group.parallel is None or _is_at_work(node):
             return False
-        ends = (node.retry.restart_at, node.life and node.life.next_at) if node else ()
+        ends = (node.retry.restart_at, life_of(node).next_at) if node else ()
         if any(end and end > self._clock.now() for end in ends):
             return False
         return sum(has_slot(member) for member in self._members(group) if member) >= group.parallel
@@ -101,4 +100,4 @@ def _is_at_work(node: ManagedNode | None) -> bool:
 
 
 def _outcome(job: ManagedNode | None) -> JobResult | None:
-    return job.life.outcome if job is not None and job.life is not None else None
+    return None if job is None else life_of(job).outcome

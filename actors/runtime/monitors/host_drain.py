@@ -17,7 +17,7 @@ from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import Asked
 from cluster_reconciler.actors.driver.orders import moving
 from cluster_reconciler.decider import ClusterState, ManagedNode
-from cluster_reconciler.decider.state import is_evicted, is_live, lifecycle_of
+from cluster_reconciler.decider.state import is_evicted, is_live, life_of, lifecycle_of
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.outages import DECLARE_GONE
@@ -314,4 +314,5 @@ def _has_work(node: ManagedNode) -> bool:
 
     A finished job need not be moved off its host, because it releases its machine anyway.
     """
-    return is_live(node) and not (node.life and (node.life.result or node.life.has_succeeded))
+    life = life_of(node)
+    return is_live(node) and not (life.result or life.has_succeeded)

@@ -24,7 +24,7 @@ from cluster_reconciler.actors.records.live_copy import Interrupted, LiveCopy, f
 from cluster_reconciler.actors.records.summary import read_summary
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.decider import ManagedNode
-from cluster_reconciler.decider.state import lifecycle_of, outputs_folder
+from cluster_reconciler.decider.state import life_of, lifecycle_of, outputs_folder
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.origins import Listing, names_in
 from cluster_reconciler.executors.provider import Provider
@@ -49,7 +49,7 @@ class _Job:
 
     def __init__(self, key: object, node: ManagedNode, due_at: float) -> None:
         self.key, self.node, self.due_at = key, node, due_at
-        self.life = node.life.number if node.life else 0
+        self.life = life_of(node).number
         self.cancelled = threading.Event()
         self.search_s = 0.0
         self.copy: LiveCopy | None = None
@@ -64,7 +64,8 @@ def _key_of(node: ManagedNode) -> object:
 
 
 def _is_fetched(node: ManagedNode) -> bool:
-    return bool(node.life and type(node.life.fetch) is Fetched and node.life.fetched_to)
+    life = life_of(node)
+    return type(life.fetch) is Fetched and bool(life.fetched_to)
 
 
 def _was_cut_short(copy: str, fetched: str, summary: str) -> bool:
@@ -194,7 +195,7 @@ class RunLiveFiles:
         listing = source.listing(lifecycle_of(node).summary)
         job.search_s = time.thread_time() - spent
         lead = listing.now - time.time()  # The node's clock may be wrong.
-        began_at = node.life.began_at if node.life else None
+        began_at = life_of(node).began_at
         since = self._to_wall_time(began_at).timestamp() + lead if began_at else -math.inf
         written = [file for file in listing.files if file.mtime >= since]
         if workdir := record.desired.shape.options.get("workdir"):  # Other jobs have been there.

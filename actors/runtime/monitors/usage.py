@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus, NodeUsage
 from cluster_reconciler.decider import ManagedNode
-from cluster_reconciler.decider.state import is_live, lifecycle_of
+from cluster_reconciler.decider.state import is_live, life_of, lifecycle_of
 from cluster_reconciler.executors.capabilities import Capabilities
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import checked, describe_error
@@ -80,7 +80,7 @@ def _start_of(node: ManagedNode) -> _Start | None:
 
 
 def _is_at_work(node: ManagedNode) -> bool:
-    return node.record.ready and not (node.life and node.life.is_setup)
+    return node.record.ready and not life_of(node).is_setup
 
 
 class Sampler:

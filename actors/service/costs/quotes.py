@@ -28,7 +28,7 @@ from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted, one_line
 from cluster_reconciler.decider import ClusterState, JobResult, Life
 from cluster_reconciler.decider.leaving import MachineEnd, Progress, if_left
-from cluster_reconciler.decider.state import is_live
+from cluster_reconciler.decider.state import is_live, life_of
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.operations.checked_provider import checked_listing
@@ -270,7 +270,7 @@ def _known_in_store(stored: Stored, gone: datetime | None, *, reruns: bool) -> I
 def _known_in_state(state: ClusterState) -> Iterator[_Known]:
     """Yield the nodes of a running cluster that already have a machine, or whose job has ended."""
     for node in state.nodes.values():
-        is_done = node.life is not None and node.life.result is not None
+        is_done = life_of(node).result is not None
         if is_done or (is_live(node) and (node.record.lease or node.bill)):
             price = node.bill.price if node.bill else None
             yield _Known(node.record.desired, price, is_done, _has_succeeded(node.life))
