@@ -89,6 +89,11 @@ class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_spent: bool = False
 
     @property
+    def outputs_to(self) -> dict[str, str]:
+        """Return the `outputs_to` of each group, by the group's name."""
+        return {group.name: group.outputs_to for group in self.groups}
+
+    @property
     def sorts_at(self) -> datetime:
         """Return the time by which starts are ordered.
 

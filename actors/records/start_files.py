@@ -49,8 +49,8 @@ class StartFiles:
         `write` saves them.
         """
         # A takeover may come with another `outputs_to`.
-        before = (noted_start(self._store) or self.start).groups
-        former = homes_for({g.name: g.outputs_to for g in before}, self.start.project).values()
+        before = noted_start(self._store) or self.start
+        former = homes_for(before.outputs_to, self.start.project).values()
         records = read([*former, *self.homes.values()], self.start.id)
         jobs = [job for start in records.starts for job in start.jobs.values()]
         for job in jobs:
@@ -86,7 +86,7 @@ class StartFiles:
         The change reaches the disk through `write`.
         """
         self.start = start
-        self.homes |= homes_for({g.name: g.outputs_to for g in start.groups}, start.project)
+        self.homes |= homes_for(start.outputs_to, start.project)
         for home in {*self.homes.values(), *self._files}:
             if home in self._files or not _would_disturb_jobs(home, start):
                 self._file(home).add(start)

@@ -157,9 +157,7 @@ def history_of(loaded: LoadedShape, only: str = "", *, restores_deleted: bool = 
             faults, last = take_in(project), last_ended(run, project)
             noted = noted_start(last.store) if last else None
             # The last run may have had another `outputs_to`.
-            before = homes_for(
-                {g.name: g.outputs_to for g in noted.groups} if noted else {}, project
-            )
+            before = homes_for(noted.outputs_to if noted else {}, project)
             in_state = state_home(project)
             # Of a record that is in several homes, the reader takes the last.
             homes[:0] = sorted({in_state, *before.values()} - {*homes})

@@ -142,7 +142,7 @@ class Passes:
             raise RequestRefused(f"{folder.path}/run.json cannot be read")
         self._folder, self._record, self._warn = folder, record, warn
         self._job = os.environ["SLURM_JOB_ID"] if is_job else ""
-        prefix = re.sub(r"[^\w.-]", "-", record.name or str(record.run_id))[:24]
+        prefix = re.sub(r"[^\w.-]", "-", record.label)[:24]
         name = f"{prefix}.reconciler.{sha256(bytes(folder.path)).hexdigest()[:6]}"
         self._chain = Chain(record.pass_name or name, {}, self._job)
         self._environment = dict(os.environ)

@@ -488,12 +488,7 @@ def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:
 
     Without them the node cannot be reattached, and would stop.
     """
-    attempts = (
-        attempt
-        for attempt in stored.attempts
-        if attempt.ready or (attempt.life and attempt.life.runs)
-    )
-    running = {stored.specs[attempt.spec].group_id for attempt in attempts}
+    running = {stored.specs[attempt.spec].group_id for attempt in stored.attempts if attempt.runs}
     for group in (group for group in start.shape.groups if group.group_id in running):
         try:
             secret_references.resolve_env(group.boot.env, group.boot.env_file)

@@ -101,6 +101,11 @@ class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):
     """How many of the node's machines in a row were unusable."""
 
     @property
+    def runs(self) -> bool:
+        """Return whether the node was ready, or its command was starting or running."""
+        return self.ready or (self.life is not None and self.life.runs)
+
+    @property
     def stopped_price(self) -> float | None:
         """Return what the machine costs per hour while it is powered off, or None if its provider
         did not say.

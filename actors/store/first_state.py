@@ -511,9 +511,8 @@ def _joined(
     is_dead = machine is not None and machine.state is LeaseState.DEAD
     # A machine with lives is of use without a running command: it has files, and perhaps a result.
     ending = entry.ending or (is_dead and entry.life is None) or unattended is None
-    runs = entry.ready or (entry.life is not None and entry.life.runs)
-    time = min(unattended, ATTACH_MAX) if runs and unattended is not None else None
-    if runs and listing and listing.finishes_jobs and spec.boot.is_job:
+    time = min(unattended, ATTACH_MAX) if entry.runs and unattended is not None else None
+    if entry.runs and listing and listing.finishes_jobs and spec.boot.is_job:
         time = ATTACH_TO_JOB
     node = InheritedNode(
         identity.attempt,

@@ -105,7 +105,7 @@ def _append(records: Records, start: RecordedStart, jobs: Iterable[JobRecord]) -
     files = {home: RecordFile(home, run.id) for home in records.homes()}
     # Records are untrusted, so only files that the start has itself written are used.
     files = {home: file for home, file in files.items() if os.path.isfile(file.path)}
-    homes = homes_for({group.name: group.outputs_to for group in run.groups}, start.project)
+    homes = homes_for(run.outputs_to, start.project)
     for job in jobs:
         home = records.home_of(job) if job.id in start.jobs else homes[job.group]
         if home not in files:

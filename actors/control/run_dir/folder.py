@@ -158,6 +158,11 @@ class RunRecord(Struct, frozen=True):
     """Whether such a job was shown to work on this cluster."""
 
     @property
+    def label(self) -> str:
+        """Return the run's name, or its number if it has no name."""
+        return self.name or str(self.run_id)
+
+    @property
     def leaves_nodes(self) -> bool:
         """Return whether nodes may keep running after the reconciler exits."""
         return bool(self.unattended) or self.finishes_jobs

@@ -96,7 +96,7 @@ def last_ended(name: str, project: str) -> RunFolder | None:
     """Return the archived folder of the project's latest ended run with this name, or None."""
     for folder in ended_runs():
         run = folder.record()
-        if run and (run.name or str(run.run_id), _project_of(run)) == (name, project):
+        if run and (run.label, _project_of(run)) == (name, project):
             return folder
     return None
 
@@ -110,7 +110,7 @@ def add_left_behind(project: str, found: Records) -> None:
         noted = noted_start(folder.store) if folder.origin().has_moved_to(Path(project)) else None
         if noted is None:
             continue
-        homes = homes_for({g.name: g.outputs_to for g in noted.groups}, noted.project)
+        homes = homes_for(noted.outputs_to, noted.project)
         behind = read(homes.values(), noted.id)
         # Outputs from before the rename have moved along, and `--resume` brings over the others.
         here = {(job.id, job.fetch) for start in found.starts for job in start.jobs.values()}
@@ -204,7 +204,7 @@ def _start_of(folder: RunFolder, run: RunRecord, status: RunStatus, project: str
     )
     return StartRecord(
         id=start_name(run.started_at, _digest(folder.path.name)[:8]),
-        run=run.name or str(run.run_id),
+        run=run.label,
         run_id=run.run_id,
         is_named=bool(run.name),
         project=project,

@@ -301,7 +301,7 @@ def _read_with_named_homes(homes: Sequence[str], root: str) -> Records:
 
 def _homes_in(start: StartRecord, project: str) -> list[str]:
     with suppress(ProviderError):
-        homes = [*homes_for({g.name: g.outputs_to for g in start.groups}, project).values()]
+        homes = [*homes_for(start.outputs_to, project).values()]
         # A run in a `workdir` uses the state directory if it has fetched nothing.
         return [state_home(project), *homes] if any(g.workdir for g in start.groups) else homes
     return []

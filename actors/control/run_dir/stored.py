@@ -91,7 +91,7 @@ class StoredSource:
     def _recorded_info(self, record: RunRecord, state: RunState, pid: int | None) -> RunInfo:
         folder = self._folder
         return RunInfo(
-            record.name or str(record.run_id),
+            record.label,
             folder.path.name,
             str(folder.path),
             state,
