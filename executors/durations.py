@@ -57,6 +57,16 @@ def duration(
     return span
 
 
+def checked_timeout(timeout: timedelta | float | None) -> timedelta | None:
+    """Validate an argument named `timeout`, for which None means no limit.  Raises ValueError."""
+    return None if timeout is None else duration("timeout", timeout)
+
+
+def in_seconds(span: timedelta | None) -> float | None:
+    """Convert a duration to seconds.  None stays None."""
+    return None if span is None else span.total_seconds()
+
+
 def _seconds(value: object) -> timedelta | None:
     """Convert seconds to a timedelta.  Return None for a bool, a non-number or an overflow."""
     if not isinstance(value, int | float) or isinstance(value, bool):

@@ -21,6 +21,7 @@ from cluster_reconciler.decider.checkpoints import suspect_after
 from cluster_reconciler.decider.lives.results import result_of
 from cluster_reconciler.decider.state import DESTROYED, life_of, lifecycle_of, owes_outputs
 from cluster_reconciler.executors import code, origins
+from cluster_reconciler.executors.durations import in_seconds
 from cluster_reconciler.executors.made_from import settings_of
 from cluster_reconciler.executors.redaction import secret_references as references
 from cluster_reconciler.executors.redaction.secret_words import literal_secrets, secrets_of
@@ -128,7 +129,7 @@ class JobRecords:
         job = self.record_of(node)
         if job and job.began_at and job.life == end.life:
             ago = max(timedelta(0), min(end.ago, now - job.began_at))
-            duration = None if end.ran is None else end.ran.total_seconds()
+            duration = in_seconds(end.ran)
             self.put(replace(job, ended_at=now - ago, duration=duration))
 
     def record_of(self, node: ManagedNode) -> JobRecord | None:

@@ -41,7 +41,7 @@ from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import Capabilities
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, Unattended
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, Unattended, in_seconds
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import LeaseState, Provider
@@ -352,7 +352,7 @@ class RunService:
         cluster = desired.cluster
         if cluster.shape.groups:  # The budget may have drained it already.
             lasts = machines_last(cluster.shape, cluster.internals.providers)
-            self.machines_last = None if lasts is None else lasts.total_seconds()
+            self.machines_last = in_seconds(lasts)
         if self._run is not None:
             if desired.file.file:
                 self._run.note_finishing(desired.finishes_jobs)

@@ -27,6 +27,7 @@ from cluster_reconciler.actors.service.changes.desired_shape import (
     scales,
 )
 from cluster_reconciler.actors.service.leaving_answer import leaving_of
+from cluster_reconciler.executors.durations import in_seconds
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeId
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
@@ -150,8 +151,8 @@ def _view(node: NodeStatus) -> NodeView:
     failure = node.last_failure
     usage = None
     if use := node.usage:
-        idle_for = None if use.idle_for is None else use.idle_for.total_seconds()
-        silent_for = None if use.silent_for is None else use.silent_for.total_seconds()
+        idle_for = in_seconds(use.idle_for)
+        silent_for = in_seconds(use.silent_for)
         usage = UsageView(use.cpu, use.memory, use.gpu, use.gpu_memory, idle_for, silent_for)
     return NodeView(
         node.node,
@@ -177,7 +178,7 @@ def _view(node: NodeStatus) -> NodeView:
         exit_code=node.exit_code,
         is_job=node.is_job,
         result=node.result,
-        duration=None if node.duration is None else node.duration.total_seconds(),
+        duration=in_seconds(node.duration),
         outputs=node.outputs,
         missing_outputs=node.missing_outputs,
         has_old_code=node.has_old_code,

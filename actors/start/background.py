@@ -44,7 +44,7 @@ from cluster_reconciler.actors.start.endings import mark_reported
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.program_run import inform, mode_of
 from cluster_reconciler.actors.start.table import StartStep, Way
-from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.durations import checked_timeout
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -94,7 +94,7 @@ def up(
     if not (progress is None or callable(progress)):
         raise TypeError("progress: expected a function")
     mode = mode_of(resume)
-    limit = None if timeout is None else duration("timeout", timeout)
+    limit = checked_timeout(timeout)
     caller = _Caller(accept_price, progress or (lambda _: None))
     with _loaded(shape, name, providers, provider) as loaded:
         request = StartRequest(

@@ -11,6 +11,7 @@ from cluster_reconciler.actors.reports.reasons import cause_of
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.executors.capabilities import Capabilities
+from cluster_reconciler.executors.durations import in_seconds
 from cluster_reconciler.executors.outages import JobNews
 from cluster_reconciler.executors.provider import ProviderError, scheduler_wait
 from cluster_reconciler.executors.text import some
@@ -94,6 +95,6 @@ def _with_end(node: NodeView, end: LifeEnd) -> NodeView:
         state="finishing" if end.is_success else "failed",
         error=None if end.is_success else cause_of(end.reason),
         exit_code=end.exit_code,
-        duration=None if end.ran is None else end.ran.total_seconds(),
+        duration=in_seconds(end.ran),
         starts_alone=False,
     )

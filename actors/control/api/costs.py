@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, warm_machines
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
 from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.executors.durations import format_duration
+from cluster_reconciler.executors.durations import format_duration, in_seconds
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.money import Budget, Spend, dollars
 
@@ -25,7 +25,7 @@ def view_of(spend: Spend | None) -> SpendView | None:
         spend.unpriced,
         budget.per_hour,
         budget.total,
-        None if spend.stops_in is None else spend.stops_in.total_seconds(),
+        in_seconds(spend.stops_in),
         is_spent=spend.is_spent,
         keep_disks=spend.keep_disks,
         disks_per_day=spend.disks_per_day,

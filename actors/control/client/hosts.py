@@ -24,7 +24,7 @@ from cluster_reconciler.actors.control.errors import (
 )
 from cluster_reconciler.actors.control.run_dir.archive import id_of
 from cluster_reconciler.actors.logs.segments import Cursor
-from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.durations import checked_timeout
 from cluster_reconciler.executors.fleet import Cordon
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import FOR_CAPACITY
@@ -82,7 +82,7 @@ def set_cordon(
 
     When taking hosts out of use, `wait` makes this block until their nodes have moved elsewhere.
     """
-    limit = None if timeout is None else duration("timeout", timeout)
+    limit = checked_timeout(timeout)
     before = status_of(run) if wait and request.mark == "drained" else None
     news = run.news()
     answer = ask(run, request)

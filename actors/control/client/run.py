@@ -50,7 +50,7 @@ from cluster_reconciler.actors.control.run_dir.controlled import MIRROR_LOCKS, c
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, saved_source
 from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors import inside
-from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.durations import checked_timeout
 from cluster_reconciler.messages.matrix import rows_from
 from cluster_reconciler.messages.uncoded import is_not_understood
 
@@ -325,7 +325,7 @@ class Run:
         return self.status(details=False)
 
     def _change(self, request: protocol.Request, wait: bool, timeout: Span | None) -> RunStatus:
-        limit = None if timeout is None else duration("timeout", timeout)
+        limit = checked_timeout(timeout)
         news = self.news()
         self._run.ask(request, protocol.Done)
         return self.wait_after(news, limit) if wait else self.status(details=False)
@@ -472,7 +472,7 @@ class Run:
         )
 
     def _exec_sessions(self, timeout: Span | None) -> ExecSessions:
-        return ExecSessions(self._run, None if timeout is None else duration("timeout", timeout))
+        return ExecSessions(self._run, checked_timeout(timeout))
 
     # -- waiting ----------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.segments import Cursor
-from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.durations import checked_timeout, duration
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
 
@@ -55,7 +55,7 @@ def wait(run: Connection, timeout: timedelta | float | None) -> RunStatus:
     """Wait until all jobs have ended or, if the run has no jobs, until all nodes run.  See
     `Run.wait`.
     """
-    limit = None if timeout is None else duration("timeout", timeout)
+    limit = checked_timeout(timeout)
     news = run.news()
     began = time.monotonic()
     while True:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import jobs_of, with_counts
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.executors.durations import in_seconds
 from cluster_reconciler.messages.accounts import JobAccount
 from cluster_reconciler.messages.records import TaskKey, task_key
 
@@ -48,7 +49,7 @@ def with_account(view: NodeView, account: JobAccount | None) -> NodeView:
         error=account.cause or None,
         attempt=account.attempt or view.attempt,
         exit_code=account.exit_code,
-        duration=None if account.duration is None else account.duration.total_seconds(),
+        duration=in_seconds(account.duration),
         cost=known_cost if account.cost is None else account.cost,
     )
 

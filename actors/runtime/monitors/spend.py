@@ -8,6 +8,7 @@ from cluster_reconciler.decider import ClusterState
 from cluster_reconciler.decider.account import micros
 from cluster_reconciler.decider.budget import price_share, time_left
 from cluster_reconciler.executors.capabilities import Capabilities, by_kind
+from cluster_reconciler.executors.durations import in_seconds
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import describe_error
 from cluster_reconciler.executors.provider import Provider
@@ -71,7 +72,7 @@ class RunSpending:
         if (shape := self._shape()).budget is None:
             return None
         left = time_left(self._state(), shape, self._clock.now())
-        return None if left is None else left.total_seconds()
+        return in_seconds(left)
 
     def costs(self, identity: AttemptIdentity, per_hour: float) -> None:
         """Tell the cluster that the machine of this node now costs `per_hour` dollars an hour."""
