@@ -157,7 +157,7 @@ def why_foreign(loaded: LoadedShape, folder: RunFolder, named: str | None) -> st
         return None
     record = folder.record()
     is_kept = folder.pid() is not None and not folder.is_held
-    has_nodes = record is None or record.leaves_nodes or record.background or is_kept
+    has_nodes = record is None or record.may_have_nodes or is_kept
     files = [file for file in folder.origin().files if os.path.exists(file)]
     # Shape files without a name or a project share run id 1, so none of them owns it.
     is_claimed = any(loaded.name or project_of(file.parent) for file in files)
@@ -175,12 +175,14 @@ def settled(loaded: LoadedShape) -> LoadedShape:
     return replace(loaded, file=full_name(loaded.file), groups=(), run_id_line=None, warnings=())
 
 
-def stored_file(record: RunRecord, file: str | None = None) -> LoadedShape | None:
-    """Return the copy of the shape file `file` that is saved in the run's record, or None if it is
-    missing or unreadable.
+def stored_file(record: RunRecord | None, file: str | None = None) -> LoadedShape | None:
+    """Return the copy of the shape file `file` that is saved in the run's record, or None if either
+    is missing or unreadable.
 
     The default is the file that was applied last.
     """
+    if record is None:
+        return None
     content = record.files.get(file or record.file)
     try:
         return msgspec.convert(content, LoadedShape, dec_hook=ProviderEntry.restored)

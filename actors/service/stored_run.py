@@ -129,7 +129,7 @@ class StoredRun:
         Call this before shutting the run down.  With no state file, the shutdown would destroy the
         machines without fetching their outputs.
         """
-        last = run_identity.stored_file(self.record) if self.record else None
+        last = run_identity.stored_file(self.record)
         if last is None or stored_in(self.folder) is not None:
             return
         store = RunStore(self.folder.store)
@@ -219,7 +219,7 @@ class StoredRun:
         it also has the changes made by commands such as `scale`.  Raises RequestRefused.
         """
         start = file = given
-        has_nodes = record is not None and (record.leaves_nodes or record.background)
+        has_nodes = record is not None and record.may_have_nodes
         if record is not None and not has_nodes and run_identity.is_foreign(given, record):
             inform(
                 f"run {record.run_id} was last started from {record.file}; its rest is cleaned up"
@@ -230,7 +230,7 @@ class StoredRun:
             )
             if stored is not None and (record is None or record.leaves_nodes):
                 _refuse_without_secrets(start, stored)
-            last = run_identity.stored_file(record) if record else None
+            last = run_identity.stored_file(record)
             mend_store(self.folder, last or file, inform)
         if record is not None:
             start = _with_earlier_providers(start, record, stored)
@@ -453,9 +453,9 @@ def _resumed(
 
     `was` is the run's saved state or, if that is lost, its last saved status.
     """
-    last = (record and run_identity.stored_file(record)) or given
+    last = run_identity.stored_file(record) or given
     file = given
-    before = run_identity.stored_file(record, given.file) if record else None
+    before = run_identity.stored_file(record, given.file)
     if last.file != given.file and before is not None:
         if run_identity.is_same(before, given):
             file = last

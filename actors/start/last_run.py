@@ -105,7 +105,7 @@ class LastRun:
     @cached_property
     def last_file(self) -> LoadedShape | None:
         """Return the shape file that was last applied to the run."""
-        return run_identity.stored_file(self.record) if self.record else None
+        return run_identity.stored_file(self.record)
 
     @cached_property
     def why_foreign(self) -> str | None:
@@ -163,7 +163,7 @@ class LastRun:
 
 
 def _leaves_nodes(last: LastRun) -> bool:
-    return last.record is not None and (last.record.leaves_nodes or last.record.background)
+    return last.record is not None and last.record.may_have_nodes
 
 
 def _is_unrelated(last: LastRun) -> bool:

@@ -167,6 +167,11 @@ class RunRecord(Struct, frozen=True):
         """Return whether nodes may keep running after the reconciler exits."""
         return bool(self.unattended) or self.finishes_jobs
 
+    @property
+    def may_have_nodes(self) -> bool:
+        """Return whether the run may have nodes for the next reconciler to take over."""
+        return self.leaves_nodes or self.background
+
 
 def _with_placeholder(record: RunRecord) -> dict[str, object]:
     """Return the JSON object to store for `record`, disguised so that release 0.2.0 of this program
@@ -180,7 +185,7 @@ def _with_placeholder(record: RunRecord) -> dict[str, object]:
     """
     cover = RunRecord(
         1,
-        f"{record.name or record.run_id} (needs upgrade)",
+        f"{record.label} (needs upgrade)",
         record.run_id,
         file="a newer release of cluster-reconciler",
         first_file=record.first_file,
