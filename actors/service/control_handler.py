@@ -392,8 +392,7 @@ class ControlHandler:
         is_change = not isinstance(request, hosts.HostRequest | _OfExec)
         if is_change and (self._phase.is_ending or self._run.folder.is_ending()):
             raise RequestRefused("the run is ending, so it cannot be changed")
-        if (desired := self._desired) is None:
-            raise RequestRefused("the reconciler is starting or ending; try again")
+        desired = self._running()
         if isinstance(request, hosts.HostRequest):
             return hosts.answer(request, desired.cluster)
         if isinstance(request, _OfExec):
@@ -401,6 +400,12 @@ class ControlHandler:
         if isinstance(request, protocol.OfRows):
             return self._change_rows(request, desired)
         return self._change(request, desired)
+
+    def _running(self) -> DesiredShape:
+        """Return the running cluster with its shape file.  Raises RequestRefused without one."""
+        if (desired := self._desired) is None:
+            raise RequestRefused("the reconciler is starting or ending; try again")
+        return desired
 
     def _change(self, request: _Change, desired: DesiredShape) -> protocol.Answer:
         """Change the run, or work out what a change would do or cost."""
@@ -457,8 +462,7 @@ class ControlHandler:
         Raises RequestRefused if the jobs are running again by now.  That happens when two `up`
         commands find the same idle run, and the other one got there first.
         """
-        if (desired := self._desired) is None:
-            raise RequestRefused("the reconciler is starting or ending; try again")
+        desired = self._running()
         with desired.lock:
             if not (self._phase.is_ending or self._status(details=False).is_warm):
                 raise RequestRefused("the jobs of the run have just been started again")

@@ -257,8 +257,7 @@ class RunService:
     def quote(self, loaded: LoadedShape, providers: Sequence[Provider]) -> Quote | None:
         """Return the price quote for the start, or None if it is free.  Raises RequestRefused."""
         reruns, background = self.settings.mode.resumes, self.settings.background
-        folder = self._run.folder if self._run else None
-        stored = stored_in(folder) if folder else None
+        stored = stored_in(self._run.folder) if self._run else None
         self._has_worked = bool(stored and stored.resting) and not reruns
         try:
             quote = quote_start(loaded, providers, stored, reruns=reruns, background=background)

@@ -411,7 +411,7 @@ class DesiredShape:
         again: set[str] = {node for edit in edited.values() for node in edit.nodes}
         more = sum(node.node in again and not node.restarted for node in report.nodes)
         report = replace(report, restarted=report.restarted + more)
-        again |= {n.node for n in report.nodes if n.restarted or n.change == "replaced"}
+        again |= _starting_again(report)
         others = tuple(node for node in report.nodes if node.node not in reverted)
         lines = [*_plan_lines(replace(report, nodes=others), edited)]
         if unchanged := sorted(reverted - again):
@@ -454,7 +454,7 @@ class DesiredShape:
 
     def _repeated(self, report: PlanReport) -> tuple[str, ...]:
         """Return the successful jobs that this plan would run again."""
-        again = {n.node for n in report.nodes if n.restarted or n.change == "replaced"}
+        again = _starting_again(report)
         repeated = again.intersection(self.cluster.internals.succeeded()) if again else ()
         nodes = self.cluster.status(details=False).nodes if repeated else ()
         return tuple(n.node for n in nodes if n.node in repeated)
@@ -498,6 +498,11 @@ class DesiredShape:
         if self.ends_with_jobs and has_jobs(shape) and not has_jobs(self.cluster.shape):
             lines.append("! the run ends with its services when these jobs have, unless --keep")
         return lines
+
+
+def _starting_again(report: PlanReport) -> set[str]:
+    """Return the nodes whose command the plan starts again, on the same machine or a new one."""
+    return {node.node for node in report.nodes if node.restarted or node.change == "replaced"}
 
 
 def _first(nodes: Sequence[str]) -> str:
