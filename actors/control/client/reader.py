@@ -13,6 +13,7 @@ from typing import Protocol, TypeVar
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.job_series import JobSeries
+from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import LogLine, NodeView, RunEvent, RunStatus
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client.tables import arranged, names_in
@@ -188,7 +189,7 @@ class Reader:
             return _last(shown, tail)
 
         # A job that waits to run anew has printed nothing yet.
-        waiting = {n.node for n in status.nodes if n.is_job and n.attempt is None}
+        waiting = {job.node for job in jobs_of(status) if job.attempt is None}
 
         def starts(node: str) -> list[tuple[int, int]]:
             newest_first = reader.starts(node)[::-1]

@@ -12,6 +12,7 @@ from cluster_reconciler.actors.control.api.jobs import (
     ends_for_lack_of_jobs,
     is_cut_short,
     is_under_way,
+    jobs_of,
     open_lines,
     stopped_jobs,
     warm_machines,
@@ -179,7 +180,7 @@ def _wait_for_jobs(
             return status
         warning = why_held(run, status)
         if (left := deadline - time.monotonic()) <= 0:
-            raise _late([n for n in status.nodes if n.is_job and not n.result], status, warning)
+            raise _late([job for job in jobs_of(status) if not job.result], status, warning)
         if warning and warning != last_warning:
             run.warn(warning)
         last_warning = warning
@@ -193,7 +194,7 @@ def why_held(run: Connection, status: RunStatus) -> str:
     If it only waits for rows, say so.  Return "" otherwise.
     """
     if not (stopped := stopped_jobs(status)):
-        is_idle = all(node.result for node in status.nodes if node.is_job)
+        is_idle = all(job.result for job in jobs_of(status))
         return "; ".join(open_lines(status, has_times=False)) if is_idle else ""
     names = stopped
     if len(stopped) > 5:
@@ -235,7 +236,7 @@ def wait_after(
         status = run.status()
         pause = max(POLL_S, 5 * (time.monotonic() - began))
         why = status.stalled
-        jobs = {node.node for node in status.nodes if node.is_job}
+        jobs = {job.node for job in jobs_of(status)}
         for event in run.report_events(news):
             # A job has its own count of tries, and may wait for the machine of another.
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
@@ -316,7 +317,7 @@ class _CapacityWarnings:
 
     def check(self, status: RunStatus, awaited: Sequence[NodeView]) -> None:
         """Warn about the `awaited` nodes, unless they only take turns within their group."""
-        placed = {node.group for node in status.nodes if node.is_job and node.machine}
+        placed = {job.group for job in jobs_of(status) if job.machine}
         nodes = [n for n in awaited if n.wait_kind in FOR_CAPACITY and n.group not in placed]
         nodes += (node for node in status.nodes if node.wait_kind in CORDONED)
         waits = {(n.group, n.wait_kind in CORDONED): n.waits_for for n in reversed(nodes)}
