@@ -424,8 +424,8 @@ def owes_outputs(node: ManagedNode) -> bool:
     """Return whether outputs may remain to be fetched from the node's machine.  This is False once
     the fetch has finished or was abandoned.
     """
-    life = node.life
-    if life is None or not life.has_run or life.is_misplaced or not lifecycle_of(node).outputs:
+    life = life_of(node)
+    if not life.has_run or life.is_misplaced or not lifecycle_of(node).outputs:
         return False
     return life.fetch is None or type(life.fetch) is Fetching
 
@@ -465,8 +465,8 @@ def owes_result(node: ManagedNode) -> bool:
 
     This is always False for a machine that loses its disk when it is switched off.
     """
-    life = node.life
-    if life is None or not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
+    life = life_of(node)
+    if not life.may_run or life.is_setup or type(life.fetch) is NotFetched:
         return False
     return keeps_disk(node)
 
