@@ -174,6 +174,8 @@ def assess(
                 jobs = [*(successes or {}).get(task, ()), *last]
                 if jobs and _is_reproducible(jobs, outputs or {}, now):
                     same[task] = jobs[-1]
+            if same and group.is_gang:  # The other members run again too.
+                same |= {task: records[task] for task in own if type(own[task]) is Done}
             reproducible |= {task: job.result_id or job.id for task, job in same.items()}
             # What was made from such a result still holds, even if its repeat was interrupted.
             results = {task: records[task] for task in own if task in records} | same

@@ -699,7 +699,7 @@ class Driver:
                 node_id = node.record.logical_node_id
                 self._put(node_id, node)
                 if runs_again:
-                    text = f"{job} has given other files this time, so it runs again"
+                    text = f"{job} has given other files, or too much to compare, so it runs again"
                     self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _judge_hosts(self) -> None:

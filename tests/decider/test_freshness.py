@@ -360,6 +360,21 @@ def test_all_later_steps_presume_that_a_remade_step_gives_the_same_files():
     assert presumptions(found, Mode.RESUME) == {}
 
 
+def test_later_steps_presume_the_files_of_every_member_of_a_remade_gang():
+    first, second = ("prep", "prep-0"), ("prep", "prep-1")
+    wanted = {"prep": Wanted((first, second), is_gang=True), "best": Wanted((BEST,), ("prep",))}
+    records = {task: success(task, made(after={})) for task in (first, second)}
+    records[BEST] = success(BEST, made(after={"prep": earlier_step((first, second), records)}))
+
+    found = assess(wanted, dict.fromkeys(wanted, NOW), records, {records[first].id: "gone"})
+
+    assert to_run(found, Mode.STALE).keys() == {first, second}
+    assert dict(presumptions(found, Mode.STALE)["best"]) == {
+        "prep-0": records[first].id,
+        "prep-1": records[second].id,
+    }
+
+
 @pytest.mark.parametrize(
     ("older_code", "due"),
     [("now", {PREP}), ("old", {PREP, ONE, TWO, BEST}), (None, {PREP, ONE, TWO, BEST})],

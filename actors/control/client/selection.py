@@ -398,6 +398,12 @@ def belongs_elsewhere(folder: RunFolder, file: str) -> str:
         f"end that run with {hint(folder, 'down', anywhere=True)}",
         f"switch it to this file with {move}",
     ]
+    has_moved = is_gone and os.path.dirname(origin.own_file) != os.path.dirname(
+        os.path.abspath(file)
+    )
+    if has_moved and run.pid is not None and saved_source(folder).last_status().run.jobs:
+        # `apply` would be refused, because a reconciler keeps the paths of its jobs.
+        ways[1:] = "move its folder back", f"{ways[1]} and keep its results with `up --resume`"
     first, second, third = reversed(ways) if is_gone else ways
     gone = ", which was moved or removed" if is_gone else ""
     return f"run {run.name} belongs to {origin.own_file}{gone}; {first}, {second}, or {third}"

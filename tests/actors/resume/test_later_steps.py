@@ -91,6 +91,15 @@ def test_a_job_is_stale_once_a_step_is_taken_out_of_its_after(user):
     assert out("both") == ["a"]
 
 
+def test_results_are_stale_once_the_only_after_of_a_file_is_taken_out(user):
+    write_steps(user, a=([], "echo a > out"), b=(["a"], "cat outputs/*/out > out"))
+    user("up")
+
+    write_steps(user, a=([], "echo a > out"), b=([], "cat outputs/*/out > out"))
+
+    assert "after a, which it no longer follows" in user("results")
+
+
 @pytest.mark.parametrize(
     ("split", "repeated"), [("same", ["prepare", "new"]), ("other", ["prepare", "train", "new"])]
 )

@@ -256,6 +256,7 @@ def test_apply_after_renaming_the_folder_of_a_live_run_repeats_no_finished_job(u
     (user.folder / "project").rename(user.folder / "renamed")
     write_sweep(user, "ab")
 
+    assert "`down -r job` and keep its results with `up --resume`" in user("status", code=2)
     assert "the project has moved" in user("apply -r job cluster.toml --yes", code=2)
     user("down -r job")
     user("up --resume")

@@ -47,7 +47,7 @@ _DATED = (
     ".api.costs",
     ".costs.quotes",
     ".takeover.resume",
-    ".resume.stored_run",
+    ".service.stored_run",
     ".machines.orders",
     ".machines.records",
 )
