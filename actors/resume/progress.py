@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.client.selection import current_directory
 from cluster_reconciler.actors.control.run_dir.folder import is_command
 from cluster_reconciler.actors.control.run_dir.intake import (
-    add_left_behind,
     add_unrecorded,
     last_ended,
     take_in,
 )
 from cluster_reconciler.actors.control.run_dir.projects import full_name
+from cluster_reconciler.actors.control.run_dir.recorded import add_left_behind
 from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.homes import homes_for, homes_of, state_home
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group

@@ -363,6 +363,8 @@ def rerun_of(ended: RunFiles, file: str, *, background: bool) -> str:
         if Path(origin.file).name == FROM_PYTHON:
             return "the same Python call with `resume=True`"
         return f"the same `run` with `{shlex.join(['--name', origin.name, '--resume'])}`"
+    if (here := current_directory()) and origin.has_moved_to(here):
+        file = str(here / Path(file).name)
     return rerun_command(file, background=background, provider=origin.default_provider)
 
 

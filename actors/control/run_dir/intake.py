@@ -9,7 +9,6 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import cache
 from hashlib import sha256
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -25,8 +24,8 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import (
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.records.details import with_folder, with_origin, without_texts
 from cluster_reconciler.actors.records.format import GroupRecord, StartRecord, is_inside, start_name
-from cluster_reconciler.actors.records.homes import homes_for, relative
-from cluster_reconciler.actors.records.reader import Records, read
+from cluster_reconciler.actors.records.homes import relative
+from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.reports.versions import command_digest
@@ -99,29 +98,6 @@ def last_ended(name: str, project: str) -> RunFolder | None:
         if run and (run.label, _project_of(run)) == (name, project):
             return folder
     return None
-
-
-def add_left_behind(project: str, found: Records) -> None:
-    """Add to `found` the results of ended runs whose folder was renamed to `project` as they ran.
-
-    Such a run has written its later outputs and records to the old path.
-    """
-    for folder in ended_runs():
-        noted = noted_start(folder.store) if folder.origin().has_moved_to(Path(project)) else None
-        if noted is None:
-            continue
-        homes = homes_for(noted.outputs_to, noted.project)
-        behind = read(homes.values(), noted.id)
-        # Outputs from before the rename have moved along, and `--resume` brings over the others.
-        here = {(job.id, job.fetch) for start in found.starts for job in start.jobs.values()}
-        for start in behind.starts:
-            jobs = [
-                (job, (found if (job.id, job.fetch) in here else behind).home_of(job))
-                for job in start.jobs.values()
-            ]
-            own = (past.jobs.values() for past in found.starts if past.record.id == noted.id)
-            rest = [(job, found.home_of(job)) for job in next(own, ()) if job.id not in start.jobs]
-            found.add(replace(start.record, project=project), rest + jobs)
 
 
 def add_unrecorded(folder: RunFolder, found: Records) -> None:

@@ -79,7 +79,8 @@ class StartJudge:
             verdicts = self._judge.assess(wanted, sources, latest, past).verdicts
         except ValueError:  # Only an edited record can have a cycle in `after`.
             return dict.fromkeys(start.jobs, _UNKNOWN)
-        if shape and any(group.after for group in (*shape.groups, *start.record.groups)):
+        had_steps = any(group.after for group in start.record.groups)
+        if shape and (had_steps or any(group.after for group in shape.groups)):
             # A later step is also stale if its `after`, or the matrix before it, has been edited.
             verdicts |= self._judge.assess(wanted_in(shape), sources, latest, past).verdicts
         return {job.id: verdicts[task] for task, job in latest.items() if task in verdicts}

@@ -254,6 +254,7 @@ def project_records(directory: Path) -> Records:
     for noted in _noted_starts():
         homes += _homes_in(noted, noted.project) if _is_in(noted.project, root) else ()
     records = _read_with_named_homes(homes, root)
+    add_left_behind(root, records)
     records.starts = [start for start in records.starts if _settle_in(root, start, records)]
     for start in records.starts:
         if not (start.record.run_id or start.record.file):
@@ -262,6 +263,29 @@ def project_records(directory: Path) -> Records:
             files = {other.file for other in same if other.run == start.record.run and other.run_id}
             start.record = replace(start.record, file=files.pop() if len(files) == 1 else "")
     return records
+
+
+def add_left_behind(project: str, found: Records) -> None:
+    """Add to `found` the results of ended runs whose folder was renamed to `project` as they ran.
+
+    Such a run has written its later outputs and records to the old path.
+    """
+    for folder in ended_runs():
+        noted = noted_start(folder.store) if folder.origin().has_moved_to(Path(project)) else None
+        if noted is None:
+            continue
+        homes = homes_for(noted.outputs_to, noted.project)
+        behind = read(homes.values(), noted.id)
+        # Outputs from before the rename have moved along, and `--resume` brings over the others.
+        here = {(job.id, job.fetch) for start in found.starts for job in start.jobs.values()}
+        for start in behind.starts:
+            jobs = [
+                (job, (found if (job.id, job.fetch) in here else behind).home_of(job))
+                for job in start.jobs.values()
+            ]
+            own = (past.jobs.values() for past in found.starts if past.record.id == noted.id)
+            rest = [(job, found.home_of(job)) for job in next(own, ()) if job.id not in start.jobs]
+            found.add(replace(start.record, project=project), rest + jobs)
 
 
 def _settle_in(root: str, start: RecordedStart, records: Records) -> bool:

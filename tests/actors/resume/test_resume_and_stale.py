@@ -240,6 +240,18 @@ def test_a_killed_run_continues_after_its_project_folder_is_renamed(user):
     assert not (user.folder / "project").exists()
 
 
+def test_a_run_that_was_ended_in_its_renamed_folder_shows_there_how_it_has_ended(user):
+    write_two_tasks(user, "sleep 300")
+    user("up -d")
+    until(lambda: any(node["state"] == "running" for node in user.json("status")["nodes"]))
+    (user.folder / "project").rename(user.folder / "renamed")
+
+    said = user("down -r job")
+
+    assert "`up -d --resume` gives the jobs" in said
+    assert "unknown" not in {node["state"] for node in user.json("status")["nodes"]}
+
+
 def test_apply_after_renaming_the_folder_is_refused_even_before_any_job_has_finished(user):
     write_two_tasks(user, "sleep 300")
     user("up -d")
