@@ -222,22 +222,14 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
 def presumptions(assessment: Assessment, mode: Mode) -> dict[str, Presumed]:
     """Return, by group, the repeats of earlier steps that must give the same files as before.
 
-    If one does not, the group runs in the same start.  `--resume` has such a repeat only if it
-    completes an interrupted one.
+    If one does not, `--stale` runs the group in the same start.  Other modes keep stale results.
     """
-    if mode not in {Mode.RESUME, Mode.STALE}:
-        return {}
-    groups = assessment.groups
-    due = (
-        task for task in assessment.reproducible if _is_due(assessment.verdicts[task], mode, groups)
-    )
-    repeated = {group for group, _ in due}
     presumed: dict[str, dict[str, str]] = {}
-    for name, group in groups.items():
+    for name, group in assessment.groups.items():
         presumed[name] = {}
-        for step in group.after:
+        for step in group.after if mode is Mode.STALE else ():
             presumed[name] |= presumed[step]
-            for task in groups[step].tasks if step in repeated else ():
+            for task in assessment.groups[step].tasks:
                 node = task[1]  # The steps after a `matrix` are always repeated with it.
                 if isinstance(node, str) and task in assessment.reproducible:
                     presumed[name][node] = assessment.reproducible[task]

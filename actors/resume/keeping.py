@@ -284,6 +284,9 @@ def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
     code = {name: snapshot for name, snapshot in stored.shape.code.items() if name not in jobs}
 
     cancelled = set(stored.shape.cancelled)
+    # A kept success has got a new `Life`, but an interrupted `--stale` still presumes for it.
+    entries = *facts.stored.resting, *facts.stored.attempts
+    pending = {entry.node: entry.life.presumes for entry in entries if entry.life}
 
     def marked(entry: StoredAttempt) -> StoredAttempt:
         life = entry.life
@@ -293,7 +296,7 @@ def _with_reruns(stored: Stored, facts: EarlierWork) -> Stored:
         if entry.node in facts.afresh:
             return replace(entry, life=replace(life, is_overtaken=True, is_discarded=True))
         if entry.node not in cancelled:
-            life = replace(life, presumes=facts.presumed.get(group, life.presumes))
+            life = replace(life, presumes=facts.presumed.get(group, pending.get(entry.node, ())))
         return replace(entry, life=replace(life, renews_code=bool(life.code) and not life.is_done))
 
     return replace(

@@ -357,19 +357,7 @@ def test_all_later_steps_presume_that_a_remade_step_gives_the_same_files():
 
     same = (("prep-0", run.records[PREP].id),)
     assert presumptions(found, Mode.STALE) == {"trial": same, "best": same}
-    assert presumptions(found, Mode.RESUME) == presumptions(found, Mode.FAILED) == {}
-
-
-def test_resuming_an_interrupted_repeat_presumes_the_same_files_too():
-    run = Pipeline()
-    run.remove_outputs(PREP)
-    before = run.records[PREP]
-    run.amend(PREP, id="repeat", outcome="stopped")
-
-    found = assess(run.wanted, run.current, run.records, run.outputs, successes={PREP: [before]})
-
-    assert to_run(found, Mode.RESUME).keys() == {PREP}
-    assert presumptions(found, Mode.RESUME)["best"] == (("prep-0", before.id),)
+    assert presumptions(found, Mode.RESUME) == {}
 
 
 def test_later_steps_presume_the_files_of_every_member_of_a_remade_gang():

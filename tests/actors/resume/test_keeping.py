@@ -123,3 +123,12 @@ def test_a_cancelled_job_stays_cancelled_even_if_it_has_left_nothing():
 
 def test_a_result_is_not_given_to_a_node_that_stands_for_another_row():
     assert new_run(offer(values={"x": "1"})).resting == ()
+
+
+def test_a_resumed_takeover_keeps_what_an_interrupted_repeat_has_presumed():
+    presumed = (("prep-0", "its files"),)
+    stored = new_run(offer(), mode=Mode.STALE, presumed={"t": presumed})
+
+    facts = EarlierWork(stored, StoreTrust.INTACT, job(), (offer(),), mode=Mode.RESUME)
+
+    assert keep(facts, NOW).stored.nodes_with_lives(NOW)["t-0"].life.presumes == presumed
