@@ -8,7 +8,11 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_superseded
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.intake import take_in
-from cluster_reconciler.actors.control.run_dir.recorded import RecordedSource, records_of
+from cluster_reconciler.actors.control.run_dir.recorded import (
+    RecordedSource,
+    left_behind,
+    records_of,
+)
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
 from cluster_reconciler.actors.records.homes import homes_for
@@ -71,6 +75,10 @@ def _last_start(folder: RunFiles) -> tuple[Records, RecordedStart]:
     if not start.record.ended_at:  # A reconciler elsewhere may still be writing them.
         cause = f"the records of run {name} have no end: it was killed, or goes on elsewhere"
         raise RequestRefused(f"{cause}; repeat the command where the run is up")
+    at_old_path = (past for behind in left_behind(start.project) for past in behind.starts)
+    if any(past.record.id == start.record.id for past in at_old_path):
+        cause = f"the folder of run {name} was renamed as it ran, so its records are in two places"
+        raise RequestRefused(f"{cause}; repeat the command after `up -d --keep --resume`")
     return records, start
 
 

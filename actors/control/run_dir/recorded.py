@@ -265,17 +265,18 @@ def project_records(directory: Path) -> Records:
     return records
 
 
-def add_left_behind(project: str, found: Records) -> None:
-    """Add to `found` the results of ended runs whose folder was renamed to `project` as they ran.
-
-    Such a run has written its later outputs and records to the old path.
+def left_behind(project: str) -> Iterator[Records]:
+    """Yield the records at the old path of each run whose folder was renamed to `project` as it
+    ran.  Such a run has written its later outputs and records there.
     """
     for folder in ended_runs():
-        noted = noted_start(folder.store) if folder.origin().has_moved_to(Path(project)) else None
-        if noted is None:
-            continue
-        homes = homes_for(noted.outputs_to, noted.project)
-        behind = read(homes.values(), noted.id)
+        if folder.origin().has_moved_to(Path(project)) and (noted := noted_start(folder.store)):
+            yield read(homes_for(noted.outputs_to, noted.project).values(), noted.id)
+
+
+def add_left_behind(project: str, found: Records) -> None:
+    """Add to `found` the records that ended runs have written to the old path of `project`."""
+    for behind in left_behind(project):
         # Outputs from before the rename have moved along, and `--resume` brings over the others.
         here = {(job.id, job.fetch) for start in found.starts for job in start.jobs.values()}
         for start in behind.starts:
@@ -283,8 +284,9 @@ def add_left_behind(project: str, found: Records) -> None:
                 (job, (found if (job.id, job.fetch) in here else behind).home_of(job))
                 for job in start.jobs.values()
             ]
-            own = (past.jobs.values() for past in found.starts if past.record.id == noted.id)
-            rest = [(job, found.home_of(job)) for job in next(own, ()) if job.id not in start.jobs]
+            same = (past for past in found.starts if past.record.id == start.record.id)
+            own = next((past.jobs.values() for past in same), ())
+            rest = [(job, found.home_of(job)) for job in own if job.id not in start.jobs]
             found.add(replace(start.record, project=project), rest + jobs)
 
 

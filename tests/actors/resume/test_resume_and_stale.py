@@ -249,7 +249,8 @@ def test_a_run_that_was_ended_in_its_renamed_folder_shows_there_how_it_has_ended
     said = user("down -r job")
 
     assert "`up -d --resume` gives the jobs" in said
-    assert "unknown" not in {node["state"] for node in user.json("status")["nodes"]}
+    assert [node["state"] for node in user.json("status")["nodes"]] == ["stopped", "stopped"]
+    assert "its records are in two places" in user("cancel t-0", code=2)
 
 
 def test_apply_after_renaming_the_folder_is_refused_even_before_any_job_has_finished(user):
