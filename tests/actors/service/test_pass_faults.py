@@ -72,7 +72,7 @@ def chain(site):
 def run(site, chain, monkeypatch):
     monkeypatch.setattr(passes, "Chain", lambda *_: chain)
     folder = Mock(path=site.folder)
-    folder.record().name = "night"
+    folder.record().label = "night"
     return Mock(folder=folder)
 
 
