@@ -134,6 +134,14 @@ def tmp_path(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
+def unchanged_working_directory():
+    """Undo a test's `chdir`, since later tests start programs that import `tests` from there."""
+    before = os.getcwd()
+    yield
+    os.chdir(before)
+
+
+@pytest.fixture(autouse=True)
 def seeded_random():
     random.seed(SEED)
 

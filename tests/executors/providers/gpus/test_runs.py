@@ -69,7 +69,8 @@ def test_gpus_of_a_remote_docker_engine_are_listed_and_assigned(bench, machine):
     assert until(bench.starts) == [(f"a/{running['node']}", ["1", "2"])]
     assert "1,2 (NVIDIA A100-SXM4-80GB)" in bench.cli("status", "a", running["node"])
     run.down()
-    assert not bench.engine.containers()
+    # A busy engine may still be removing the last container that ran `nvidia-smi`.
+    until(lambda: not bench.engine.containers(), "no container is left")
 
 
 @pytest.mark.server
