@@ -24,6 +24,7 @@ from tests.kits.clouds.ec2_kit import project_at_ec2
 from tests.kits.clouds.held_fetch import HELD_AT_BYTES, allow_held_fetches, held_fetch
 from tests.kits.clouds.shutdown_timers import await_timer_check, expire_timers, seconds_left
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.process.process_kit import paths_under
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
@@ -464,7 +465,7 @@ PATIENT_FETCH = f"{LARGE_OUTPUTS}fetch_timeout = '24h'"
 
 def arrived(cloud):
     """The bytes in the folder of outputs, also of a fetch under way."""
-    paths = (cloud.project.folder / "outputs").rglob("*")
+    paths = paths_under(cloud.project.folder / "outputs", "*")
     files = (path for path in paths if ".results" not in path.parts)
     return sum(one.stat().st_blocks * 512 for one in files if one.is_file())
 

@@ -23,6 +23,7 @@ from cluster_reconciler.messages import (
     RunNodeGroupSpec,
 )
 from tests.kits.file_trees import read, write
+from tests.kits.process.process_kit import paths_under
 from tests.kits.trees import described, random_tree
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -218,7 +219,8 @@ def test_a_large_file_is_saved_under_its_true_hash_even_if_edited_between_copy_a
 
     def hash_after_the_copy(path, stop):
         if path == str(file):
-            until(lambda: any(c.stat().st_mode & 0o777 == 0o400 for c in tmp_path.rglob(".early")))
+            copies = lambda: paths_under(tmp_path, ".early")
+            until(lambda: any(copy.stat().st_mode & 0o777 == 0o400 for copy in copies()))
             if is_edited:
                 file.write_bytes(b"b" * fingerprints.LARGE_BYTES)
         return digest_of(path, stop)

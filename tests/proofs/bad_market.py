@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.kits.clouds.fake_vast import KEY, offer
 from tests.kits.clouds.vast_kit import project_at_vast
+from tests.kits.process.process_kit import paths_under
 from tests.proofs.command_line import parser_of
 from tests.proofs.real_jobs import EXAMPLE, PATIENCE, install_torch, undisturbed_weights
 
@@ -61,7 +62,7 @@ def prepare(project, torch):
 def disturb(project):
     fake, copies = project.fake, project.folder / "outputs/checkpoints"
     project.until(
-        lambda: [*copies.rglob("checkpoint-*.pt")], "a checkpoint is copied", takes_s=PATIENCE
+        lambda: paths_under(copies, "checkpoint-*.pt"), "a checkpoint is copied", takes_s=PATIENCE
     )
     fake.outbid(fake.running()[0].id)
     project.until(lambda: "resuming after step" in project.said(), "it resumes", takes_s=PATIENCE)

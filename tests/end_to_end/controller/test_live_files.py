@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.kits.process.process_kit import paths_under
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.server
@@ -23,7 +24,7 @@ def test_the_laptop_has_each_trial_first_live_and_then_as_outputs(laptop, tmp_pa
     outputs = laptop.project / "outputs"
     laptop.write("cluster.toml", SWEEP.format(end=tmp_path / "end"))
     laptop("up", "-d")
-    until(lambda: len([*laptop.there.glob("controller/mirror/**/.live/*/m.csv")]) == 2)
+    until(lambda: len(paths_under(laptop.there / "controller/mirror", ".live/*/m.csv")) == 2)
 
     laptop("fetch")
     first, second = sorted(outputs.glob(".live/*/m.csv"))

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.schedulers.box import HOME
 from tests.kits.variants import proofs
@@ -107,7 +108,7 @@ def test_queued_slurm_jobs_get_their_code_from_the_shared_disk_after_the_reconci
         until(lambda: len([*home.glob(f"{STATE}/machines/*/stored-start")]) == 4, "all")
         up.kill()
         assert sorted(stored(alice)) == [5, len(NOISE)]
-        assert [*home.glob(f"{STATE}/machines/**/weights")] == []
+        assert paths_under(home / STATE / "machines", "weights") == []
         if is_lost:
             alice.run("rm", "-r", f"{HOME}/{STATE}/machines/code")
 

@@ -5,6 +5,7 @@ import subprocess
 from pathlib import Path
 
 from cluster_reconciler.actors.control.client.launch import PROGRAM
+from tests.kits.process.process_kit import paths_under
 
 TASK = "echo $CLUSTER_RECONCILER_NODE >> {here}/witness; "
 SERVICE = '[groups.web]\ncommand = "echo up; exec sleep 300"\nready.output = "up"\n'
@@ -25,7 +26,7 @@ def starts():
 
 def noted_exits():
     """Return how many local machines have noted the exit of their command."""
-    files = Path(os.environ["XDG_STATE_HOME"]).rglob("life.json")
+    files = paths_under(os.environ["XDG_STATE_HOME"], "life.json")
     return sum('"exited with code' in file.read_text() for file in files)
 
 

@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from tests.kits.docker.engines import children
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.box import HOME, INSIDE, PATH, UID, USER
 from tests.kits.schedulers.kubernetes_cluster import BIN, IMAGE, Kubernetes
 from tests.kits.schedulers.machine_clock import MachineClock
@@ -91,8 +92,8 @@ class Alice(ExitStack):
 
     def left(self):
         """Jobs or pods, runs, and the folders of nodes."""
-        patterns = "**/cr-*", "**/cluster-reconciler/job-*"
-        folders = [str(path) for glob in patterns for path in self.cluster.home.glob(glob)]
+        patterns = "cr-*", "cluster-reconciler/job-*"
+        folders = [str(path) for one in patterns for path in paths_under(self.cluster.home, one)]
         return [*self.machines(), *json.loads(self("ps --json"))["runs"], *folders]
 
 

@@ -15,6 +15,7 @@ from cluster_reconciler.actors.service.costs import uploads
 from cluster_reconciler.actors.start import endings
 from cluster_reconciler.actors.store.file import RunStore
 from tests.kits.control.customer import JOB, SERVICE, shop
+from tests.kits.process.process_kit import paths_under
 from tests.kits.waiting import DEADLINE_S, NEVER_S, until
 
 __all__ = ["shop"]
@@ -209,7 +210,7 @@ def test_a_job_stopped_by_a_spent_budget_resumes_from_its_outputs_after_the_budg
     shop.write(CHECKPOINTS, count=1, budget="total = 1000")
     shop.knobs(price=DOLLAR_A_SECOND, undeletable="quick" * is_killed)
     step, command = user.folder / "outputs/w-0/step", shop.command("up -d" if is_killed else "up")
-    until(lambda: [*shop.folder.glob("nodes/**/step")] and "succeeded" in user("events quick"))
+    until(lambda: paths_under(shop.folder, "step") and "succeeded" in user("events quick"))
 
     # when the total is reached, and perhaps the reconciler dies after that job's machine is gone
     shop.write(CHECKPOINTS, count=1, budget='total = 0.01, margin = "1m"')

@@ -20,6 +20,7 @@ from cluster_reconciler.actors.service.notify import delivery, notifier, outbox
 from cluster_reconciler.actors.service.notify.delivery import Failure, deliver
 from cluster_reconciler.actors.service.notify.notification import Alert, notification_of
 from tests.kits.control.customer import JOB, SERVICE, shop  # noqa: F401  # a fixture
+from tests.kits.process.process_kit import paths_under
 from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.webhook import TOKEN, webhook
 
@@ -71,7 +72,7 @@ def await_notification(user, event):
 
 
 def stored_text():
-    files = Path(os.environ["XDG_STATE_HOME"]).rglob("*")
+    files = paths_under(os.environ["XDG_STATE_HOME"], "*")
     return "".join(file.read_text(errors="replace") for file in files if file.is_file())
 
 

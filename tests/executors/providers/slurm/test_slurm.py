@@ -15,6 +15,7 @@ from cluster_reconciler.actors.web.history import spans_of
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.request import excluding
+from tests.kits.process.process_kit import paths_under
 from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.schedulers.slurm_kit import SERVICE, project
 from tests.kits.ssh.lives_kit import Job
@@ -410,7 +411,7 @@ def test_a_slurm_job_that_finishes_while_no_reconciler_is_running_is_not_rerun(p
 
     project.kill()
     (slurm.home / "go").touch()
-    [record] = slurm.home.rglob(LIFE_FILE)
+    [record] = paths_under(slurm.home, LIFE_FILE)
     until(lambda: '"exit"' in record.read_text(), "the keeper records the command's exit")
     clock.advance_until(lambda: not slurm.jobs(), step=NEVER_S)
     project.run("up")

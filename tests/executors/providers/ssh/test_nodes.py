@@ -13,7 +13,7 @@ from cluster_reconciler.executors.node.directories import NodeDirectories
 from cluster_reconciler.executors.providers.remote.agent import link
 from cluster_reconciler.executors.providers.ssh.placement import STARTS_MAX
 from tests.kits.clocks import KeeperClock
-from tests.kits.process.process_kit import SLEEP, STUBBORN
+from tests.kits.process.process_kit import SLEEP, STUBBORN, paths_under
 from tests.kits.ssh.ssh_kit import (
     assert_clean,
     await_commands,
@@ -68,7 +68,7 @@ def test_a_node_that_keeps_failing_on_an_ssh_host_is_reported_and_moved(lab, sta
 
     assert "exited with code 1: cat: model" in failure(cluster) and "(on h0)" in failure(cluster)
     await_commands([bad, good], [0, 1])
-    logs = bad.home.rglob("ended/*/stderr.log")
+    logs = paths_under(bad.home, "ended/*/stderr.log")
     assert ["cat: model" in log.read_text() for log in logs] == [True] * STARTS_MAX
 
 
