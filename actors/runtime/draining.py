@@ -1,5 +1,6 @@
 """Drains a cluster: deletes all nodes, and reports the machines that may be left behind."""
 
+import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 
@@ -60,6 +61,9 @@ class Draining:
         # The default of `start` cannot be None, because its value is part of the released API.
         self._fixed = None if timeout is DRAIN_TIMEOUT else timeout
         self._has_warned = False
+        self._listing = threading.Lock()
+        """The lock under which the drains take turns to ask the providers for their machines."""
+        self._has_final_listing = False
         if self._fixed is not None:  # At the drain it is too late to change it.
             self._warn_if_short(timeout)
 
@@ -107,9 +111,12 @@ class Draining:
         for provider in by_kind(self._providers, lambda can: can.rescues).values():
             provider.limit_rescues(limit.total_seconds())
 
-    def finish(self, generation: int, deadline: DrainDeadline) -> None:
+    def finish(self, generation: int, deadline: DrainDeadline, *, closes: bool = False) -> None:
         """Wait until all machines are destroyed or `deadline` passes.  Both arguments come from
         `begin()`.
+
+        Pass `closes` if the cluster is closed next.  Other drains then rely on this one's listing,
+        because the close would cut theirs short, and so put the removal in doubt.
 
         Raises DrainIncomplete if any machine may still exist.
         """
@@ -117,11 +124,12 @@ class Draining:
             in_time = self._calls.wait_converged(generation, min(LOOK_S, deadline.left()))
             if in_time or deadline.left() <= 0:
                 break
-        self._assembly.list_once_more(deadline.left())
-        left = self._possibly_left()
-        if not in_time and not left:
-            # The last machines ended during that listing, so it could not check their ends.
-            self._assembly.list_once_more(0)
-            left = self._possibly_left()
-        if left:
+        with self._listing:
+            if not self._has_final_listing:
+                self._assembly.list_once_more(deadline.left())
+                if not in_time and not self._possibly_left():
+                    # The last machines ended during that listing, so it could not check their ends.
+                    self._assembly.list_once_more(0)
+                self._has_final_listing = closes
+        if left := self._possibly_left():
             raise DrainIncomplete(left)

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cluster_reconciler.actors import DrainIncomplete
+from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
 from cluster_reconciler.actors.runtime.monitors import leases as checks
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.memory import CallKind, MemoryProvider
@@ -95,6 +96,25 @@ def test_closing_the_cluster_ends_a_drain_that_is_stuck_waiting_for_the_provider
         cluster.close(drain=False)
         draining.result(timeout=DEADLINE_S)
     assert any("closed before the answer" in event.text for event in events)
+
+
+@pytest.mark.parametrize("end", ["close", "drain"])
+def test_a_drain_that_another_close_overtakes_leaves_nothing_unchecked(monkeypatch, end):
+    # given a close, as by `down`, that comes between the end of the nodes and the last listing
+    cluster = started(MemoryProvider())
+    wait_converged = DriverCalls.wait_converged
+
+    def overtaken(calls, generation, _seconds):
+        monkeypatch.setattr(DriverCalls, "wait_converged", wait_converged)
+        in_time = wait_converged(calls, generation, DEADLINE_S)
+        cluster.close()
+        return in_time
+
+    monkeypatch.setattr(DriverCalls, "wait_converged", overtaken)
+
+    getattr(cluster, end)()
+
+    assert cluster.unchecked() == ()
 
 
 @pytest.mark.parametrize("made", [False, True])
