@@ -51,20 +51,30 @@ def holding_of(
         return own
     # Files that both jobs produced are no sign that the folder was overwritten.
     shared = {(file.path, file.hash) for file in presumed.listed} if presumed else set()
+    edited = _present(folder, own.job) if own and own.condition == "edited" else set()
     for job in sorted(jobs, key=lambda job: len(job.listed))[::-1]:
         if all((file.path, file.hash) in shared for file in job.listed):
             continue
-        if not all(os.path.exists(f"{folder}/{file.path}") for file in job.listed):
-            continue  # Only a complete match counts, so the other files need not be read.
+        present = _present(folder, job)
+        # A part of a job's files counts only if it leaves no file to the presumed job.
+        replaces_all = bool(edited) and edited <= present
+        if len(present) < len(job.listed) and not replaces_all:
+            continue
         condition = checker.condition(folder, job)
         if condition == "unchecked" and not (own or is_labelled):
             own = Holding(folder, job, condition)
+        matches = condition == "intact" or (condition == "partial" and replaces_all)
         # The digest of a large folder is only a sample, which different results can share.
-        if condition == "intact" and not any(
+        if matches and not any(
             other.files == job.files and other.result_id != job.result_id for other in jobs
         ):
             return Holding(folder, job, condition, named)
     return own
+
+
+def _present(folder: str, job: JobRecord) -> set[str]:
+    """Return the paths of the job's files that exist in the folder, with whatever content."""
+    return {file.path for file in job.listed if os.path.exists(f"{folder}/{file.path}")}
 
 
 def best_for(job: JobRecord, holdings: Sequence[Holding]) -> Holding | None:

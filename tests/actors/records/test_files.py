@@ -201,6 +201,31 @@ def test_old_outputs_moved_into_a_newer_jobs_folder_still_belong_to_the_old_job(
     assert [records.outputs_of(old), records.outputs_of(new)] == [f"{home}/t-0", None]
 
 
+@pytest.mark.parametrize(
+    ("left", "conditions"),
+    [
+        ({"model": "old"}, ["partial", "gone"]),
+        ({"model": "odd"}, ["gone", "edited"]),
+        ({"model": "old", "plot": "new"}, ["gone", "edited"]),
+    ],
+)
+def test_a_tidied_folder_belongs_to_an_old_job_only_if_all_that_is_left_is_from_that_job(
+    home, left, conditions
+):
+    jobs = []
+    for day, (text, other) in enumerate([("old", "log"), ("new", "plot")]):
+        record = fetched(home, text, text, day)
+        (home / text / other).write_text(text)
+        jobs.append(contents.with_contents(record, str(home / text)))
+    (home / "t-0").mkdir()
+    for name, text in left.items():
+        (home / "t-0" / name).write_text(text)
+
+    records = stored(home, START, *jobs)
+
+    assert [*map(records.condition_of, jobs)] == conditions
+
+
 def test_a_symlink_leaving_the_outputs_folder_is_trusted_only_if_the_contents_match(home):
     moved = fetched(home.parent, "scratch", "model", 0)
     (home / "t-0").symlink_to("../scratch")
