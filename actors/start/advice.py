@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from cluster_reconciler.actors.control.client.selection import hint, id_taken, start_hint
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
-from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder, is_command
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.service.run_identity import is_of_another_project
 from cluster_reconciler.actors.service.stored_run import RunKept
@@ -80,6 +80,11 @@ def _other_shape(last: LastRun) -> str:
 
 def _would_end_nodes(last: LastRun) -> str:
     down = hint(last.folder, "down", anywhere=True)
+    if is_command(last.loaded.file):
+        return (
+            "`run` in the foreground would end the nodes that this run has in the background; "
+            f"keep them by adding -d, or end them with {down}"
+        )
     return (
         "`up --once` would end the nodes that this run has in the background; "
         f"keep them with {start_hint(last.folder)}, or end them with {down}"

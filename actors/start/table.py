@@ -68,7 +68,7 @@ class Fact(Enum):
     OTHER_PROVIDER = "it has another `--provider`"
     OTHER_SHAPE = "it has another shape, and the start was not told to apply its own"
     NEEDS_CLUSTER = "this start has an option, such as `--keep`, that needs a cluster"
-    ONCE = "this start ends as soon as its nodes run"
+    ONCE = "this start is `up --once`, or `run` in the foreground"
 
 
 class StartStep(Enum):

@@ -31,6 +31,12 @@ def test_random_days_break_no_law(seed):
     assert said.endswith("failed: none\n"), said
 
 
+def test_a_foreground_run_of_a_killed_background_run_gets_advice_that_works():
+    said = days(0, "--habit", "run", "--do", "start '' 'run -d'; kill; start '' run; finish")
+
+    assert said.endswith("failed: none\n"), said
+
+
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_target_of_a_planted_fault_exists(fault):
     with planted(fault) as replacement:

@@ -5,6 +5,7 @@ from multiprocessing import Pipe
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster_reconciler import (
     Cluster,
@@ -17,6 +18,7 @@ from cluster_reconciler import (
     load_shape,
     up,
 )
+from cluster_reconciler.messages import NEXT_GENERATION
 from tests.kits.waiting import DEADLINE_S
 from tests.proofs.days import calls
 from tests.proofs.days.computer import Fork
@@ -29,7 +31,7 @@ STORE = Path(NAME)
 
 def shape_of(project):
     if project.has_file:
-        return load_shape("cluster.toml").shape
+        return replace(load_shape("cluster.toml").shape, generation=NEXT_GENERATION)
     return ClusterShape(groups=[Group(name, **project.keys_of(name)) for name in project.groups])
 
 

@@ -9,7 +9,7 @@ NAME = "days"
 GROUPS = ("prepare", "trial", "best")
 """The steps, in the order of their dependencies.  A task of `trial` is named by its row."""
 ROWS = "abcd"
-AFTER = {"trial": [["prepare"], []], "best": [["trial"], ["prepare", "trial"], ["prepare"]]}
+AFTER = {"trial": [["prepare"], []], "best": [["trial"], ["prepare", "trial"], ["prepare"], []]}
 """The values that the user gives to `after`."""
 
 SCRIPT = """set -e

@@ -139,7 +139,8 @@ class User:
             self._oracle.started(flag)
         if way is EXECUTOR:
             self._oracle.submitted()
-        self._run = way.start(Request(self._project, flag, takes_over, has_moved))
+        has_left_jobs = takes_over and self._run.leaves_jobs
+        self._run = way.start(Request(self._project, flag, takes_over, has_moved, has_left_jobs))
         self._phase = "up"
         self._has_moved = False
         self._has_no_end = False

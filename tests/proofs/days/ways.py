@@ -31,6 +31,8 @@ class Request(Struct, frozen=True):
     takes_over: bool
     has_moved: bool
     """Whether the project has moved since its reconciler was killed."""
+    has_left_jobs: bool
+    """Whether the jobs of the run to take over have outlived their reconciler."""
 
 
 class Served:
@@ -155,6 +157,11 @@ def _python_up(request):
 
 
 def _run(request):
+    if request.has_left_jobs:  # They were started with -d, and the refusal advises to add that.
+        refused = command(_run_line(request))
+        refused.output(2)
+        assert "keep them by adding -d" in str(refused), str(refused)
+        return _run_detached(request)
     return Served(command(_run_line(request)), leaves_jobs=False)
 
 
