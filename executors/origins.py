@@ -25,6 +25,7 @@ RESULTS = ".results"
 LIVE = ".live"
 """The subfolder of `outputs_to` with copies of the summary files of running jobs."""
 IDS_MAX = 20
+DIGEST_PREFIX = "sha256:"
 
 Listing = Callable[[str], list[str]]
 """A function that lists a folder: `names_in`, or a cached version for many searches."""
@@ -73,6 +74,8 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     commit: Commit | None = None
     values: dict[str, str] = {}
     """The task's parameter values, from its group's `matrix`."""
+    digest: str = ""
+    """A digest of all fetched files, which begins with DIGEST_PREFIX, or "" if none was taken."""
 
 
 class _Ids(Struct, gc=False):
@@ -190,13 +193,14 @@ class Stamp:
     methods may raise OSError.
     """
 
-    def __init__(self, describe: Callable[[str], Origin]) -> None:
+    def __init__(self, describe: Callable[[str], Origin], *, needs_digest: bool = False) -> None:
         """Prepare to label the folders of one download of outputs, and give the download a random
         id.
 
         `describe(id)` must return the label, which says what job produced the outputs.  It is not
-        called until a label is needed.
+        called until a label is needed.  `needs_digest` asks the download to hash all its files.
         """
+        self.needs_digest = needs_digest
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
@@ -210,21 +214,24 @@ class Stamp:
                 yield candidate
 
     @contextmanager
-    def placing(self, staged: str, folder: str) -> Iterator[None]:
+    def placing(self, staged: str, folder: str, digest: str = "") -> Iterator[None]:
         """Record which job produced some fetched outputs, while the caller moves them into place.
 
         On entry, this labels the temporary folder `staged`.  In the `with` block, the caller must
         flush `staged` to disk and rename it to `folder`.  That way `folder` never appears without a
         label.
         """
-        write(staged, self._describe(self.id), beside=folder)
+        write(staged, self._label(digest), beside=folder)
         yield
         if os.path.lexists(staged):  # The folder has these files already.
             drop_file(staged, beside=folder)
-            self.put(folder)
+            old = read(folder)
+            if old and not (old.digest and digest):
+                digest = old.digest  # Later steps know these files by the id that they have had.
+            self.put(folder, digest)
         self._placed.add(os.path.abspath(folder))
 
-    def put(self, folder: str) -> None:
+    def put(self, folder: str, digest: str = "") -> None:
         """Label a folder of downloaded outputs with the job that produced them.
 
         Does nothing if this download already labelled `folder` while moving it into place, because
@@ -232,8 +239,12 @@ class Stamp:
         """
         if os.path.abspath(folder) not in self._placed:
             before = origin.ids if (origin := read(folder)) else ()
-            write(folder, replace(self._describe(self.id), ids=(self.id, *before)[:IDS_MAX]))
+            write(folder, replace(self._label(digest), ids=(self.id, *before)[:IDS_MAX]))
             sync_folder(folder, is_optional=True)
+
+    def _label(self, digest: str) -> Origin:
+        origin = self._describe(self.id)
+        return replace(origin, digest=digest or origin.digest)
 
 
 def job_of(origin: Origin) -> object:
@@ -241,13 +252,15 @@ def job_of(origin: Origin) -> object:
     return as_text((origin.run, origin.file, origin.run_id, origin.node))
 
 
-def placing(stamp: Stamp | None, staged: str, folder: str) -> AbstractContextManager[None]:
+def placing(
+    stamp: Stamp | None, staged: str, folder: str, digest: str = ""
+) -> AbstractContextManager[None]:
     """Return a context manager to wrap around moving fetched outputs from `staged` to `folder`.
 
     It uses `stamp` to label the outputs with the job that produced them.  Without a stamp, it does
     nothing.
     """
-    return stamp.placing(staged, folder) if stamp else nullcontext()
+    return stamp.placing(staged, folder, digest) if stamp else nullcontext()
 
 
 STAMP: ContextVar[Stamp | None] = ContextVar("stamp", default=None)

@@ -47,12 +47,13 @@ def with_folder(
         return with_summary(replace(job, fetched_at=None, result_id=""), Summary(fault=fault))
     origin = origins.read(folder)
     job = with_contents(job, folder, mask)
-    # A fetch compares large files itself, and keeps the earlier ids if nothing differs.
-    first_fetch = origin.ids[-1] if origin else ""
+    # Samples prove nothing, but a fetch reads large outputs whole.  If it has taken no digest, it
+    # has compared them with the folder that was there, and kept the earlier ids if nothing differs.
+    as_fetched = (origin.digest or origin.ids[-1]) if origin else ""
     job = replace(
         job,
         fetched_at=origin.fetched_at if origin else job.ended_at,
-        result_id=first_fetch if job.files.startswith(SAMPLED) else job.files,
+        result_id=as_fetched if job.files.startswith(SAMPLED) else job.files,
     )
     if not summary:
         return job
@@ -100,4 +101,5 @@ def origin_of(job: JobRecord, start: RecordedStart) -> origins.Origin:
         code=job.made_from.code or "",
         commit=origins.Commit(job.commit, job.is_dirty) if job.commit else None,
         values=job.values,
+        digest=job.result_id if job.result_id.startswith(origins.DIGEST_PREFIX) else "",
     )

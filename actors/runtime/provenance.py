@@ -112,7 +112,11 @@ class Provenance:
                 self._kills[node.attempt] = kill_of(node, outcome.end)
             return outcome
         stamp = self._stamps.pop(node.attempt, None)
-        stamp = stamp or Stamp(partial(self.origin_of, node, life, provisioner.secrets))
+        stamp = stamp or Stamp(
+            partial(self.origin_of, node, life, provisioner.secrets),
+            # The steps after a `matrix` are repeated with it, so its many files need no digest.
+            needs_digest=life.has_succeeded and not node.record.desired.values,
+        )
         if type(command) is FetchOutputs:
             self._stamps[node.attempt] = stamp
         token = origins.STAMP.set(stamp)  # A destroy may rescue files.

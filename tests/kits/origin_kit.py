@@ -7,14 +7,14 @@ from cluster_reconciler.executors.origins import STAMP, Origin, Stamp
 
 
 @contextmanager
-def stamped(run):
+def stamped(run, *, needs_digest=False):
     """For each `Transfer` that is made within."""
 
     def describe(id_):
         now = datetime.now(UTC)
         return Origin(ids=(id_,), run=run, run_id=1, node="n-0", attempt=1, fetched_at=now)
 
-    token = STAMP.set(Stamp(describe))
+    token = STAMP.set(Stamp(describe, needs_digest=needs_digest))
     try:
         yield
     finally:

@@ -55,6 +55,7 @@ from cluster_reconciler.executors.providers.common.base_folder import (
     Sender,
     base_of,
 )
+from cluster_reconciler.executors.providers.common.folder_digest import digest_of_folder
 from cluster_reconciler.executors.providers.common.staging import (
     Staging,
     are_same,
@@ -421,15 +422,26 @@ class Transfer:
         if self._staging is not None and entries:
             files, size = self._staging.finish(entries, self._go_on_finishing)
             self._warn([*self._refused, *self._staging.refused], [*self._staging.renamed.values()])
-            with _unprotected(folder), origins.placing(self._stamp, self._staging.tree, folder):
+            tree = self._staging.tree
+            digest = self._digest_of(tree)
+            self._go_on_finishing()
+            with _unprotected(folder), origins.placing(self._stamp, tree, folder, digest):
                 self._staging.sync()
-                earlier = _put_in_place(self._staging.tree, folder)
+                earlier = _put_in_place(tree, folder)
         if failed:
             return self._incomplete(folder if entries else "")
         if files and self._stamp:
             with suppress(OSError):  # The result is safe, which matters more.
                 _clear_incomplete(self._stamp, folder)
         return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
+
+    def _digest_of(self, tree: str) -> str:
+        """Return the digest of the staged files, or "" if none is needed or can be had."""
+        if self._stamp and self._stamp.needs_digest:
+            # Each step counts as a byte, because a fetch without progress is given up.
+            with suppress(OSError, ProviderError):  # The result matters more than its digest.
+                return digest_of_folder(tree, lambda: self._count(1))
+        return ""
 
     def _incomplete(self, folder: str) -> NotFetched:
         """Report that some outputs could not be fetched.  `folder` holds the ones that could.
