@@ -691,15 +691,19 @@ class Driver:
         nodes = self.state.nodes
         if self._presumed is None:
             self._presumed = presumed.presumed_jobs(nodes)
+        if not self._presumed:
+            return
+        groups = self.planning.groups(self.state, self.desired, self._now)
         for job in sorted(self._presumed):
-            if not presumed.is_decided(job, nodes, self.desired):
+            if not presumed.is_decided(job, nodes, self.desired, groups):
                 continue
             self._presumed.remove(job)
+            self.request_pass()  # Another repeat may now count as skipped.
             for node, runs_again in list(presumed.settled(job, nodes, self.desired)):
                 node_id = node.record.logical_node_id
                 self._put(node_id, node)
                 if runs_again:
-                    text = f"{job} has given other files, or too much to compare, so it runs again"
+                    text = f"{job} may have given other files, so it runs again"
                     self._report(EventKind.PROGRESS, text, node_id, node.attempt)
 
     def _judge_hosts(self) -> None:

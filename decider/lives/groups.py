@@ -427,7 +427,10 @@ class Groups:
             waits[name] = [*waits.get(name, ()), *sorted(others)]
         for name in TopologicalSorter(waits).static_order():
             for other in waits.get(name, ()):
-                is_skipped = other in blamed and not self.count(other, Condition.HAS_MACHINE)
+                # A presumed result stays if the repeat before it is skipped.
+                has_machine = self.count(other, Condition.HAS_MACHINE)
+                presumes = self.count(other, Condition.PRESUMES)
+                is_skipped = other in blamed and not (has_machine or presumes)
                 lost = self.count(other, Condition.FAILED) + self._cancelled(other, desired)
                 if is_skipped or lost > self._left_out(other, desired):
                     blamed.setdefault(name, blamed.get(other, other))

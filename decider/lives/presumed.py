@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from cluster_reconciler.decider.life import JobResult, Life
-from cluster_reconciler.decider.lives.groups import is_outdated
+from cluster_reconciler.decider.lives.groups import Condition, Groups, is_outdated
 from cluster_reconciler.decider.plan import ExpandedShape
 from cluster_reconciler.decider.state import ManagedNode, owes_outputs
 from cluster_reconciler.messages import Fetched, LogicalNodeId
@@ -24,10 +24,13 @@ def presumed_jobs(nodes: _Nodes) -> set[LogicalNodeId]:
     return {LogicalNodeId(job) for life in lives for job, _ in life.presumes}
 
 
-def is_decided(job: LogicalNodeId, nodes: _Nodes, desired: ExpandedShape) -> bool:
+def is_decided(job: LogicalNodeId, nodes: _Nodes, desired: ExpandedShape, groups: Groups) -> bool:
     """Return whether the repeat of `job` has its final result, or will never get one."""
     spec = desired.nodes.get(job) or desired.stopped.get(job)
     if spec is None or desired.is_cancelled(job):
+        return True
+    group = spec.group_id
+    if group in groups.skipped(desired) and not groups.count(group, Condition.HAS_MACHINE):
         return True
     node = nodes.get(job)
     if node is None or node.life is None or node.life.result is None:
@@ -58,6 +61,8 @@ def _result_id(node: ManagedNode | None) -> str | None:
     """Return the id of a successful job's files, "" if that is unknown, or else None."""
     if node is None or node.life is None or node.life.outcome is not JobResult.SUCCEEDED:
         return None
+    if node.life.is_overtaken:
+        return None  # The repeat was skipped, and this is the old success.
     fetch = node.life.fetch
     if type(fetch) is Fetched and fetch.result_id:
         return fetch.result_id

@@ -72,3 +72,28 @@ def test_a_repeat_without_a_success_keeps_the_later_result_and_holds_nothing_up(
 
     assert [*world.running] == ["new-0"]
     assert len(world.commands("train-0")) == 1
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_skipped_repeat_holds_up_nothing_after_a_kept_result(is_killed):
+    # given that the two steps before a kept result are repeated, and a step after it is new
+    steps = job("raw", restart="never"), replace(PREP, after=("raw",)), TRAIN
+    world = World(*steps)
+    for node in "raw-0", "prep-0", "train-0":
+        world.exit(node)
+        world.run(60)
+    grown = shape(*steps, NEW, generation=2).canonical()
+    facts = EarlierWork(world.stored(), StoreTrust.INTACT, grown, (), mode=Mode.STALE)
+    presumed = {"train": (("raw-0", "files"), ("prep-0", "files"))}
+    facts = replace(facts, afresh=frozenset({"raw-0", "prep-0"}), presumed=presumed)
+    world.take_over(old_file=keep(facts, world.now).stored, edited=grown)
+    world.run(60)
+
+    # when the first of them fails
+    world.exit("raw-0", code=1)
+    if is_killed:
+        world.take_over()
+    world.run(60)
+
+    assert [*world.running] == ["new-0"]
+    assert len(world.commands("train-0")) == 1
