@@ -163,11 +163,13 @@ def comparison_hints(status: RunStatus) -> list[str]:
     return [printable(f"{hint(files_of(status.run), 'results')} shows {content}")]
 
 
-def rerun_hint(status: RunStatus, command: str) -> str:
-    """Return the hint that this command reruns only the unsuccessful jobs."""
+def rerun_hint(status: RunStatus, command: str, *, with_stale: bool = False) -> str:
+    """Return the hint that this command reruns only the unsuccessful jobs, or also stale ones."""
     if status.run.cancelled:
         undo = hint(files_of(status.run), "start JOB")
         return f"{command} leaves out succeeded and cancelled jobs; {undo} undoes a cancellation"
+    if with_stale:
+        return f"{command} runs only the jobs that have not succeeded or are out of date"
     return f"{command} runs only the jobs that have not succeeded"
 
 

@@ -32,6 +32,7 @@ from cluster_reconciler.actors.start.endings import mark_reported
 from cluster_reconciler.actors.start.reconciler import open_run
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
+from cluster_reconciler.messages.start_mode import Mode
 
 _CODES = {
     RunEnd.COMPLETED: exit_codes.DONE,
@@ -51,7 +52,8 @@ def up(options: Options, output: Output, *, rerun: str | None = None) -> int:
     if options.handed_over:
         take_secrets()
     provider = options.provider or remembered_provider(options.file, options.run)
-    rerun = rerun or rerun_command(options.file, provider=provider)
+    mode = Mode.STALE if options.stale else Mode.RESUME  # `--resume` would keep stale results.
+    rerun = rerun or rerun_command(options.file, mode=mode, provider=provider)
     started_files.note_own_log()
     loading = _with_idle_timeout(options)
     if loading and loading.loaded:

@@ -100,6 +100,7 @@ class UpScreen(RunListener):
     def __init__(self, options: Options, output: Output, lost: Callable[[OSError], None]) -> None:
         """Start the writers for both streams.  `lost` is called when stdout becomes unwritable."""
         self._options = options
+        self.repeats_stale = options.stale
         kinds = (NEWS, {*NEWS, EventKind.OUTPUT}, set(EventKind))[min(options.verbose, 2)]
         if options.json:
             kinds = set(EventKind) - (set() if options.verbose else DETAILS)
@@ -366,7 +367,7 @@ def print_results(status: RunStatus, reporter: Reporter, screen: UpScreen, rerun
         screen.warn(printable(budget_advice(rerun if jobs else None)))
     elif why := why_unsuccessful(status):
         reporter.failed(printable(why))
-        screen.warn(printable(rerun_hint(status, rerun)))
+        screen.warn(printable(rerun_hint(status, rerun, with_stale=screen.repeats_stale)))
 
 
 def _missing_event(lines: int) -> str:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.records import contents
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -100,13 +101,15 @@ def test_results_are_stale_once_the_only_after_of_a_file_is_taken_out(user):
     assert "after a, which it no longer follows" in user("results")
 
 
+@pytest.mark.parametrize("bytes_max", [contents.BYTES_MAX, 0], ids=["small", "large"])
 @pytest.mark.parametrize(
     ("split", "repeated"), [("same", ["prepare", "new"]), ("other", ["prepare", "train", "new"])]
 )
 def test_remaking_removed_outputs_repeats_the_later_steps_only_if_the_files_differ(
-    user, split, repeated
+    user, monkeypatch, split, repeated, bytes_max
 ):
     # given a finished pipeline whose first step depends on something that is not tracked
+    monkeypatch.setattr(contents, "BYTES_MAX", bytes_max)
     chance = user.folder / "chance"
     chance.write_text("same")
     steps = {
@@ -128,6 +131,14 @@ def test_remaking_removed_outputs_repeats_the_later_steps_only_if_the_files_diff
     assert ran(user) == repeated
     assert out("new") == [split]
     user("plan --stale --exit-code")
+
+
+def test_an_unfinished_start_with_stale_advises_the_same_flag(user):
+    write_steps(user, prepare=([], "false"))
+
+    assert "`up --stale` runs only the jobs that have not succeeded or" in user(
+        "up --stale", code=5
+    )
 
 
 def test_neither_a_pool_nor_a_gang_nor_a_service_counts_as_a_dropped_step(user):
