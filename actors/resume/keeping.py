@@ -42,9 +42,9 @@ class StoreTrust(Enum):
     NEW = auto()
     """The run has not begun, so it has no machines and no results."""
     INTACT = auto()
-    """It knows every attempt so far.  If it lacks a success, it has dropped that on purpose."""
+    """The store knows every attempt so far, so a success that it lacks was dropped on purpose."""
     DOUBTED = auto()
-    """It may be damaged, or older than the records."""
+    """The store may be damaged or older than the records, so it may have lost successes."""
 
 
 class OfferedJob(Struct, frozen=True):
