@@ -162,6 +162,9 @@ def _ended_jobs(
             life = _success(offer, size, facts.digests, at)
         else:
             life = _unfinished(offer, at)
+        if facts.store is not StoreTrust.NEW and job.life:
+            # The shape still has the orders to restart its earlier tries, which must not fit again.
+            life = replace(life, number=job.life)
         if life.result or life.saved_to or life.fetched_to or life.duration:
             cost = job.cost if job.is_settled else None
             ended[node] = _Ended(spec, NodeAttemptId(job.attempt), life, cost)

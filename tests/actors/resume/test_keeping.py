@@ -93,6 +93,20 @@ def test_a_success_whose_machine_was_not_yet_removed_is_kept_in_spite_of_an_edit
     assert node.record.desired.provider == "ssh"
 
 
+@pytest.mark.parametrize("store", [StoreTrust.INTACT, StoreTrust.DOUBTED])
+@pytest.mark.parametrize(("restarted_life", "runs_again"), [(1, False), (3, True)])
+def test_a_kept_success_obeys_only_a_restart_that_came_after_it(store, restarted_life, runs_again):
+    desired = expand_shape(
+        replace(job(), restarts={"t-0": 5}, restart_lives={"t-0": restarted_life})
+    )
+    stored = store_with("done" if store is StoreTrust.INTACT else "running")
+    facts = EarlierWork(stored, store, desired.shape, (offer(life=3),), mode=Mode.RESUME)
+
+    node = keep(facts, NOW).stored.nodes_with_lives(NOW)["t-0"]
+
+    assert is_outdated(node, desired.nodes["t-0"], desired) == runs_again
+
+
 def test_a_job_that_runs_from_scratch_keeps_nothing():
     facts = {"mode": Mode.STALE, "afresh": frozenset({"t-0"})}
     assert new_run(offer(), **facts).resting == ()
