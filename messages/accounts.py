@@ -14,7 +14,7 @@ class JobAccount(Struct, frozen=True, kw_only=True, gc=False):
     """A job's outcome, with its cause and its files.  Paths are absolute, or empty if unknown."""
 
     outcome: Outcome
-    """It is "started" for as long as the job may still get a result."""
+    """The outcome is "started" for as long as the job may still get a result."""
     cause: str = ""
     attempt: int = 0
     exit_code: int | None = None

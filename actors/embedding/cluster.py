@@ -1,29 +1,32 @@
 """`Cluster`: what programs use to start, change, watch and close a cluster.
 
 It adds the ways to start, and the results and logs, to the `RunningCluster` that does the work.
+It inherits that class's methods, because a program may override one, such as `drain`, and expect
+`close` and the service to call its own.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import timedelta
-from functools import wraps
 from os import PathLike
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Literal, Self, Unpack, cast
 
 from cluster_reconciler.actors.embedding.in_memory import start_in_memory
 from cluster_reconciler.actors.runtime.arguments import (
     FileOptions,
+    is_judged_by_host,
+    refuse_wrong_parts,
 )
+from cluster_reconciler.actors.runtime.assembly import LEASE_CHECK, SAFETY_TICK, Settings
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.runtime.launch import LEASE_CHECK, SAFETY_TICK, checked_launch
-from cluster_reconciler.actors.runtime.receiver import Receiver
+from cluster_reconciler.actors.runtime.launch import checked_launch
+from cluster_reconciler.actors.runtime.receiver import Receiver, checked_receiver
 from cluster_reconciler.actors.store.file import RunStore
-from cluster_reconciler.actors.store.first_state import FoundMachines
 from cluster_reconciler.actors.swarm.listener import SwarmSource
 from cluster_reconciler.decider import RetryPolicy
-from cluster_reconciler.executors.durations import DRAIN_TIMEOUT
-from cluster_reconciler.executors.provider import ListedLease, Provider
+from cluster_reconciler.executors.durations import DRAIN_TIMEOUT, duration
+from cluster_reconciler.executors.provider import Provider
 from cluster_reconciler.messages import (
     ClusterShape,
 )
@@ -34,25 +37,8 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.control.client.reader import Reader
     from cluster_reconciler.actors.service.own_files import OwnFiles
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def _forwarded(
-    method: Callable[Concatenate[RunningCluster, P], R],
-) -> Callable[Concatenate["Cluster", P], R]:
-    """Offer a method of the running cluster on `Cluster`, with its signature and its docstring."""
-
-    @wraps(method)
-    def forward(self: "Cluster", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return method(self._running, *args, **kwargs)
-
-    forward.__module__ = __name__
-    forward.__qualname__ = f"Cluster.{method.__name__}"
-    return forward
-
-
-class Cluster:
+class Cluster(RunningCluster):
     """A running cluster, made by `start`.  Its methods may be called from any thread.
 
     As a context manager it deletes all nodes at the end:
@@ -63,18 +49,8 @@ class Cluster:
     ```
     """
 
-    def __init__(self, running: RunningCluster, files: Callable[[], "OwnFiles"]) -> None:
-        """Wrap a cluster that has been started.  Programs call `start` or `from_file` instead."""
-        self._running = running
-        self._files = files
-        self.leftovers: tuple[ListedLease, ...] = self._running.leftovers
-        """The machines that an earlier reconciler of this run had left when this one started."""
-        self.found: FoundMachines = self._running.found
-        """A summary of the machines that an earlier reconciler left, and of what this one did with
-        them at startup.  It is empty without a `store`.  `str()` formats it as one line.
-        """
-        self.internals = self._running.internals
-        """What other modules of this package need.  It is not public API."""
+    _files: Callable[[], "OwnFiles"]
+    """Opens what `results` and `logs` read.  It is set before `start` returns."""
 
     @classmethod
     def start(  # noqa: PLR0913 - all but two are optional
@@ -122,27 +98,34 @@ class Cluster:
         OSError for the trace or the listener.  Everything that was started is then stopped, the
         swarm too, and the providers are still open.
         """
-        launch = checked_launch(
-            shape,
-            providers=providers,
-            retry=retry,
-            swarm=swarm,
+        trace = Path(trace) if isinstance(trace, str) else trace
+        refuse_wrong_parts(retry, swarm, trace)
+        settings = Settings(
+            retry=retry or RetryPolicy(),
             trace=trace,
-            drain_timeout=drain_timeout,
-            safety_tick=safety_tick,
-            lease_check=lease_check,
+            drain_timeout=duration("drain_timeout", drain_timeout),
+            # With 0, a thread would spin.
+            safety_tick=duration("safety_tick", safety_tick, above=timedelta(0)),
+            lease_check=duration("lease_check", lease_check, above=timedelta(0)),
+            check_invariants=debug_invariants,
             reclaim_leftovers=reclaim_leftovers,
-            debug_invariants=debug_invariants,
-            standby=standby,
-            on_event=on_event,
-            membership=membership,
+            standby=frozenset(standby),
+            on_event=checked_receiver(on_event),
+            host_judges=is_judged_by_host(membership),
         )
+        launch = checked_launch(cls, shape, providers, swarm, settings)
         if store is None and serve is False and resume is False:
-            return cls(*start_in_memory(launch))
+            return cls._with_files(*start_in_memory(launch))
         from cluster_reconciler.actors.start import embedded  # noqa: PLC0415 - slow
 
         files = embedded.started(launch, store, serve, resume)
-        return cls(files.cluster, lambda: files)
+        return cls._with_files(files.cluster, lambda: files)
+
+    @classmethod
+    def _with_files(cls, started: RunningCluster, files: Callable[[], "OwnFiles"]) -> Self:
+        cluster = cast("Self", started)  # The launch was given this class.
+        cluster._files = files
+        return cluster
 
     @classmethod
     def from_file(
@@ -162,8 +145,7 @@ class Cluster:
         """
         from cluster_reconciler.actors.start import embedded  # noqa: PLC0415 - slow
 
-        files = embedded.from_file(path, options, serve=serve, provider=provider)
-        return cls(files.cluster, lambda: files)
+        return embedded.from_file(cls.start, path, options, serve=serve, provider=provider)
 
     def __enter__(self) -> Self:
         return self
@@ -175,44 +157,6 @@ class Cluster:
         traceback: TracebackType | None,
     ) -> None:
         self.close()
-
-    @property
-    def shape(self) -> ClusterShape:
-        """Return a copy of the cluster's current desired shape: its groups of nodes."""
-        return self._running.shape
-
-    @property
-    def is_draining(self) -> bool:
-        """Return whether the cluster has begun to shut down and remove all its nodes."""
-        return self._running.is_draining
-
-    update_desired = _forwarded(RunningCluster.update_desired)
-    scale = _forwarded(RunningCluster.scale)
-    update_retry = _forwarded(RunningCluster.update_retry)
-    restart = _forwarded(RunningCluster.restart)
-    stop_nodes = _forwarded(RunningCluster.stop_nodes)
-    start_nodes = _forwarded(RunningCluster.start_nodes)
-    cancel = _forwarded(RunningCluster.cancel)
-    cancel_waiting = _forwarded(RunningCluster.cancel_waiting)
-    report_ready = _forwarded(RunningCluster.report_ready)
-    report_lost = _forwarded(RunningCluster.report_lost)
-    add_rows = _forwarded(RunningCluster.add_rows)
-    close_matrix = _forwarded(RunningCluster.close_matrix)
-    resume_hosts = _forwarded(RunningCluster.resume_hosts)
-    rerun_failed = _forwarded(RunningCluster.rerun_failed)
-    edited_code = _forwarded(RunningCluster.edited_code)
-    update_code = _forwarded(RunningCluster.update_code)
-    abandon_outputs = _forwarded(RunningCluster.abandon_outputs)
-    wait_converged = _forwarded(RunningCluster.wait_converged)
-    wait_finished = _forwarded(RunningCluster.wait_finished)
-    status = _forwarded(RunningCluster.status)
-    events = _forwarded(RunningCluster.events)
-    story = _forwarded(RunningCluster.story)
-    possibly_left = _forwarded(RunningCluster.possibly_left)
-    unchecked = _forwarded(RunningCluster.unchecked)
-    drain_timeout = _forwarded(RunningCluster.drain_timeout)
-    drain = _forwarded(RunningCluster.drain)
-    close = _forwarded(RunningCluster.close)
 
     def results(
         self,

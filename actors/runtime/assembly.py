@@ -100,17 +100,21 @@ RUNNING_NAMED = 5
 """The maximum number of unfinished provider calls to list in the warning when a cluster closes."""
 
 
+SAFETY_TICK = timedelta(seconds=30)
+LEASE_CHECK = timedelta(seconds=30)
+
+
 class Settings(Struct, frozen=True):
-    """The settings of `Cluster.start`, checked and with their defaults."""
+    """The checked settings of `Cluster.start`.  Those with a default are not set by `up`."""
 
     retry: RetryPolicy
     trace: Path | None
-    safety_tick: timedelta
-    lease_check: timedelta
-    check_invariants: bool
     drain_timeout: timedelta
-    reclaim_leftovers: bool
-    standby: frozenset[str] = frozenset()
+    standby: frozenset[str]
+    safety_tick: timedelta = SAFETY_TICK
+    lease_check: timedelta = LEASE_CHECK
+    check_invariants: bool = False
+    reclaim_leftovers: bool = False
     on_event: Receiver | None = None
     host_judges: bool = False
     records: RunStore | None = None

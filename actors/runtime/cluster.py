@@ -77,8 +77,7 @@ from cluster_reconciler.messages.spec_changes import code_that_stays
 class RunningCluster(Orders):
     """A cluster that is running.  Its methods may be called from any thread.
 
-    `Launch.begin` makes one.  The service uses it directly, and programs through `Cluster`, which
-    offers its public methods with these docstrings.
+    `Launch.begin` makes one.  `up` uses it as it is, and programs use its subclass `Cluster`.
     """
 
     def __init__(
@@ -124,6 +123,7 @@ class RunningCluster(Orders):
             calls=self._calls,
             draining=self._drain,
             has_jobs=self._has_jobs,
+            end=self._end,
             edits=self._edits,
             run_again=self._run_again,
             update_with_code=self._update_with_code,
@@ -415,11 +415,11 @@ class RunningCluster(Orders):
             if left := self.possibly_left():
                 raise DrainIncomplete(left) from None
         finally:
-            self.end()
+            self._end()
         if drain and self._assembly.delivery is not None:
             self._assembly.delivery.finish()
 
-    def end(self, *, close_providers: bool = True) -> None:
+    def _end(self, *, close_providers: bool = True) -> None:
         """Shut the cluster down without a drain.  A second call waits for the first."""
         with self._ending:
             if self._news.closed:

@@ -46,6 +46,7 @@ class ClusterInternals:
         calls: DriverCalls,
         draining: Draining,
         has_jobs: Callable[[], bool],
+        end: Callable[..., None],
         edits: Callable[..., dict[NodeGroupId, Edit]],
         run_again: Callable[..., None],
         update_with_code: Callable[..., None],
@@ -68,6 +69,8 @@ class ClusterInternals:
         """The state and the status of a cluster with jobs, just before its drain removed them."""
         self.ask = calls.ask
         """A function that sends a request to the driver, and returns the answer."""
+        self.end = end
+        """A function that shuts the cluster down without a drain, and may spare its providers."""
         self.edits = edits
         """A function that finds the groups with outdated code, because their `copy` folder was
         edited or their image was rebuilt.  It works only while the cluster runs.

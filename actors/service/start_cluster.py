@@ -1,19 +1,23 @@
 """Starts the cluster of a loaded shape file, with its providers and its swarm listener."""
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, closing
+from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import TypeVar
 
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.runtime.assembly import Settings
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked
-from cluster_reconciler.actors.runtime.launch import checked_launch
+from cluster_reconciler.actors.runtime.launch import Launch, checked_launch
 from cluster_reconciler.actors.service.id_conflicts import guarded
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import RunStore
 from cluster_reconciler.actors.swarm.listener import SwarmListener
+from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.provider import Provider, ProviderError
 from cluster_reconciler.messages import ClusterShape
@@ -40,16 +44,26 @@ def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
     )
 
 
-def start_guarded(
+def start_for_up(
     shape: ClusterShape,
     *,
+    providers: Sequence[Provider],
+    retry: RetryPolicy,
+    swarm: SwarmListener,
+    standby: Collection[str],
+    trace: Path | None,
+    drain_timeout: timedelta,
     store: RunStore | None,
-    **options: Any,  # noqa: ANN401 - those of `checked_launch`
 ) -> RunningCluster:
+    """Start the cluster of a reconciler that is a process of its own."""
+    settings = Settings(retry, trace, drain_timeout, frozenset(standby))
+    return begin_guarded(checked_launch(RunningCluster, shape, providers, swarm, settings), store)
+
+
+def begin_guarded(launch: Launch, store: RunStore | None) -> RunningCluster:
     """Start the cluster of a run whose service has prepared the store, and writes the logs."""
-    launch = checked_launch(shape, **options)
     path = store.path if store else None
-    return guarded(partial(launch.begin, store), shape.run_id, launch.providers, path)
+    return guarded(partial(launch.begin, store), launch.shape.run_id, launch.providers, path)
 
 
 def start_cluster(
@@ -61,7 +75,7 @@ def start_cluster(
     """Create the shape file's providers and the listener for node heartbeats, and start the
     cluster.
 
-    `start` takes the arguments of `checked_launch`.  `check` is called with the providers
+    `start` takes the arguments of `Cluster.start`.  `check` is called with the providers
     beforehand, and may raise to cancel the start.  Raises ProviderError, SwarmListenError, and
     whatever `start` raises.
 

@@ -38,7 +38,7 @@ from cluster_reconciler.actors.service.run_service import RunService, RunSetting
 from cluster_reconciler.actors.service.start_cluster import (
     Started,
     start_cluster,
-    start_guarded,
+    start_for_up,
     store_of,
 )
 from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
@@ -400,7 +400,7 @@ class Supervisor:
             if not self.service.is_ending:
                 passes.begin(self.service.stored, loaded, is_over)
         start = partial(
-            start_guarded,
+            start_for_up,
             trace=self._settings.trace,
             drain_timeout=self._settings.drain_timeout,
             store=store_of(loaded, folder),

@@ -5,12 +5,13 @@ program.
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -28,7 +29,7 @@ from cluster_reconciler.actors.resume.progress import ProgramShape
 from cluster_reconciler.actors.runtime.arguments import FileOptions, checked_store
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import RunLocked, StartFailed
-from cluster_reconciler.actors.runtime.launch import Launch, checked_launch
+from cluster_reconciler.actors.runtime.launch import Launch
 from cluster_reconciler.actors.runtime.log_writer import LogWriter
 from cluster_reconciler.actors.runtime.shape_edits import DEFAULT_RUN, in_run
 from cluster_reconciler.actors.runtime.takeover.resume import finishes_jobs, unattended_of
@@ -36,7 +37,7 @@ from cluster_reconciler.actors.service.chosen_provider import remembered_provide
 from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
 from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFiles, output_event
 from cluster_reconciler.actors.service.run_identity import folder_of
-from cluster_reconciler.actors.service.start_cluster import start_cluster, start_guarded, store_of
+from cluster_reconciler.actors.service.start_cluster import begin_guarded, start_cluster, store_of
 from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
@@ -54,24 +55,34 @@ from cluster_reconciler.messages.start_mode import Mode
 if TYPE_CHECKING:
     from cluster_reconciler.actors.service.run_service import RunService
 
+C = TypeVar("C", bound=RunningCluster)
+Started = TypeVar("Started")
+
+
+@dataclass(frozen=True)
+class _OfFile:
+    """What `from_file` passes as `serve`, since it starts through the class's own `start`."""
+
+    begin: Callable[[Launch, RunStore | None, Mode], OwnFiles]
+
 
 def from_file(
+    start: Callable[..., C],
     path: str | PathLike[str],
     options: FileOptions,
     *,
     serve: object,
     provider: str | None,
-) -> OwnFiles:
-    """Start a cluster from a shape file, for `Cluster.from_file`."""
+) -> C:
+    """Start a cluster from a shape file, for `Cluster.from_file`.  `start` is `Cluster.start`."""
     if unknown := sorted(options.keys() - FileOptions.__optional_keys__):
         known = ", ".join(("serve", "provider", *sorted(FileOptions.__optional_keys__)))
         raise TypeError(f"from_file has no argument {unknown[0]}; beside the file it takes {known}")
     if not isinstance(serve, bool):
         raise ValueError("serve: expected True or False; the run has the name in its file")
-    launch_options: dict[str, Any] = {**options}
-    store = launch_options.pop("store", None)
-    has_store = store is not None
-    mode = program_run.mode_of(launch_options.pop("resume", False))
+    start = partial(start, **options)
+    has_store = options.get("store") is not None
+    mode = program_run.mode_of(options.get("resume", False))
     if serve and has_store:
         raise ValueError("store with serve: a served file has a store already; leave store out")
     loaded = load_shape(path, provider=provider or remembered_provider(os.fsdecode(path)))
@@ -82,30 +93,37 @@ def from_file(
     for warning in loaded.warnings:
         logger.warning("{}", warning)
     if serve or (mode.resumes and not has_store):
-        files = _serve(partial(_served_file, loaded, launch_options), mode)
+        cluster = cast("C", _serve(partial(_served_file, start, loaded), mode))
     else:
-        own_store = checked_store(store) if has_store else None
-        files = _unserved_file(loaded, launch_options, own_store, mode)
-    return _with_own_id(files)
+        cluster = _unserved_file(start, loaded, mode, has_store=has_store)
+    # The program cannot supply an id that was derived from a shape file.
+    cluster.internals.keeps_run_id = True
+    return cluster
 
 
-def _served_file(loaded: LoadedShape, options: dict[str, Any], service: "RunService") -> OwnFiles:
+def _served_file(
+    start: Callable[..., RunningCluster], loaded: LoadedShape, service: "RunService"
+) -> RunningCluster:
     from cluster_reconciler.actors.start.reconciler import open_run  # noqa: PLC0415 - slow
 
     def start_in(file: LoadedShape, folder: RunFolder | None) -> RunningCluster:
-        start = partial(start_guarded, store=store_of(file, folder), **options)
-        return start_cluster(file, start, folder=folder)
+        def begin(launch: Launch, store: RunStore | None, _: Mode) -> OwnFiles:
+            cluster = begin_guarded(launch, store)
+            files = OwnFiles(cluster, file, RunFolder(service.stored.folder.path))
+            files.mode = service.settings.mode
+            return files
+
+        stored = partial(start, store=store_of(file, folder), serve=_OfFile(begin), resume=False)
+        return start_cluster(file, stored, folder=folder)
 
     desired = open_run(service, loaded, start_in)
     assert not isinstance(desired, RunStatus), "no row shows results to a served file"
-    files = OwnFiles(desired.cluster, desired.file, RunFolder(service.stored.folder.path))
-    files.mode = service.settings.mode
-    return files
+    return desired.cluster
 
 
 def _unserved_file(
-    loaded: LoadedShape, options: dict[str, Any], store: RunStore | None, mode: Mode
-) -> OwnFiles:
+    start: Callable[..., C], loaded: LoadedShape, mode: Mode, *, has_store: bool
+) -> C:
     request = _request(Way.UNSERVED_FILE, mode, loaded)
     try:
         with suppress(ProviderError):  # Without a state directory no run is stored.
@@ -115,15 +133,17 @@ def _unserved_file(
     except RunKept as kept:
         raise RunLocked(str(kept)) from None
     # Without a store nobody could take the nodes over.
-    alone = loaded if store else replace(loaded, unattended=None, finishes_jobs=False)
+    alone = loaded if has_store else replace(loaded, unattended=None, finishes_jobs=False)
 
-    def start(shape: ClusterShape, **more: Any) -> OwnFiles:  # noqa: ANN401 - of `checked_launch`
-        return _Program(checked_launch(shape, **options, **more), loaded, store, mode).unserved()
+    def begin(launch: Launch, store: RunStore | None, mode: Mode) -> OwnFiles:
+        return _Program(launch, loaded, store, mode).unserved()
 
-    def start_notifying(service: "RunService") -> OwnFiles:
-        files = start_cluster(alone, start)
-        service.start_unstored(files.cluster, loaded)
-        return files
+    start = partial(start, serve=_OfFile(begin))
+
+    def start_notifying(service: "RunService") -> C:
+        cluster = start_cluster(alone, start)
+        service.start_unstored(cluster, loaded)
+        return cluster
 
     return _serve(start_notifying) if loaded.notify else start_cluster(alone, start)
 
@@ -133,15 +153,6 @@ def _request(way: Way, mode: Mode, loaded: LoadedShape, program: str = "") -> St
     return StartRequest(
         way=way, mode=mode, loaded=loaded, inform=inform, wording=ARGUMENTS, program=program
     )
-
-
-def _with_own_id(files: OwnFiles) -> OwnFiles:
-    """Set the cluster to fill in its run id on any later shape that lacks one.
-
-    The user's program cannot supply an id that was derived from a run name or a shape file.
-    """
-    files.cluster.internals.keeps_run_id = True
-    return files
 
 
 def started(
@@ -154,6 +165,8 @@ def started(
     """
     mode = program_run.mode_of(resume)
     store = None if store is None else checked_store(store)
+    if isinstance(serve, _OfFile):
+        return serve.begin(launch, store, mode)
     name = serve if isinstance(serve, str) else ""
     if not (isinstance(serve, bool) or (name and name.isprintable())):
         raise ValueError(f"serve: expected True, False or a name for the run, found {serve!r}")
@@ -170,7 +183,8 @@ def started(
         takes_id = shape.run_id != DEFAULT_RUN
     program = _Program(launch, _described(shape, name, store), store, mode)
     files = _serve(partial(program.served, name)) if serve else program.unserved()
-    return _with_own_id(files) if takes_id else files
+    files.cluster.internals.keeps_run_id = takes_id
+    return files
 
 
 def _id_for(store: Path, *, resumes: bool) -> RunId:
@@ -304,7 +318,7 @@ class _Program:
             if self._mode.resumes:
                 cluster.rerun_failed()  # Those of a stored run that was taken over.
         except BaseException:
-            cluster.end(close_providers=False)  # The run stays stored, as after a kill.
+            cluster.internals.end(close_providers=False)  # The run stays stored, as after a kill.
             raise
         return files
 
@@ -321,7 +335,7 @@ class _Program:
             cluster.internals.subscriptions.tap_output(journal.add_output)
             cluster.drain()
         finally:
-            cluster.end(close_providers=False)
+            cluster.internals.end(close_providers=False)
             journal.flush()
             ScalarsFollower(folder.path, recorder, journal.flush).settle()
             with suppress(OSError):  # The archive has the logs too.
@@ -343,7 +357,7 @@ def _locked(run_id: RunId, name: str, program: str, *, takes_over: bool) -> Stor
     return StoredRun(folder)
 
 
-def _serve(start: Callable[["RunService"], OwnFiles], mode: Mode = Mode.PLAIN) -> OwnFiles:
+def _serve(start: Callable[["RunService"], Started], mode: Mode = Mode.PLAIN) -> Started:
     from cluster_reconciler.actors.service import report, run_service, supervisor  # noqa: PLC0415 - slow
 
     class Listener(report.RunListener):

@@ -88,7 +88,7 @@ class _OwnStart:
         self._file = request.loaded
         """The shape file that is in force."""
         self._to_run = request.loaded
-        """That file with the changes of commands such as `scale`."""
+        """The run starts from this copy of the file, with the changes of commands like `scale`."""
 
     def run(self) -> DesiredShape | RunStatus:
         actions: Actions[DesiredShape | RunStatus] = {

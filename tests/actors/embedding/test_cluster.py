@@ -11,7 +11,6 @@ from unittest import mock
 import pytest
 
 from cluster_reconciler import Cluster
-from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.executors.providers.memory import MemoryProvider
 
@@ -43,24 +42,75 @@ def test_a_cluster_in_memory_loads_no_service_until_its_results_are_read(tmp_pat
     assert loss == 3
 
 
-def test_a_subclass_starts_as_itself_and_its_close_ends_the_with_block():
-    closed = []
+class Saving(Cluster):
+    """A host's cluster, which notes the calls that reach its own methods."""
 
-    class Own(Cluster):
-        def close(self, drain=True):
-            super().close(drain)
-            closed.append(self.possibly_left())
+    @classmethod
+    def start(cls, *args, **options):
+        cluster = super().start(*args, **options)
+        cluster.calls = []
+        return cluster
 
-    with Own.start(shape(group()), providers=[MemoryProvider()]) as cluster:
-        assert isinstance(cluster, Own)
-        assert cluster.wait_converged(60).counts.ready
+    def drain(self, timeout=None):
+        self.calls.append("drain")
+        super().drain(timeout)
 
-    assert closed == [()]
+    def end(self):
+        self.calls.append("end")
 
 
-def test_cluster_offers_every_public_method_of_the_running_cluster_with_its_help():
-    names = {name for name in dir(RunningCluster) if not name.startswith("_")} - {"end"}
-    assert names <= {*vars(Cluster)}
+def shape_file(folder):
+    path = folder / "cluster.toml"
+    path.write_text('[groups.web]\ncommand = "true"\ncount = 0\n')
+    return path
+
+
+STARTS = {
+    "in memory": lambda _: Saving.start(shape(group()), providers=[MemoryProvider()]),
+    "with a store": lambda folder: Saving.start(
+        shape(group()), providers=[MemoryProvider()], store=folder / "store"
+    ),
+    "served": lambda _: Saving.start(shape(group()), providers=[MemoryProvider()], serve="own"),
+    "from a file": lambda folder: Saving.from_file(shape_file(folder)),
+    "from a served file": lambda folder: Saving.from_file(shape_file(folder), serve=True),
+}
+
+
+@pytest.mark.parametrize("way", STARTS)
+def test_a_subclass_starts_as_itself_and_its_drain_ends_the_with_block(way, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.chdir(tmp_path)
+
+    with STARTS[way](tmp_path) as cluster:
+        assert type(cluster) is Saving
+
+    assert cluster.calls == ["drain"]
+    assert cluster.possibly_left() == ()
+
+
+@pytest.mark.parametrize(
+    ("call", "patched"),
+    [
+        (lambda cluster: cluster.scale(), "update_desired"),
+        (lambda cluster: cluster.wait_converged(60), "status"),
+        (lambda cluster: cluster.rerun_failed(), "status"),
+        (lambda cluster: cluster.update_code(), "edited_code"),
+        (lambda cluster: cluster.close(), "drain"),
+        (lambda cluster: cluster.close(), "unchecked"),
+    ],
+)
+def test_a_patched_method_is_called_by_the_methods_that_build_on_it(call, patched):
+    with (
+        Cluster.start(shape(group()), providers=[MemoryProvider()]) as cluster,
+        mock.patch.object(cluster, patched, wraps=getattr(cluster, patched)) as method,
+    ):
+        call(cluster)
+
+        assert method.called
+
+
+def test_the_help_of_cluster_describes_every_public_method():
+    names = [name for name in dir(Cluster) if not name.startswith("_")]
     assert all(inspect.getdoc(getattr(Cluster, name)) for name in names)
     assert "drain(self, timeout" in pydoc.plain(pydoc.render_doc(Cluster))
 
