@@ -64,6 +64,7 @@ def origin(options: Options, output: Output) -> int:
             code = INVALID
         elif options.json:
             named = msgspec.to_builtins(record) | {"folder": printable(folder)}
+            del named["digest"]  # A copy of small outputs has none, but must show the same origin.
             named["patch"] = printable(patch) or None
             named["changed_since_checkpoint"] = changed
             output.data(msgspec.json.encode(named).decode())
