@@ -20,7 +20,9 @@ from cluster_reconciler.actors.records.writer import start_id
 from cluster_reconciler.actors.resume import advice
 from cluster_reconciler.actors.resume.keeping import OfferedJob
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.records import JobRecord
 
 
@@ -125,6 +127,24 @@ class KeptFiles:
             new = replace(new, file=loaded.file, run_id=loaded.shape.run_id, node=job.node)
         if new != old:
             origins.write(folder, new)
+
+
+def bring_along(life: Life, move: Move) -> None:
+    """Link or copy to the project's new path what a job has fetched to its old one.
+
+    A reconciler goes on writing there after the project's folder is renamed.  Raises OSError.
+    """
+    origin = origins.read(life.fetched_to) if life.fetched_to else None
+    target = move.path(life.fetched_to)
+    if origin and not origins.find(target, origin.ids[0]):
+        if os.path.lexists(target):  # An older result has that place, and must not be lost.
+            home, name = os.path.split(target)
+            target = f"{home}/{origins.EARLIER}/{name}-{origin.ids[0]}"
+        _link_tree(life.fetched_to, target)
+        origins.write(target, origin)
+    for folder in (life.saved_to, *(copy.folder for copy in life.copies)):
+        if os.path.isdir(folder) and not os.path.lexists(move.path(folder)):
+            _link_tree(folder, move.path(folder))
 
 
 def _link_tree(source: str, target: str) -> None:

@@ -21,7 +21,7 @@ from cluster_reconciler.actors.records.writer import note_start, noted_start, st
 from cluster_reconciler.actors.resume.gathering import command_digests
 from cluster_reconciler.actors.resume.history import with_lost_rows
 from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep, with_cancelled
-from cluster_reconciler.actors.resume.kept_files import KeptFiles
+from cluster_reconciler.actors.resume.kept_files import KeptFiles, bring_along
 from cluster_reconciler.actors.resume.lost_successes import known_successes
 from cluster_reconciler.actors.resume.progress import (
     History,
@@ -60,6 +60,11 @@ def follow_move(
     move = move_of(folder, record, loaded)
     if move is None or (stored := stored_in(folder)) is None:
         return
+    for life in filter(None, (entry.life for entry in (*stored.attempts, *stored.resting))):
+        try:
+            bring_along(life, move)
+        except OSError as error:
+            inform(f"some outputs are still in {move.old}: {error}; copy them to {move.new}")
     history = history_of(loaded, start_id(folder.store))
     if (updated := moved(stored, move)) != stored:
         write_store(folder, updated)

@@ -91,8 +91,12 @@ def _unexpired(root: Path) -> list[Path]:
 
 
 def has_expired(folder: RunFolder) -> bool:
-    """Return whether an archived run has been kept for long enough."""
-    return ended_at(folder) < time.time() - KEPT_FOR.total_seconds()
+    """Return whether an archived run has been kept for long enough.
+
+    Only the archive leads a renamed project to the results that are left at its old path.
+    """
+    is_old = ended_at(folder) < time.time() - KEPT_FOR.total_seconds()
+    return is_old and not folder.origin().has_written_to_old_path
 
 
 def lacks_records(folder: RunFolder) -> bool:

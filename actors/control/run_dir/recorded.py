@@ -34,6 +34,7 @@ from cluster_reconciler.actors.records.reader import RecordedStart, Records, rea
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.executors.origins import RESULTS, names_in
 from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages.records import JobRecord, task_key
 
 SHAPE_BYTES_MAX = 1_000_000
@@ -269,13 +270,13 @@ def left_behind(project: str) -> Iterator[Records]:
     """Yield the records at the old path of each run whose folder was renamed to `project` as it
     ran.  Such a run has written its later outputs and records there.
     """
-    for folder in ended_runs():
+    for folder in (*run_folders(), *ended_runs()):
         if folder.origin().has_moved_to(Path(project)) and (noted := noted_start(folder.store)):
             yield read(homes_for(noted.outputs_to, noted.project).values(), noted.id)
 
 
 def add_left_behind(project: str, found: Records) -> None:
-    """Add to `found` the records that ended runs have written to the old path of `project`."""
+    """Add to `found` the records that runs have written to the old path of `project`."""
     for behind in left_behind(project):
         # Outputs from before the rename have moved along, and `--resume` brings over the others.
         here = {(job.id, job.fetch) for start in found.starts for job in start.jobs.values()}
@@ -288,6 +289,13 @@ def add_left_behind(project: str, found: Records) -> None:
             own = next((past.jobs.values() for past in same), ())
             rest = [(job, found.home_of(job)) for job in own if job.id not in start.jobs]
             found.add(replace(start.record, project=project), rest + jobs)
+            away = {home for job, home in jobs if job.outputs and (job.id, job.fetch) not in here}
+            found.faults += (_left_in(home, start.record.run) for home in sorted(away))
+
+
+def _left_in(home: str, run: str) -> str:
+    cause = f"run {run} has fetched outputs to {home}, since its folder was renamed as it ran"
+    return printable(f"{cause}; keep them until `up --resume` has brought them here")
 
 
 def _settle_in(root: str, start: RecordedStart, records: Records) -> bool:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from tests.kits.control.jobs import noted_exits
 from tests.kits.waiting import until
 
@@ -218,7 +219,23 @@ def test_down_in_a_renamed_project_keeps_a_success_from_before_any_outputs_folde
     assert not (user.folder / "project").exists()
 
 
-def test_resuming_brings_over_what_a_live_run_has_fetched_to_its_old_path_after_a_rename(user):
+def end_and_wait_a_month(user):
+    user("down -r job")
+    [ended] = ended_runs()
+    stamp, _, name = ended.path.name.partition(".")
+    ended.path.rename(ended.path.with_name(f"{int(stamp) - 30 * 86400 * 10**9}.{name}"))
+    assert f"has fetched outputs to {user.folder}/project/outputs" in user("results")
+
+
+def kill_and_take_over(user):
+    assert "unknown" not in user("results")
+    user.kill(name="job")
+    user("up -d -r job")
+    user("down")
+
+
+@pytest.mark.parametrize("end", [end_and_wait_a_month, kill_and_take_over])
+def test_what_a_live_run_has_fetched_to_its_old_path_is_brought_to_the_renamed_project(user, end):
     write_sweep(user, "a")
     shape = Path("cluster.toml").read_text().replace("inputs.data = 'data'", "")
     Path("cluster.toml").write_text(shape)
@@ -228,10 +245,11 @@ def test_resuming_brings_over_what_a_live_run_has_fetched_to_its_old_path_after_
     (user.folder / "project").rename(user.folder / "renamed")
     (user.folder / "hold").unlink()
     user("wait -r job")
-    user("down -r job")
 
+    end(user)
     user("up --resume")
     shutil.rmtree(user.folder / "project")
 
     assert "stale" not in user("status")
+    assert "renamed as it ran" not in user("results")
     assert (ran(user), best()) == (["a"], ["a-old"])
