@@ -76,7 +76,7 @@ def life_events(
     if now.place and now.place != was.place:
         yield _turn_news(now.place)
     if now.fetch != was.fetch:
-        yield from _fetch(node, now)
+        yield from _fetch(node, was, now)
     yield from _checkpoint_news(node, was, now)
 
 
@@ -179,7 +179,7 @@ def _stopping(reason: str) -> News:
     return News(EventKind.STAGE, "stopping its command", Step.STOPPING)
 
 
-def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
+def _fetch(node: ManagedNode, was: Life, life: Life) -> Iterator[News]:
     match life.fetch:
         case Fetching():
             text = f"fetching its outputs: {progress_text(life.fetch)}"
@@ -188,7 +188,10 @@ def _fetch(node: ManagedNode, life: Life) -> Iterator[News]:
             if files:
                 moved = f"; what was there is now in {earlier}" if earlier else ""
                 subject = f"{counted(files, 'file')} ({size_text(size)})"
-                yield News(EventKind.FETCHED, f"fetched {subject} to {life.fetched_to}{moved}")
+                # A transfer that was under way when it was abandoned may still complete.
+                late = " after all" if type(was.fetch) is NotFetched else ""
+                text = f"fetched {subject} to {life.fetched_to}{late}{moved}"
+                yield News(EventKind.FETCHED, text)
             # An unfinished job is not expected to have its results.
             if missing and (life.has_succeeded or not lifecycle_of(node).is_job):
                 outputs = lifecycle_of(node).without_summary(missing)

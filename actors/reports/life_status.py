@@ -108,7 +108,8 @@ class Lives:
             fields["phase"] = self._phase(node, life, group, conditions)
         if node is None:
             return fields
-        is_undone = life.result is JobResult.SUCCEEDED and self._desired.is_cancelled(node_id)
+        runs_again = Condition.NEEDS_MACHINE in conditions or self._desired.is_cancelled(node_id)
+        is_undone = life.result is JobResult.SUCCEEDED and runs_again
         account = account_of(without_success(node) if is_undone else node, result)
         if result:
             fields["result"] = account.outcome

@@ -38,16 +38,13 @@ Nodes = Mapping[LogicalNodeId, ManagedNode]
 
 def has_jobs(shape: ClusterShape) -> bool:
     """Return whether the shape has at least one node that is a job, or waits for rows."""
-    if shape.open_groups():
-        return True
-    return any(g.count and g.boot.lifecycle and g.boot.lifecycle.is_job for g in shape.groups)
+    return bool(shape.open_groups()) or any(group.count for group in shape.job_groups())
 
 
 def has_nothing_to_run(shape: ClusterShape) -> bool:
     """Return whether the shape has job groups, but every group's count is 0."""
-    lifecycles = (group.boot.lifecycle for group in shape.groups)
     is_empty = not (shape.open_groups() or any(group.count for group in shape.groups))
-    return is_empty and any(lifecycle.is_job for lifecycle in lifecycles if lifecycle)
+    return is_empty and any(shape.job_groups())
 
 
 def has_results(shape: ClusterShape) -> bool:

@@ -149,6 +149,7 @@ class StoredStateTracker:
             (self._resting if rests else self._attempts)[slot] = entry
             self._resting_specs[entry.spec] += rests
             self.versions[slot] = self.version
+            self._lost_outputs.pop(slot, None)  # An abandoned fetch may still have completed.
             if entry.life and type(entry.life.fetch) is NotFetched and not self._run[0].groups:
                 self._lost_outputs[slot] = entry.life.fetch.reason
         if restarts:

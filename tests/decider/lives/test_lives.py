@@ -488,6 +488,37 @@ def test_a_drain_blocked_by_a_stuck_output_fetch_finishes_once_the_user_abandons
     world.close()
 
 
+def test_a_fetch_that_completes_after_it_was_abandoned_says_that_the_outputs_are_home():
+    world = World(service(outputs=("a",)))
+    world.may_pause()
+    world.provider.script.fetch("g-0").play(lambda *_: world.pause(9) or Fetched(1, 5), None)
+    world.cluster.tell(Drain())
+    world.run(1)
+
+    world.cluster.observe("g-0", 1, OutputsAbandoned())
+    world.run(9)
+
+    [lost] = world.told("warning")
+    [fetched] = world.told("fetched")
+    assert "not fetched" in lost and fetched.endswith("after all")
+    assert world.stored().lost_outputs == {}
+    world.close()
+
+
+def test_a_success_that_waits_for_its_repeat_shows_no_exit_code_and_no_outputs():
+    world = World(job(count=2, parallel=1, outputs=("a",)))
+    world.exit("g-0")
+    world.exit("g-1")
+    assert world.status("g-1").exit_code == 0
+
+    world.order("restart", "g")
+    world.run(5)
+
+    queued = world.status("g-1")
+    assert queued.phase == "queued"
+    assert (queued.exit_code, queued.duration, queued.outputs) == (None, None, None)
+
+
 @pytest.mark.parametrize(("exit_code", "replaced"), [(None, 1), (137, 3)])
 def test_nodes_that_vanish_are_replaced_gradually_but_nodes_that_exit_are_replaced_all_at_once(
     exit_code, replaced
