@@ -6,6 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.outputs import Answered, Retire
+from cluster_reconciler.actors.store.first_state import first_state
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.testing.words import NO_JITTER, T0, group
 from cluster_reconciler.decider import EndLife, transitions
 from cluster_reconciler.executors.provider import ProviderError
@@ -496,12 +498,19 @@ def test_a_fetch_that_completes_after_it_was_abandoned_says_that_the_outputs_are
     world.run(1)
 
     world.cluster.observe("g-0", 1, OutputsAbandoned())
+    world.run(1)
+    tracker = StoredStateTracker(
+        world.cluster._driver, first_state(None, {}, world.cluster.desired)
+    )
+    assert "g-0" in tracker.stored().lost_outputs
+    world.provider.script.destroy("g-0").play(refuses("busy"), None)
     world.run(9)
+    tracker.look(["g-0"])
 
     [lost] = world.told("warning")
     [fetched] = world.told("fetched")
     assert "not fetched" in lost and fetched.endswith("after all")
-    assert world.stored().lost_outputs == {}
+    assert tracker.stored().lost_outputs == {}
     world.close()
 
 
