@@ -408,7 +408,8 @@ class RunningCluster(Orders):
         """
         try:
             if drain and not self._news.closed:
-                self._drain.finish(*self._drain.begin(None), closes=True)
+                self._drain.note_closing()
+                self.drain()
                 for item in self.unchecked():
                     logger.warning("not checked: {}", item.text)
         except ClusterClosed:  # Another thread has closed it during the drain.

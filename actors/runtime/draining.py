@@ -64,6 +64,7 @@ class Draining:
         self._listing = threading.Lock()
         """The lock under which the drains take turns to ask the providers for their machines."""
         self._has_final_listing = False
+        self._closing: set[threading.Thread] = set()
         if self._fixed is not None:  # At the drain it is too late to change it.
             self._warn_if_short(timeout)
 
@@ -111,12 +112,17 @@ class Draining:
         for provider in by_kind(self._providers, lambda can: can.rescues).values():
             provider.limit_rescues(limit.total_seconds())
 
-    def finish(self, generation: int, deadline: DrainDeadline, *, closes: bool = False) -> None:
+    def note_closing(self) -> None:
+        """Note that this thread closes the cluster after its drain.
+
+        Other drains then rely on that one's listing, because the close would cut theirs short, and
+        so put the removal in doubt.
+        """
+        self._closing.add(threading.current_thread())
+
+    def finish(self, generation: int, deadline: DrainDeadline) -> None:
         """Wait until all machines are destroyed or `deadline` passes.  Both arguments come from
         `begin()`.
-
-        Pass `closes` if the cluster is closed next.  Other drains then rely on this one's listing,
-        because the close would cut theirs short, and so put the removal in doubt.
 
         Raises DrainIncomplete if any machine may still exist.
         """
@@ -130,6 +136,8 @@ class Draining:
                 if not in_time and not self._possibly_left():
                     # The last machines ended during that listing, so it could not check their ends.
                     self._assembly.list_once_more(0)
-                self._has_final_listing = closes
+                closes = threading.current_thread() in self._closing
+                # A program's own `drain` may go in steps, and only the last finds nothing left.
+                self._has_final_listing = closes and not self._possibly_left()
         if left := self._possibly_left():
             raise DrainIncomplete(left)
