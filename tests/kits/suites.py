@@ -10,6 +10,7 @@ import traceback
 from collections import Counter
 
 import pytest
+from hypothesis import is_hypothesis_test
 
 SUITE_OF_MARKER = {
     "proof": "proof",
@@ -43,8 +44,9 @@ def starts_server(name):
     _started.setdefault("server", name)
 
 
-def _record_process(event, arguments):
-    if event in _PROCESS_EVENTS and "process" not in _started:
+def _record_process(event, arguments, events=_PROCESS_EVENTS):
+    """Note a new process.  `events` is bound early, since the hook outlives this module's globals."""
+    if event in events and "process" not in _started:
         stack = traceback.walk_stack(sys._getframe())
         if _PROBING_MODULES.isdisjoint(frame.f_globals.get("__name__") for frame, _ in stack):
             _started["process"] = arguments[0] if arguments else event
@@ -56,6 +58,14 @@ def _deciding_marker(item):
 
 def _suite_of(item):
     return SUITE_OF_MARKER.get(_deciding_marker(item), "default")
+
+
+def _is_example_of_the_decider(item):
+    """Return whether it counts for coverage.  The walk and property tests reach branches by chance."""
+    file = item.nodeid.partition("::")[0]
+    if not file.startswith("tests/decider/") or file.endswith("/test_walk.py"):
+        return False
+    return not is_hypothesis_test(item.obj)
 
 
 def _chosen_suites(config):
@@ -91,6 +101,8 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if _suite_of(item) == "default":
             item.add_marker("default")
+            if _is_example_of_the_decider(item):
+                item.add_marker("covering")
     if chosen := _chosen_suites(config):
         config.hook.pytest_deselected(
             items=[item for item in items if _suite_of(item) not in chosen]

@@ -268,6 +268,7 @@ def test_a_running_job_gets_a_new_summary_unless_the_code_or_command_changes_wit
     assert world.node("g-0").record.desired.boot.lifecycle.summary == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_random_edits_without_restarts_interrupt_no_job_and_repeat_no_success(seed):
     dice = random.Random(seed)
