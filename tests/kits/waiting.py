@@ -28,4 +28,4 @@ def until(condition, about="the condition", *, takes_s=0):
         assert waited < limit, f"not within {limit:g} s: {about() if callable(about) else about}"
         # Many conditions start a program or read all of /proc, so slow ones are checked less often.
         cost = time.monotonic() - began - waited
-        time.sleep(min(0.005 + waited / 20 + cost, 0.5))
+        time.sleep(min(0.005 + waited / 20, 0.5) + min(3 * cost, 1))

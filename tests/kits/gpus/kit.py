@@ -17,6 +17,7 @@ from unittest import mock
 from cluster_reconciler import SshProvider
 from cluster_reconciler.executors.node.gpus.nvidia_smi import FORMAT, loads, read
 from cluster_reconciler.messages.codes import FOR_GPUS
+from tests.kits.cli.in_process import printed_by
 from tests.kits.docker.engines import IMAGE, own_engine, root_files
 from tests.kits.ssh.hosts import QUICK, Lab
 from tests.kits.waiting import DEADLINE_S, until
@@ -219,8 +220,9 @@ class Run:
             self.process = None
 
     def nodes(self):
-        said = self.bench.cli("status", self.name, "--json", env=self.env, check=False)
-        return json.loads(said)["nodes"] if said.startswith("{") else []
+        env = self.bench.env | self.env
+        status, _ = printed_by("status", self.name, "--json", folder=self.bench.folder, **env)
+        return json.loads(status or "{}").get("nodes", [])
 
     def await_nodes(self, running, waiting=0):
         """Until so many run, and so many wait for GPUs.  Returns the status of both."""

@@ -7,6 +7,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.kits.cli.in_process import printed_by
 from tests.kits.schedulers.kubernetes_cluster import IMAGE
 from tests.kits.schedulers.machine_clock import MachineClock
 from tests.kits.waiting import DEADLINE_S, until
@@ -85,7 +86,8 @@ class Project:
         """Wait until the output of `status` contains all the texts."""
 
         def status():
-            return self.run("status", "--json", code=None)
+            config = str(self.kubeconfig)
+            return "".join(printed_by("status", "--json", folder=self.folder, KUBECONFIG=config))
 
         def shows_all():
             output = status()

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.kits.cli.in_process import printed_by
 from tests.kits.cli.process_kit import MODULE, Command
 from tests.kits.waiting import DEADLINE_S, until
 
@@ -55,8 +56,8 @@ class Project:
         return self._commands[-1]
 
     def nodes(self):
-        self.run("status", "--json", code=None)
-        return json.loads(self.printed or "{}").get("nodes") or []
+        status, _ = printed_by("status", "--json", folder=self.folder)
+        return json.loads(status or "{}").get("nodes") or []
 
     def until(self, holds, takes_s=0):
         """Until it holds for the list of nodes, which is returned."""
