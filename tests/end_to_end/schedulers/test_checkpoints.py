@@ -3,7 +3,8 @@
 import pytest
 
 from tests.kits.clouds.ec2_kit import project_at_ec2
-from tests.kits.schedulers.alice import CLUSTERS, alice_on
+from tests.kits.schedulers.alice import alice_on
+from tests.kits.variants import proofs
 from tests.kits.waiting import until
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
@@ -22,7 +23,7 @@ exec 3>ckpt; echo saving; sleep 1000
 """
 
 
-@pytest.mark.parametrize("kind", CLUSTERS)
+@pytest.mark.parametrize("kind", ["slurm", *proofs("kubernetes")])
 def test_a_job_cancelled_during_a_save_resumes_from_its_last_complete_checkpoint(kind, tmp_path):
     with alice_on(kind, tmp_path) as alice:
         alice.write(f"{JOB}provider = 'cluster'")
