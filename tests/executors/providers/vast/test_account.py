@@ -38,7 +38,7 @@ def test_an_unset_registry_login_variable_prevents_starting_a_vast_run_but_not_s
     code, said = project.run("down")
 
     assert (code, project.fake.existing()) == (0, []), said
-    code, said = project.run("up", seconds=30)
+    code, said = project.run("up")
     assert (code, len(project.fake.rentals)) == (2, 1), said
     assert "image_login = env:LOGIN: the variable LOGIN is not set" in said
 

@@ -291,7 +291,7 @@ def test_up_command_with_a_wrong_registry_password_fails_after_renting_only_one_
     job = "image = 'private/a'\nrestart = 'never'\ncommand = 'true'"
     project.write(job, provider="image_login = 'env:LOGIN'")
 
-    code, said = project.run("up", seconds=60)
+    code, said = project.run("up")
 
     assert (code, len(project.fake.rentals), project.fake.existing()) == (2, 1, []), said
     assert "pull access denied" in said and "`image_login`" in said
@@ -349,7 +349,7 @@ def test_up_command_fails_before_renting_on_a_wrong_key_no_credit_or_no_matching
     project.env["VAST_API_KEY"], project.fake.credit = key, credit
     project.write(f"image = 'a'\ngpu = '{gpu}'\ncommand = 'true'")
 
-    code, said = project.run("up", seconds=25)
+    code, said = project.run("up")
 
     assert code != 0
     assert cause in said
@@ -386,7 +386,7 @@ def test_a_vast_machine_is_replaced_if_its_price_rose_above_a_limit_between_offe
     project.fake.rises = [1.67, 1.1]
     project.write(f"image = 'pytorch/pytorch'\ncommand = 'true'\nrestart = 'never'\n{group}", top)
 
-    code, said = project.run("up", seconds=40)
+    code, said = project.run("up")
 
     assert code == 0, said
     assert f"to $0.506 per hour since its offer, which is more than {limit}" in said, said
@@ -398,6 +398,6 @@ def test_up_command_reports_an_exhausted_vast_search_quota(project):
     project.fake.quota = 0
     project.write(SERVICE)
 
-    code, said = project.run("up", seconds=30)
+    code, said = project.run("up")
 
     assert (code, "daily quota" in said, "network" in said) == (2, True, False), said
