@@ -433,7 +433,13 @@ def test_scrolling_up_pauses_the_log_until_it_is_resumed(page, address):
     log, lines = page.get_by_role("log"), page.locator(".line")
     expect(lines.last).to_be_in_viewport()
 
-    log.press("Home")
+    def has_scrolled_up():
+        """A redraw before the browser has reported the scrolling returns to the last line."""
+        log.press("Home")
+        next_update(page)
+        return log.evaluate("log => log.scrollTop") == 0
+
+    until(has_scrolled_up)
 
     expect(page.get_by_role("button", name="Resume")).to_be_visible()
     count = lines.count()
