@@ -2,6 +2,7 @@
 
 import errno
 import os
+import sys
 from collections.abc import Callable, Iterator
 from hashlib import sha256
 
@@ -49,6 +50,9 @@ def _digest_of_file(path: str, go_on: Callable[[], None]) -> bytes:
 
 def _offsets_with_data(descriptor: int, size: int) -> Iterator[int]:
     """Yield where each piece of the file begins, except for those that lie in a hole."""
+    if sys.platform != "linux":  # macOS may skip data when it is asked for the next data.
+        yield from range(0, size, PIECE_BYTES)
+        return
     offset = 0
     while offset < size:
         try:

@@ -56,7 +56,9 @@ def test_each_byte_its_place_the_size_and_the_name_change_the_digest(tmp_path):
     assert len(digests) == 5
 
 
-def test_a_hole_has_the_digest_of_written_zeros(tmp_path):
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_a_hole_has_the_digest_of_written_zeros(tmp_path, monkeypatch, platform):
+    monkeypatch.setattr("sys.platform", platform)
     size = 3 * PIECE_BYTES + 9
     data = {PIECE_BYTES + 70_000: b"a"}
 
