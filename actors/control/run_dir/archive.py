@@ -83,7 +83,8 @@ def _unexpired(root: Path) -> list[Path]:
         for path in sorted(root.iterdir(), reverse=True):
             if not path.name.partition(".")[0].isdecimal():
                 continue
-            if has_expired(RunFolder(path)) and not lacks_records(RunFolder(path)):
+            folder = RunFolder(path)
+            if has_expired(folder) and not (lacks_records(folder) or leads_to_old_path(folder)):
                 shutil.rmtree(path, ignore_errors=True)
             else:
                 kept.append(path)
@@ -91,12 +92,23 @@ def _unexpired(root: Path) -> list[Path]:
 
 
 def has_expired(folder: RunFolder) -> bool:
-    """Return whether an archived run has been kept for long enough.
+    """Return whether an archived run has been kept for long enough."""
+    return ended_at(folder) < time.time() - KEPT_FOR.total_seconds()
 
-    Only the archive leads a renamed project to the results that are left at its old path.
+
+def leads_to_old_path(folder: RunFolder) -> bool:
+    """Return whether the run's project was renamed as it ran, and has records at its old path.
+
+    Such a run must stay in the archive, since nothing else leads the project to those results.
     """
-    is_old = ended_at(folder) < time.time() - KEPT_FOR.total_seconds()
-    return is_old and not folder.origin().has_written_to_old_path
+    from cluster_reconciler.actors.records.homes import homes_for  # noqa: PLC0415  # slow
+    from cluster_reconciler.actors.records.reader import read  # noqa: PLC0415
+    from cluster_reconciler.actors.records.writer import noted_start  # noqa: PLC0415
+
+    noted = noted_start(folder.store) if folder.origin().is_displaced else None
+    if noted is None:
+        return False
+    return bool(read(homes_for(noted.outputs_to, noted.project).values(), noted.id).starts)
 
 
 def lacks_records(folder: RunFolder) -> bool:

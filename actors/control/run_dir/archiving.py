@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs, has_expired
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs, has_expired, leads_to_old_path
 from cluster_reconciler.actors.control.run_dir.folder import ENDED_RUNS, RunFolder
 
 RUNS_MAX = 50
@@ -43,7 +43,7 @@ def archive(folder: RunFolder) -> None:
     for number, past in enumerate(earlier, 1):
         size += _size_of(past.path)
         is_due = number >= RUNS_MAX or size > BYTES_MAX or has_expired(past)
-        if is_due and _secure_results(past):
+        if is_due and not leads_to_old_path(past) and _secure_results(past):
             shutil.rmtree(past.path, ignore_errors=True)
     target = root / f"{time.time_ns()}.{folder.path.name}"
     try:

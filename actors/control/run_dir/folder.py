@@ -239,11 +239,6 @@ class Origin(Struct, frozen=True):
         is_new = bool(self.inode) and inode_of(file.parent) not in {0, self.inode}
         return is_new and declared_name(file) != self.name
 
-    @property
-    def has_written_to_old_path(self) -> bool:
-        """Return whether the run's folder was renamed, and its path made again without the file."""
-        return self.is_displaced and not os.path.exists(self.own_file)
-
     def has_moved_to(self, directory: Path) -> bool:
         """Return whether the folder with the run's shape file has been renamed to `directory`."""
         if self.inode != inode_of(directory):

@@ -289,7 +289,9 @@ def add_left_behind(project: str, found: Records) -> None:
             own = next((past.jobs.values() for past in same), ())
             rest = [(job, found.home_of(job)) for job in own if job.id not in start.jobs]
             found.add(replace(start.record, project=project), rest + jobs)
-            away = {home for job, home in jobs if job.outputs and (job.id, job.fetch) not in here}
+            latest = {job.task: job.id for job in found.jobs_of(start.record.run)}
+            left = ((job, home) for job, home in jobs if (job.id, job.fetch) not in here)
+            away = {home for job, home in left if job.outputs and latest[job.task] == job.id}
             found.faults += (_left_in(home, start.record.run) for home in sorted(away))
 
 

@@ -1,10 +1,13 @@
 """What takeovers and `apply` keep and repeat, on real local nodes."""
 
 import shutil
+from contextlib import chdir
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from cluster_reconciler.actors.control.run_dir import archiving
 from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from tests.kits.control.jobs import noted_exits
 from tests.kits.waiting import until
@@ -234,7 +237,22 @@ def kill_and_take_over(user):
     user("down")
 
 
-@pytest.mark.parametrize("end", [end_and_wait_a_month, kill_and_take_over])
+def end_and_fill_the_archive(user):
+    user("down -r job")
+    with patch.object(archiving, "RUNS_MAX", 1), chdir(user.folder):
+        user("run -- true")
+
+
+def end_and_start_anew(user):
+    user("down -r job")
+    user("up")
+    assert ran(user) == ["a", "a"]
+    (user.folder / "ran").write_text("a\n")
+
+
+@pytest.mark.parametrize(
+    "end", [end_and_wait_a_month, kill_and_take_over, end_and_fill_the_archive, end_and_start_anew]
+)
 def test_what_a_live_run_has_fetched_to_its_old_path_is_brought_to_the_renamed_project(user, end):
     write_sweep(user, "a")
     shape = Path("cluster.toml").read_text().replace("inputs.data = 'data'", "")
@@ -248,8 +266,8 @@ def test_what_a_live_run_has_fetched_to_its_old_path_is_brought_to_the_renamed_p
 
     end(user)
     user("up --resume")
-    shutil.rmtree(user.folder / "project")
 
-    assert "stale" not in user("status")
     assert "renamed as it ran" not in user("results")
+    shutil.rmtree(user.folder / "project")
+    assert "stale" not in user("status")
     assert (ran(user), best()) == (["a"], ["a-old"])
