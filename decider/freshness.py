@@ -402,7 +402,9 @@ class _Present(NamedTuple):
         after = old.after
         for name, step in self.steps.items():
             got = EarlierStep(step.gives.tasks) if after is None else after.get(name)
-            if got is None or got.tasks != step.gives.tasks:
+            if got is None:
+                yield AfterStep(name, "added")
+            elif got.tasks != step.gives.tasks:
                 yield AfterStep(name, "other_tasks")
             elif step.gives.results is None:
                 yield AfterStep(name, "not_done")

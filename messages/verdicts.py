@@ -53,7 +53,7 @@ class AfterStep(Struct, frozen=True, gc=False, tag=True):
     """A job's result is out of date because of `group`, a group of jobs that it depends on."""
 
     group: str
-    why: Literal["not_done", "other_tasks", "other_results", "altered", "stale", "dropped"]
+    why: Literal["not_done", "other_tasks", "other_results", "altered", "stale", "added", "dropped"]
 
 
 Change = (

@@ -39,6 +39,7 @@ _STEPS = {
     "other_results": "has newer results",
     "altered": "had edited or missing files",
     "stale": "is stale",
+    "added": "was added to `after`",
     "dropped": "it no longer follows",
 }
 _ALONG = {

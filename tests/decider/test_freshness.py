@@ -213,7 +213,7 @@ def test_resuming_reruns_a_job_if_the_matrix_of_its_upstream_job_was_edited(rows
 def test_adding_a_dependency_to_a_job_makes_its_result_stale():
     run = Pipeline()
     run.wanted["best"] = Wanted((BEST,), ("trial", "prep"))
-    assert run.verdict(BEST) == stale(AfterStep("prep", "other_tasks"))
+    assert run.verdict(BEST) == stale(AfterStep("prep", "added"))
 
 
 def test_dropping_a_dependency_makes_a_job_stale_but_repeats_it_only_on_request():
