@@ -8,7 +8,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.control.run_dir.archive import ended_runs, has_expired, leads_to_old_path
+from cluster_reconciler.actors.control.run_dir.archive import (
+    ended_runs,
+    has_expired,
+    leads_to_old_path,
+)
 from cluster_reconciler.actors.control.run_dir.folder import ENDED_RUNS, RunFolder
 
 RUNS_MAX = 50

@@ -57,6 +57,25 @@ def test_a_job_that_continues_from_work_on_an_older_result_of_its_earlier_step_i
     assert out("train") == ["new"]
 
 
+def test_a_checkpoint_that_a_resumed_start_gives_back_after_its_earlier_step_is_stale(user):
+    # given a training that has saved a checkpoint on the old data, and has failed
+    data = user.folder / "data"
+    data.write_text("old\n")
+    train = "cat outputs/prep-0/out >> saved; grep -q new saved && cp saved out"
+    write_steps(user, prep=([], f"cat {data} > out"), train=(["prep"], train))
+    with open("cluster.toml", "a") as shape:
+        shape.write("checkpoints = ['saved']\n")
+    user("up", code=5)
+
+    # when the next start prepares the data anew
+    data.write_text("new\n")
+    shutil.rmtree("outputs/prep-0")
+    user("up --resume")
+
+    assert out("train") == ["old", "new"]
+    assert "continued from a checkpoint, since which prep has newer results" in user("status")
+
+
 def test_a_job_that_restarts_on_a_machine_with_the_old_files_of_its_earlier_step_is_stale(user):
     # given a training that has got the old data
     data, go, on = (user.folder / name for name in ("data", "go", "on"))
