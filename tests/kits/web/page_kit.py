@@ -50,7 +50,9 @@ def chromium():
     except ImportError:
         lacks("the extra test-browser")
     starts_server("a browser")
-    program = shutil.which("chromium") or shutil.which("chromium-browser") or lacks("chromium")
+    # The shell has the same engine, but draws no window around each page, which is most of the work.
+    names = "chromium-headless-shell", "chromium", "chromium-browser"
+    program = next(filter(None, map(shutil.which, names)), None) or lacks("chromium")
     expect.set_options(timeout=PATIENCE_MS)
     with sync_playwright() as driver:
         browser = driver.chromium.launch(
