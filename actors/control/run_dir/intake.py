@@ -7,7 +7,7 @@ ids follow from the archived run, so it does no harm if two processes take in th
 import os
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cache, partial
+from functools import cache
 from hashlib import sha256
 
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunStatus
 from cluster_reconciler.actors.control.run_dir.archive import ended_at, ended_runs, lacks_records
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
-from cluster_reconciler.actors.control.run_dir.masking import secrets_given
+from cluster_reconciler.actors.control.run_dir.masking import may_have_secrets
 from cluster_reconciler.actors.control.run_dir.moved_outputs import (
     current_outputs_folder,
     original_outputs_folder,
@@ -30,7 +30,6 @@ from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.redaction.secret_references import mask
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages import BootSpec, Lifecycle
 from cluster_reconciler.messages.lifecycle import filled_summary
@@ -233,14 +232,11 @@ def _job_of(
         made_from=MadeFrom(code=view.code, command=view.command_digest),
     )
     folder = current_outputs_folder(view, listed) if outputs else None
-    secrets = None
     if origin := origins.read(folder or view.checkpoint or ""):
-        secrets = secrets_given(origin, start.began_at)
         job = replace(with_origin(job, origin, start.project), made_from=_made_from(view, origin))
     summary = "" if outcome == "skipped" else filled_summary(group.summary or "", view.values)
-    masked = partial(mask, secrets=secrets or ())
-    job = with_folder(job, folder, summary, in_workdir=bool(group.workdir), mask=masked)
-    return without_texts(job) if secrets is None else job
+    job = with_folder(job, folder, summary, in_workdir=bool(group.workdir))
+    return without_texts(job) if job.numbers and may_have_secrets(view, listed) else job
 
 
 def _made_from(view: NodeView, origin: origins.Origin) -> MadeFrom:

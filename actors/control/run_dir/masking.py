@@ -5,9 +5,7 @@ record.  This module is slow to import.
 """
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime
 from functools import cache
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -24,14 +22,7 @@ from cluster_reconciler.actors.records.format import StartRecord
 from cluster_reconciler.actors.records.summary import Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE, PARTLY_GONE
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.redaction.secret_references import (
-    MASK,
-    ReferenceUnresolved,
-    is_reference,
-    resolve_env,
-)
-from cluster_reconciler.executors.redaction.secret_words import secrets_of
-from cluster_reconciler.messages import BootSpec
+from cluster_reconciler.executors.redaction.secret_references import MASK, is_reference
 from cluster_reconciler.messages.records import JobRecord
 
 _HIDDEN = "the job has no record, so texts that may hold a secret are hidden"
@@ -64,7 +55,7 @@ def masked_summaries(
         # The record may still describe an earlier try.  Copied outputs have no origin to tell.
         if record is None or job.origin not in {None, record.fetch}:
             texts = {name: MASK for name, cell in summary.numbers.items() if isinstance(cell, str)}
-            if texts and _may_have_secrets(job, listed):
+            if texts and may_have_secrets(job, listed):
                 fault = summary.fault or _HIDDEN
                 masked[job.node] = replace(summary, numbers=summary.numbers | texts, fault=fault)
         elif GONE in reasons:
@@ -95,30 +86,10 @@ def _masked_like(record: JobRecord, summary: Summary) -> Summary:
     return replace(summary, numbers=numbers, fault=fault, series=series)
 
 
-def _may_have_secrets(job: NodeView, listed: origins.Listing) -> bool:
+def may_have_secrets(job: NodeView, listed: origins.Listing) -> bool:
     """Return False only if the settings saved with the job's outputs show that it got no secret."""
     outputs = current_outputs_folder(job, listed)
     origin = origins.read(outputs) if outputs else None
-    return origin is None or bool(origin.env_file) or _names_secrets(origin)
-
-
-def secrets_given(origin: origins.Origin, began_at: datetime) -> tuple[str, ...] | None:
-    """Return the secrets of a job in a run that began at this time, or None if they are unknown.
-
-    They are known if all come from `.env` files that have not changed since, and use no variable.
-    """
-    if _names_secrets(origin):
-        return None
-    try:
-        for file in (Path(name).expanduser() for name in origin.env_file):
-            changed_at = max(file.stat().st_ctime, file.lstat().st_ctime)
-            if changed_at >= began_at.timestamp() or b"$" in file.read_bytes():
-                return None
-        variables = resolve_env({}, origin.env_file)
-    except (OSError, ReferenceUnresolved):
-        return None
-    return secrets_of(BootSpec(env_file=origin.env_file), variables)
-
-
-def _names_secrets(origin: origins.Origin) -> bool:
+    if origin is None or origin.env_file:
+        return True
     return MASK in str(origin) or any(map(is_reference, origin.env.values()))

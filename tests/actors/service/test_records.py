@@ -507,32 +507,3 @@ def test_the_summary_texts_of_an_older_releases_job_are_still_shown_after_a_resu
     user("down")
 
     assert live.count("ep1.pt") == user("results").count("ep1.pt") == 2
-    assert user("results --all").count("ep1.pt") == 2
-
-
-@pytest.mark.parametrize(
-    ("at_first", "later", "best"),
-    [
-        ("API_TOKEN=hunter2-abc", None, "ep1.pt"),
-        ("API_TOKEN=hunter2-abc", "API_TOKEN=another", "***"),
-        ("API_TOKEN=${UNSET_TOKEN:-hunter2-abc}", None, "***"),
-    ],
-)
-def test_the_record_of_an_older_releases_job_holds_no_secret_of_its_env_file(
-    user, at_first, later, best
-):
-    # given a success of version 0.4.0 that has written its secret to its summary
-    Path("vars").write_text(at_first)
-    Path("job.sh").write_text("""echo '{"best": "ep1.pt", "key": "'$API_TOKEN'"}' > s.json""")
-    write_jobs(user, "sh {here}/job.sh", 'restart = "never"\nsummary = "s.json"\nenv_file = "vars"')
-    user("up")
-    remove_records()
-    if later:
-        Path("vars").write_text(later)
-
-    row = user.json("results --all")["rows"][0]
-
-    assert (row["best"], row["key"]) == (best, "***")
-    assert not any(
-        "hunter2" in file.read_text() for file in Path().glob("outputs/.results/*.jsonl")
-    )
