@@ -3,8 +3,8 @@
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from cluster_reconciler.actors.resume.keeping import OfferedJob
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
+from cluster_reconciler.executors.providers.common.outputs import move_to_earlier, unprotected
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.records import JobRecord
 
@@ -33,6 +34,8 @@ class KeptFiles:
         self._loaded = loaded
         self._found = found
         self._corrected: set[str] = set()
+        self._filled: set[str] = set()
+        """The folders that now hold a kept job's files, whatever `found` has seen in them."""
 
     def label(self, job: JobRecord) -> None:
         """Update the `origin` metadata of the job's output and checkpoint folders.
@@ -52,16 +55,17 @@ class KeptFiles:
             if checkpoint:
                 self._label(checkpoint, job, "")
 
-    def place(self, offers: Iterable[OfferedJob]) -> list[OfferedJob]:
+    def place(self, offers: Collection[OfferedJob]) -> list[OfferedJob]:
         """Label the folders of these jobs, and link or copy them to where the offers have them.
 
         Return new offers for the unfinished jobs whose files have to stay where they are.  Raises
         RequestRefused if that happens to the outputs of any other job.
         """
+        for offer in offers:  # Placing one job may move the folder of another.
+            self.label(replace(offer.source or offer.job, checkpoint=offer.job.checkpoint))
         stuck = []
         for offer in offers:
             source = offer.source or offer.job
-            self.label(replace(source, checkpoint=offer.job.checkpoint))
             try:
                 self._place_outputs(offer, source)
                 if offer.job.outcome == "cancelled":
@@ -96,11 +100,18 @@ class KeptFiles:
 
     def _place_fetch(self, folder: str | None, offer: OfferedJob, name: str) -> None:
         """Link or copy a job's fetched outputs to `name` in its new home, unless they are there."""
+        if folder is None:
+            return
+        job = offer.job
         target = f"{offer.home}/{name}"
-        origin = origins.read(target)
-        if folder and not (origin and offer.job.fetch in origin.ids):
-            _link_tree(folder, target)
-            self._label(target, offer.job, offer.job.fetch)
+        source = origins.find(folder, job.fetch) if folder in self._filled else folder
+        if source is None:
+            raise FileNotFoundError(f"{folder} has moved to {origins.EARLIER}/")
+        placed = _bring(source, target, self._label_for(source, job, job.fetch))
+        self._filled.add(placed)
+        # Checkpoints, and outputs without an id, are looked for only in their first place.
+        if placed != target and not (job.fetch and job.is_settled):
+            raise FileExistsError(f"{target} holds a newer result")
 
     def copy_logs(self, jobs: Iterable[JobRecord], folder: RunFolder) -> None:
         """Copy the logs of these jobs to the new run's folder, as far as they still exist."""
@@ -118,15 +129,18 @@ class KeptFiles:
         return origin_of(job, next(start for start in self._found.starts if job.id in start.jobs))
 
     def _label(self, folder: str, job: JobRecord, fetch: str) -> None:
-        old = origins.read(folder)
-        new = old or replace(self._origin_of(job), ids=(fetch or job.id,))
+        new = self._label_for(folder, job, fetch)
+        if new != origins.read(folder):
+            origins.write(folder, new)
+
+    def _label_for(self, folder: str, job: JobRecord, fetch: str) -> origins.Origin:
+        new = origins.read(folder) or replace(self._origin_of(job), ids=(fetch or job.id,))
         if fetch and fetch not in new.ids:  # The folder was recognised by its content.
             new = replace(new, ids=(*new.ids, fetch))
         if new.run == job.run and fetch in {"", new.ids[0]}:
             loaded = self._loaded
             new = replace(new, file=loaded.file, run_id=loaded.shape.run_id, node=job.node)
-        if new != old:
-            origins.write(folder, new)
+        return new
 
 
 def bring_along(life: Life, move: Move) -> None:
@@ -134,25 +148,49 @@ def bring_along(life: Life, move: Move) -> None:
 
     A reconciler goes on writing there after the project's folder is renamed.  Raises OSError.
     """
-    origin = origins.read(life.fetched_to) if life.fetched_to else None
-    target = move.path(life.fetched_to)
-    if origin and not origins.find(target, origin.ids[0]):
-        if os.path.lexists(target):  # An older result has that place, and must not be lost.
-            home, name = os.path.split(target)
-            target = f"{home}/{origins.EARLIER}/{name}-{origin.ids[0]}"
-        _link_tree(life.fetched_to, target)
-        origins.write(target, origin)
+    if life.fetched_to and (origin := origins.read(life.fetched_to)):
+        _bring(life.fetched_to, move.path(life.fetched_to), origin)
     for folder in (life.saved_to, *(copy.folder for copy in life.copies)):
         if os.path.isdir(folder) and not os.path.lexists(move.path(folder)):
             _link_tree(folder, move.path(folder))
 
 
+def _bring(source: str, target: str, origin: origins.Origin) -> str:
+    """Link or copy the outputs in `source` to `target`, label them, and return their new path.
+
+    If another result is there, the older of the two goes to `earlier/`.
+    """
+    home, name = os.path.split(target)
+    present = origins.read(target)
+    if present and {*origin.ids} <= {*present.ids}:
+        return target
+    is_older = present is not None and origin.fetched_at < present.fetched_at
+    if is_older and (found := origins.find(target, origin.ids[0])):
+        return found
+    with _staged(source, home) as files:
+        origins.write(files, origin, beside=target)
+        if is_older:
+            return move_to_earlier(files, home, name)
+        if os.path.lexists(target):
+            with unprotected(target):
+                move_to_earlier(target, home, name)
+        os.rename(files, target)
+    return target
+
+
 def _link_tree(source: str, target: str) -> None:
-    parent = os.path.dirname(target)
+    with _staged(source, os.path.dirname(target)) as files:
+        os.rename(files, target)
+
+
+@contextmanager
+def _staged(source: str, parent: str) -> Iterator[str]:
+    """Yield a temporary copy of the folder `source`, which can be renamed within `parent`."""
     os.makedirs(parent, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=parent, prefix=".kept-") as staging:
-        shutil.copytree(source, f"{staging}/files", symlinks=True, copy_function=_link)
-        os.rename(f"{staging}/files", target)
+        files = shutil.copytree(source, f"{staging}/files", symlinks=True, copy_function=_link)
+        with unprotected(files):
+            yield files
 
 
 def _link(source: str, target: str) -> None:

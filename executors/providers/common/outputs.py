@@ -425,7 +425,7 @@ class Transfer:
             tree = self._staging.tree
             digest = self._digest_of(tree)
             self._go_on_finishing()
-            with _unprotected(folder), origins.placing(self._stamp, tree, folder, digest):
+            with unprotected(folder), origins.placing(self._stamp, tree, folder, digest):
                 self._staging.sync()
                 earlier = _put_in_place(tree, folder)
         if failed:
@@ -661,7 +661,7 @@ def _some(names: Sequence[str]) -> str:
 
 
 @contextmanager
-def _unprotected(folder: str) -> Iterator[None]:
+def unprotected(folder: str) -> Iterator[None]:
     """Make a read-only result folder writable for the `with` block, and restore its mode
     afterwards.
 
@@ -686,7 +686,7 @@ def _put_in_place(tree: str, folder: str) -> str:
     (above, name), earlier = os.path.split(folder), ""
     os.makedirs(above, exist_ok=True)
     if os.path.lexists(folder) and not are_same(tree, folder):
-        earlier = _move_to_earlier(folder, above, name)
+        earlier = move_to_earlier(folder, above, name)
     if os.path.lexists(folder):
         staging.copy_times(tree, folder)
     else:
@@ -703,7 +703,8 @@ def _put_in_place(tree: str, folder: str) -> str:
     return earlier
 
 
-def _move_to_earlier(folder: str, above: str, name: str) -> str:
+def move_to_earlier(folder: str, above: str, name: str) -> str:
+    """Move `folder` into `above/earlier/` as a version of `name`, and return its new path."""
     os.makedirs(os.path.join(above, EARLIER), exist_ok=True)
     stem = os.path.join(above, EARLIER, f"{name}-{time.strftime('%Y%m%d-%H%M%S')}")
     names = itertools.chain([stem], (f"{stem}-{n}" for n in itertools.count(2)))
@@ -729,7 +730,7 @@ def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
         origins.drop_file(part)
         subtract(part, result)
         if origin and os.path.lexists(part):
-            origins.write(_move_to_earlier(part, above, f"{INCOMPLETE}-{name}"), origin)
+            origins.write(move_to_earlier(part, above, f"{INCOMPLETE}-{name}"), origin)
     for empty in f"{parts}/{EARLIER}", f"{parts}/{origins.BESIDE}", parts:
         with suppress(OSError):
             os.rmdir(empty)
