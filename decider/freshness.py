@@ -172,7 +172,7 @@ def assess(
             for task in due:
                 last = [records[task]] if type(own[task]) is Stale else []
                 jobs = [*(successes or {}).get(task, ()), *last]
-                if jobs and _is_reproducible(jobs, outputs or {}, now):
+                if jobs and _is_reproducible(jobs, records.get(task), outputs or {}, now):
                     same[task] = jobs[-1]
             if same and group.is_gang:  # The other members run again too.
                 same |= {task: records[task] for task in own if type(own[task]) is Done}
@@ -422,17 +422,21 @@ class _Present(NamedTuple):
 
 
 def _is_reproducible(
-    successes: Sequence[JobRecord], outputs: Mapping[str, Condition], now: _Present
+    successes: Sequence[JobRecord],
+    latest: JobRecord | None,
+    outputs: Mapping[str, Condition],
+    now: _Present,
 ) -> bool:
     """Return whether the last of a task's `successes` is stale, but a repeat should give its files.
 
     That is so if its outputs were only removed, or if the present code and data have given the same
-    files before.
+    files before.  The task's `latest` try may have done that, and then failed.
     """
     last = successes[-1]
     condition = outputs.get(last.id)
     if isinstance(now.compare(last.made_from), Done):
-        return condition in {"gone", "partial"}
+        remade = latest.result_id if latest and latest.outcome == "failed" else ""
+        return condition in {"gone", "partial"} or remade == last.result_id != ""
     identical = (job for job in successes[:-1] if job.result_id == last.result_id != "")
     return condition != "edited" and any(map(now.matches, identical))
 

@@ -115,7 +115,8 @@ class Provenance:
         stamp = stamp or Stamp(
             partial(self.origin_of, node, life, provisioner.secrets),
             # The steps after a `matrix` are repeated with it, so its many files need no digest.
-            needs_digest=life.has_succeeded and not node.record.desired.values,
+            # A failure needs one, because a success with equal files takes over their id.
+            needs_digest=bool(life.end and life.end.result) and not node.record.desired.values,
         )
         if type(command) is FetchOutputs:
             self._stamps[node.attempt] = stamp
@@ -289,7 +290,9 @@ class Provenance:
             elif current_path and not is_there:
                 inputs.append(self._named_like(folder, current_path))
             elif is_first:
-                raise CallFailed(EffectError(_why_no_input(maker, folder, current_path)))
+                raise CallFailed(
+                    EffectError(_why_no_input(maker, folder, current_path, self._file))
+                )
         resumes = asked.resumes
         if resumes and resumes == life.saved_to and not workdir and not self._holds(resumes, node):
             left = [copy.folder for copy in life.copies if self._holds(copy.folder, node)]
@@ -482,13 +485,16 @@ def _describe_content(folder: str) -> str:
     return f"{folder} holds what run {origin.run} fetched at {at}"
 
 
-def _why_no_input(maker: str, folder: str, moved_to: str | None) -> str:
+def _why_no_input(maker: str, folder: str, moved_to: str | None, shape_file: str) -> str:
     if moved_to is not None:
         content = _describe_content(folder)
         cause = f"in its workdir, {content}, and not the outputs of this run's {maker}"
         return f"{cause}; move {moved_to} back there, or give each run its own outputs_to"
     content = _describe_content(folder) if os.path.lexists(folder) else f"{folder} is gone"
-    return f"it needs the outputs of {maker}, but {content}; put them back, or run {maker} again"
+    advice = f"put them back, or run {maker} again"
+    if shape_file and not os.path.exists(shape_file):
+        advice = "if the project's folder was renamed, end the run and use `up --resume` there"
+    return f"it needs the outputs of {maker}, but {content}; {advice}"
 
 
 def _is_same(path: str, other: str) -> bool:

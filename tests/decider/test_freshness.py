@@ -343,6 +343,18 @@ def test_an_unfinished_repeat_spares_later_steps_if_it_only_replaces_removed_out
     assert to_run(found, mode).keys() == {PREP, *later}
 
 
+@pytest.mark.parametrize(("files", "later"), [("same", ()), ("other", (ONE, TWO, BEST))])
+def test_a_failed_repeat_spares_later_steps_if_it_has_made_the_same_files(files, later):
+    run = Pipeline()
+    same = run.records[PREP].id
+    old = replace(run.records[PREP], result_id=same)
+    run.amend(PREP, id="repeat", outcome="failed", result_id=same if files == "same" else files)
+
+    found = assess(run.wanted, run.current, run.records, {old.id: "intact"}, {}, {PREP: [old]})
+
+    assert to_run(found, Mode.STALE).keys() == {PREP, *later}
+
+
 def test_making_the_removed_outputs_of_a_single_job_again_repeats_no_later_step():
     run = Pipeline()
     run.remove_outputs(PREP)

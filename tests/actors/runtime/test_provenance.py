@@ -2,13 +2,15 @@
 
 import errno
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.runtime.provenance import Provenance
 from cluster_reconciler.executors import origins
-from cluster_reconciler.messages import Fetched, LifeSpec, Saved
+from cluster_reconciler.executors.operations.checked_provider import CallFailed
+from cluster_reconciler.messages import Fetched, Fetching, FetchOutputs, LifeSpec, Saved
 from cluster_reconciler.messages.lives import Copy
 from tests.kits.decider.lives_kit import World, gang, job
 
@@ -109,3 +111,34 @@ def test_a_start_from_scratch_keeps_the_last_copy_of_each_earlier_machine(saved)
 
     left = sorted(path.name for path in copies[0].parent.glob("[2e]*"))
     assert left == [f"earlier-{copy.name}" for copy in copies[::2]]
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_the_fetch_after_a_success_or_a_failure_takes_a_digest(tmp_path, code):
+    world = World(job(outputs=("out",), outputs_to=str(tmp_path), retries=0))
+    world.exit("g-0", code=code)
+    node = world.node("g-0")
+    provisioner = Mock(secrets=frozenset())
+    provisioner.identity.node = "g-0"
+    provisioner.carry_out.return_value = Fetching(0, 0)
+    provenance = Provenance(lambda: world.cluster.state, None, NOW)
+
+    provenance.carry_out(provisioner, FetchOutputs(Mock(), ("out",), str(tmp_path / "g-0")))
+
+    assert provenance._stamps[node.attempt].needs_digest
+
+
+@pytest.mark.parametrize(("file", "advice"), [("here", "put them back"), ("gone", "up --resume")])
+def test_a_missing_input_advises_a_resume_if_the_shape_file_is_gone_too(
+    saved, tmp_path, file, advice
+):
+    node, provenance, _ = saved
+    (tmp_path / "here").touch()
+    provenance._file = str(tmp_path / file)
+    provenance._locate = lambda *_: None
+    life = replace(node.life, began_at=NOW)
+
+    with pytest.raises(CallFailed) as failure:
+        provenance._with_own_folders(node, life, LifeSpec(1, inputs=(str(tmp_path / "a-0"),)))
+
+    assert advice in str(failure.value)
