@@ -42,6 +42,11 @@ class Oracle:
         """
         self.disturbed = set()
         """The starts whose data was edited under them, so that nobody can tell what they read."""
+        self.joined_late = {}
+        """The steps that were added to `after` while a task ran, until its machine is gone.
+
+        If it restarts there, it keeps the files that it got first, and its result is never current.
+        """
         self.cancelled = set()
         """The tasks that must neither run nor count as a success."""
         self._commands = {}
@@ -159,7 +164,7 @@ class Oracle:
         assert not left_out, f"{REVIVED}: {start} got its outputs"
         assert start.task in self.asked or start.task not in self.latest, f"{REPEATED}: {start}"
         tidied = {task for task, success in self.latest.items() if success.mark in self.tidied}
-        steps = {*self._before(start.task)} - tidied
+        steps = {*self._before(start.task)} - tidied - self.joined_late.get(start.task, set())
         assert len(start.read.got) >= len(steps), f"{LOST}: {start} lacks outputs of {steps}"
         self._queued.discard(start.task)
         if start.task in ROWS:

@@ -136,6 +136,7 @@ class User:
         if takes_over:
             self._oracle.taken_over(flag)
         else:
+            self._oracle.joined_late.clear()
             self._oracle.started(flag)
         if way is EXECUTOR:
             self._oracle.submitted()
@@ -187,7 +188,12 @@ class User:
         after = self._project.after
         edits = [(group, *new) for group in AFTER for new in AFTER[group] if new != after[group]]
         group, *steps = group_and_steps or self._random.choice(edits)
+        running = [start.task for start in self._witness.waiting()]
+        earlier = {task: {*self._project.before(task)} for task in running}
         after[group] = steps
+        for task in running:
+            added = {*self._project.before(task)} - earlier[task]
+            self._oracle.joined_late.setdefault(task, set()).update(added)
         self._report(f"edit {group} to after = {steps}")
         self._save()
         self._apply()
@@ -380,6 +386,7 @@ class User:
         for start in starts:
             self._report(f"{start.gate} exits with {code}")
             self._witness.release(start, code)
+            self._oracle.joined_late.pop(start.task, None)
         until(lambda: set(starts).isdisjoint(self._witness.waiting()))
         if code == 0:
             self._uncollected += starts
