@@ -215,15 +215,19 @@ def test_output_that_nobody_reads_is_dropped_and_counted_instead_of_blocking_the
 
 
 class GraceClock:
-    """A keeper's clock that stands still until the test advances it in a job's grace period."""
+    """A keeper's clock that stands still until the test advances it in a job's grace period.
+
+    It runs from the end of that period on, since the keeper may just have begun a short wait.
+    """
 
     def __init__(self, folder):
         self._file = folder / "grace-period"
         source = f"""
 import os, sys, time
-def monotonic(file={str(self._file)!r}, start=int(time.monotonic())):
+def monotonic(file={str(self._file)!r}, start=int(time.monotonic()), real=time.monotonic):
     if os.path.exists(file):
-        return start + os.path.getsize(file)
+        seconds = os.path.getsize(file)
+        return start + seconds if seconds < 5 else real() + seconds
     if sys._getframe(1).f_code.co_name == "_await_rest":
         open(file, "a").close()
     return start
