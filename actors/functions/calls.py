@@ -34,6 +34,7 @@ import cloudpickle  # type: ignore[import-untyped]
 from msgspec import Struct
 
 from cluster_reconciler.actors.functions.errors import NotPicklable
+from cluster_reconciler.actors.functions.generators import reduced_by_name
 from cluster_reconciler.actors.functions.keys import Hasher, names_in
 from cluster_reconciler.actors.functions.module_settings import values_of
 from cluster_reconciler.actors.functions.modules import Module, OwnModules
@@ -145,6 +146,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.modules: set[str] = set()
 
     def reducer_override(self, value: Any) -> Any:
+        if generator := reduced_by_name(value):
+            return generator
         reduced = super().reducer_override(value)
         if issubclass(type(value), ModuleType):
             self.modules.add(value.__name__)

@@ -21,6 +21,7 @@ from itertools import pairwise
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
+from cluster_reconciler.actors.functions.generators import reduced_by_name
 from cluster_reconciler.actors.functions.modules import (
     ANY,
     IMPORTERS,
@@ -165,7 +166,7 @@ class Hasher:
         if isinstance(value, ModuleType):
             self.modules.add(value.__name__)
         reducer = self._pickler.dispatch_table.get(type(value))
-        parts = reducer(value) if reducer else value.__reduce_ex__(5)
+        parts = reduced_by_name(value) or (reducer(value) if reducer else value.__reduce_ex__(5))
         if isinstance(parts, str):
             self._reference(value, parts)
             return

@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import os
+import random
 import shlex
 import subprocess
 import sys
@@ -248,3 +249,12 @@ def test_a_thread_that_waits_for_a_subprocess_is_not_idle():
 
         until(program._awaits_outside_work)
     thread.join()
+
+
+def test_calls_of_a_method_of_the_global_generator_draw_different_numbers(tmp_path):
+    draw = random.random
+    gauss = random.gauss
+
+    first, second = (Ran(tmp_path, lambda: (draw(), gauss())).read() for _ in range(2))
+
+    assert len({*first, *second}) == 4

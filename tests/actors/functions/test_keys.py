@@ -49,6 +49,14 @@ def test_an_edit_of_what_a_function_reaches_changes_its_key_and_an_edit_elsewher
     assert packed(original).key == packed(moved).key != packed(source.replace("?", "2")).key
 
 
+def test_the_state_of_a_generator_is_in_the_key_unless_it_is_the_global_one():
+    shared = "from random import random, seed\nseed(?)\ndef f(): return random()"
+    own = "from random import Random\nrandom = Random(?).random\ndef f(): return random()"
+
+    assert packed(shared.replace("?", "1")).key == packed(shared.replace("?", "2")).key
+    assert packed(own.replace("?", "1")).key != packed(own.replace("?", "2")).key
+
+
 def test_arguments_that_a_function_can_tell_apart_have_different_keys():
     shared = []
     values = [1, 1.0, True, "1", b"1", Path("1"), 0.0, -0.0, None, [1], (1,), {1}, frozenset({1})]
