@@ -27,8 +27,10 @@ if TYPE_CHECKING:
 # Importing `json` and `pickle` would take a third of a trivial call.  Their C parts are enough.
 if TYPE_CHECKING or sys.implementation.name != "cpython":
     import pickle
+    import signal
 else:
     import _pickle as pickle
+    import _signal as signal
 
 OUTCOME, SUMMARY, MODULES = "call.outcome", "call.json", ".call-modules"
 FILE = ".call.pyz"
@@ -152,6 +154,39 @@ class _Unpickler(pickle.Unpickler):
             scope = {"sys": sys, "types": types, "__builtins__": __builtins__}
             return types.FunctionType(self.helpers[module, name], scope)
         return super().find_class(module, name)
+
+
+class _Interruption:
+    """Turns SIGTERM into a KeyboardInterrupt, so that a function unwinds as after Ctrl-C.
+
+    The process then ends by that signal, whatever the function does.  A function that catches the
+    interrupt and returns has only a part of its result, and that must not count as a success.
+    """
+
+    def __init__(self) -> None:
+        self._has_come = False
+
+    def __enter__(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, self._interrupt)
+            # `multiprocessing` ends its workers with this signal.
+            os.register_at_fork(after_in_child=self._disarm)
+
+    def __exit__(self, *_: object) -> None:
+        self._disarm()
+        if self._has_come:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            atexit._run_exitfuncs()
+            signal.raise_signal(signal.SIGTERM)
+
+    def _interrupt(self, *_: object) -> None:
+        if not self._has_come:  # A scheduler may repeat the signal while the function saves.
+            self._has_come = True
+            raise KeyboardInterrupt
+
+    def _disarm(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == self._interrupt:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _pickled(value: Any, classes: dict[str, type]) -> bytes:
@@ -280,7 +315,8 @@ def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
     vars(script).update(of_script)
     differing = _differing(settings)  # The function may change them.
     try:
-        value = function(*args, **kwargs)
+        with _Interruption():
+            value = function(*args, **kwargs)
     except KeyboardInterrupt:  # This is a signal from outside, so another try may succeed.
         raise
     except BaseException as error:

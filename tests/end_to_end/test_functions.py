@@ -205,6 +205,27 @@ def test_an_edit_gets_no_old_result_and_deletes_none_and_ctrl_c_ends_the_run(use
     assert output_of(GATED, 1) == "0.5\n" and begun().count(0) == 2
 
 
+def test_a_cancelled_call_continues_from_the_checkpoint_that_it_has_saved_in_finally(user):
+    def train(begun):
+        if Path("last.pt").exists():
+            return Path("last.pt").read_text()
+        try:
+            Path(begun).touch()
+            time.sleep(3600)
+        finally:
+            Path("last.pt").write_text("saved")
+
+    begun = Path("begun").absolute()
+    with ClusterExecutor("tune", checkpoints=["last.pt"]) as pool:
+        first = pool.submit(train, begun)
+        until(lambda: begun.exists() and first.running())
+        pool.run.cancel(first.node)
+        assert isinstance(first.exception(DEADLINE_S), CancelledError)
+
+    with ClusterExecutor("tune", checkpoints=["last.pt"], resume=True) as pool:
+        assert pool.submit(train, begun).result(DEADLINE_S) == "saved"
+
+
 def test_ctrl_c_in_the_constructor_leaves_no_run(user, monkeypatch):
     monkeypatch.setattr(CallRun, "_outdated", Mock(side_effect=KeyboardInterrupt))
 

@@ -2,12 +2,15 @@
 
 import dataclasses
 import json
+import multiprocessing
 import os
 import random
 import shlex
+import signal
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -258,3 +261,38 @@ def test_calls_of_a_method_of_the_global_generator_draw_different_numbers(tmp_pa
     first, second = (Ran(tmp_path, lambda: (draw(), gauss())).read() for _ in range(2))
 
     assert len({*first, *second}) == 4
+
+
+def test_a_stopped_function_unwinds_once_and_what_it_returns_then_is_no_success(tmp_path):
+    def train():
+        try:
+            os.kill(os.getpid(), signal.SIGTERM)
+            signal.pause()
+        except KeyboardInterrupt:
+            return "half trained"
+        finally:
+            os.kill(os.getpid(), signal.SIGTERM)
+            Path("last.pt").write_text("saved")
+
+    ran = Ran(tmp_path, train)
+
+    assert (tmp_path / "last.pt").read_text() == "saved"
+    assert ran.code == -signal.SIGTERM
+    with pytest.raises(errors.CallLost, match="no outcome"):
+        ran.read()
+
+
+def test_a_function_can_terminate_a_worker_that_it_has_forked(tmp_path):
+    def terminate_a_worker():
+        context = multiprocessing.get_context("fork")
+        has_begun = context.Event()
+        worker = context.Process(target=lambda: (has_begun.set(), signal.pause()))
+        worker.start()
+        has_begun.wait()
+        worker.terminate()
+        worker.join()
+        return worker.exitcode
+
+    ran = Ran(tmp_path, terminate_a_worker)
+
+    assert (ran.read(), ran.log) == (-signal.SIGTERM, "")
