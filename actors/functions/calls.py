@@ -7,6 +7,7 @@ The file is a zip archive with these members:
     helpers       the few functions of cloudpickle that a simple call needs
     about         the call's key, and the caller's version of Python
     modules       the user's own modules, source lines for tracebacks, and checksums of settings
+    logging       the levels of the script's loggers
     call          two pickles: (function, args, kwargs), and the definitions in that by name
 """
 
@@ -36,6 +37,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.functions.errors import NotPicklable
 from cluster_reconciler.actors.functions.generators import reduced_by_name
 from cluster_reconciler.actors.functions.keys import Hasher, names_in
+from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import values_of
 from cluster_reconciler.actors.functions.modules import Module, OwnModules
 from cluster_reconciler.executors.node import call as program
@@ -202,6 +204,7 @@ class Packer:
             archive.writestr(
                 "modules", marshal.dumps((files, self._data(modules), _lines(whole), sums))
             )
+            archive.writestr("logging", marshal.dumps(log_levels()))
             archive.writestr("call", pickled.getvalue())
         if content.tell() > zipfile.ZIP64_LIMIT:  # Python before 3.13 cannot run such an archive.
             raise NotPicklable(f"the call of {name} is larger than 2 GiB; send data with inputs")

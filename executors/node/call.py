@@ -239,6 +239,20 @@ def _uninstall(paths: list[str], pid: int) -> None:
             os.unlink(path)
 
 
+def _set_log_levels(levels: dict[str, int]) -> None:
+    """Give the loggers the levels that they have in the script, and let them write to stderr."""
+    if not levels:
+        return
+    import logging
+
+    for name, level in levels.items():
+        logging.getLogger(name).setLevel(level)
+    # With a handler on the root, the function's own `basicConfig` would do nothing.
+    if logging.lastResort:
+        logging.lastResort.setLevel(logging.NOTSET)
+        logging.lastResort.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+
+
 def _failure(kind: str, error: BaseException, lines: dict[str, dict[int, str]]) -> dict[str, Any]:
     """Describe an exception, and log where it was raised.
 
@@ -313,6 +327,7 @@ def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
         kind = "missing" if isinstance(error, ModuleNotFoundError) else "unloadable"
         return _failure(kind, error, lines), b""
     vars(script).update(of_script)
+    _set_log_levels(marshal.loads(read("logging")))
     differing = _differing(settings)  # The function may change them.
     try:
         with _Interruption():

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import logging
 import multiprocessing
 import os
 import random
@@ -296,3 +297,19 @@ def test_a_function_can_terminate_a_worker_that_it_has_forked(tmp_path):
     ran = Ran(tmp_path, terminate_a_worker)
 
     assert (ran.read(), ran.log) == (-signal.SIGTERM, "")
+
+
+def test_a_call_logs_at_the_scripts_levels_and_keeps_its_key(tmp_path, caplog):
+    def train():
+        logging.getLogger("trainer").info("an epoch has ended")
+        logging.getLogger("trainer").debug("a step has ended")
+        logging.getLogger("trainer.loader").warning("a file is short")
+
+    key = Packer().pack(train, (), {}).key
+    caplog.set_level(logging.INFO)
+    caplog.set_level(logging.ERROR, "trainer.loader")
+
+    ran = Ran(tmp_path, train)
+
+    assert ran.log == "INFO:trainer:an epoch has ended\n"
+    assert ran.call.key == key

@@ -1,0 +1,16 @@
+"""Reads the script's settings of `logging`, so that a call logs what it would log in the script.
+
+These settings change no value, so they are in no key.
+"""
+
+import logging
+
+
+def log_levels() -> dict[str, int]:
+    """Return the level of each logger whose lines the script shows.  The root's name is ""."""
+    named = logging.root.manager.loggerDict.copy()
+    # A library may need to create its loggers itself, if they have a class of its own.
+    loggers = {name: logger for name, logger in named.items() if type(logger) is logging.Logger}
+    loggers[""] = logging.root
+    levels = {name: logger.level for name, logger in loggers.items() if logger.hasHandlers()}
+    return {name: level for name, level in levels.items() if level != logging.NOTSET}
