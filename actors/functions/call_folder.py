@@ -34,7 +34,8 @@ class CallFolder:
         except BlockingIOError:
             os.close(_locks.pop(self))
             cause = f"another executor is using the name {name}, in this program or another"
-            raise RequestRefused(f"{cause}; shut it down, or choose another name") from None
+            advice = "call shutdown() on the earlier one, or use `with`, which does so at its end"
+            raise RequestRefused(f"{cause}; {advice}") from None
         except (OSError, ProviderError) as error:
             if self in _locks:
                 os.close(_locks.pop(self))

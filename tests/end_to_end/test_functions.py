@@ -154,7 +154,7 @@ def test_a_killed_script_gets_its_finished_calls_back_and_attaches_to_the_others
         with script(GATED, 4) as process:
             assert [float(process.stdout.readline()) for _ in range(kill + 1)][-1] == kill + 0.5
             until(lambda count=kill + 3: len(begun()) == count)
-            with pytest.raises(RequestRefused, match="another executor is using the name tune"):
+            with pytest.raises(RequestRefused, match=r"using the name tune.*shutdown.*`with`"):
                 ClusterExecutor("tune", resume=True)
     with pytest.raises(RequestRefused, match=r"2 unfinished calls.*resume=True"):
         ClusterExecutor("tune")
