@@ -66,13 +66,11 @@ class CallRun:
         self.files = CallFolder(self.name, Path.cwd())
         self._is_new = False
         try:
-            shape = {"groups": {self.name: self._group(kind, table)}, "budget": settings.budget}
-            if isinstance(settings.provider, Mapping):
-                shape["providers"] = {self._provider: table}
+            shape = self._shape(kind, table)
             if folder := self.files.run():
                 self._meet_earlier_run(folder)
             self._is_new = self.files.run() is None
-            self.run = self._open({key: part for key, part in shape.items() if part is not None})
+            self.run = self._open(shape)
             status = self.run.status(details=False)
             self.folder, self._file = RunFolder(Path(status.run.folder)), status.run.file
             self.found = jobs_of(status)
@@ -106,6 +104,22 @@ class CallRun:
         again = (progress.records.get(task) for task in progress.to_run(Mode.RESUME))
         calls = {job.values["call"] for job in again if job and job.outcome == "succeeded"}
         return {job.node for job in done if job.values["call"] in calls}
+
+    def _shape(self, kind: str, table: Mapping[str, object]) -> dict[str, Any]:
+        """Return the keys of the run's shape.  `up` adds a provider that they lack."""
+        shape: dict[str, Any] = {"groups": {self.name: self._group(kind, table)}}
+        if self._settings.budget is not None:
+            shape["budget"] = self._settings.budget
+        is_given = isinstance(self._settings.provider, Mapping)
+        if is_given:
+            shape["providers"] = {self._provider: table}
+        if kind == "slurm" and table.get("reconciler") == "job":
+            cause = 'reconciler = "job" does not apply to calls, since the script submits them'
+            inform(f"{cause}; keep the script alive, for example in tmux")
+            own = {key: value for key, value in table.items() if not key.startswith("reconciler")}
+            of_project = {} if is_given else _of_project(self._provider)
+            shape = of_project | shape | {"providers": {self._provider: own}}
+        return shape
 
     def _group(self, kind: str, table: Mapping[str, object]) -> dict[str, Any]:
         given = self._settings.keys
@@ -197,13 +211,17 @@ def _provider_of(given: str | Mapping[str, object] | None) -> tuple[str, Mapping
     if given is None:
         return DEFAULT, {}
     if isinstance(given, str):
-        table = from_project(given, has_controller=False, base=Path.cwd()).get("providers", {})
+        table = _of_project(given).get("providers", {})
         return given, table[given] if isinstance(table.get(given), dict) else {}
     if not (isinstance(given, Mapping) and given.get("kind")):
         example = '{"kind": "ssh", "hosts": ["gpu1"]}'
         raise TypeError(f"provider: expected a name, or a table with a kind, such as {example}")
     kind = str(given["kind"])
     return (kind if kind.isidentifier() else "plug-in"), given
+
+
+def _of_project(provider: str) -> dict[str, Any]:
+    return from_project(provider, has_controller=False, base=Path.cwd())
 
 
 def _take_down(run: Run, folder: RunFolder) -> None:

@@ -26,7 +26,9 @@ from cluster_reconciler import (
     connect,
     list_runs,
 )
+from cluster_reconciler.actors.functions import call_run
 from cluster_reconciler.actors.functions.call_run import CallRun, rented_calls
+from cluster_reconciler.actors.start import background
 from tests.kits.clouds.vast_kit import environment, project_at_vast
 from tests.kits.exec_kit import provider_table
 from tests.kits.schedulers.alice import alice_on
@@ -124,7 +126,7 @@ def tune(kind, user, tmp_path, request):
     with ExitStack() as stack:
         if kind == "slurm":
             alice = stack.enter_context(alice_on(kind, tmp_path))
-            alice.write("")
+            alice.write("", "reconciler = 'job'")
             (alice.folder / "tune.py").write_text(TUNE)
             yield lambda: alice.run(sys.executable, "tune.py", "cluster")
             until(lambda: not alice.machines())
@@ -224,6 +226,23 @@ def test_a_cancelled_call_continues_from_the_checkpoint_that_it_has_saved_in_fin
 
     with ClusterExecutor("tune", checkpoints=["last.pt"], resume=True) as pool:
         assert pool.submit(train, begun).result(DEADLINE_S) == "saved"
+
+
+def test_slurm_that_runs_the_projects_reconciler_gives_an_executor_one_that_stays(
+    user, monkeypatch
+):
+    table = "[providers.slurm]\nreconciler = 'job'\nreconciler_sbatch = '-p cpu'\ntime = '1h'"
+    Path("cluster.toml").write_text(f"[limits.slurm]\nin_flight = 3\n{table}")
+    warnings = []
+    monkeypatch.setattr(call_run, "inform", warnings.append)
+    monkeypatch.setattr(background, "_start", start := Mock(side_effect=RequestRefused("stop")))
+
+    with pytest.raises(RequestRefused, match="stop"):
+        ClusterExecutor("tune", provider="slurm")
+
+    loaded = start.call_args.args[0].loaded
+    assert loaded.shape.limits and not loaded.has_passes
+    assert ["keep the script alive" in text for text in warnings] == [True]
 
 
 def test_ctrl_c_in_the_constructor_leaves_no_run(user, monkeypatch):
