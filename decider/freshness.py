@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.lifecycle import tidy_name
 from cluster_reconciler.messages.lives import Presumed
+from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
     MIXED,
     STAMPED,
@@ -41,6 +42,7 @@ from cluster_reconciler.messages.verdicts import (
     Done,
     EnvFileChanged,
     InputChanged,
+    LibraryChanged,
     NotDone,
     OldCheckpoint,
     OutputAdded,
@@ -184,6 +186,17 @@ def assess(
     return Assessment(groups, verdicts, reproducible)
 
 
+def assess_reads(then: Reads, now: Reads) -> Done | Stale:
+    """Decide whether a call's result is out of date, given what it would read now."""
+    paths = _changed_keys(then.files, now.files) + _changed_keys(then.listings, now.listings)
+    variables = _changed_keys(then.variables, now.variables)
+    libraries = _changed_keys(then.libraries, now.libraries)
+    reasons: list[Reason] = [InputChanged(path) for path in paths]
+    reasons += (SettingChanged(f"${name}") for name in variables)
+    reasons += (LibraryChanged(path.rpartition("/")[2]) for path in libraries)
+    return Stale(tuple(reasons)) if reasons else Done(then.unchecked)
+
+
 def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = ()) -> Running:
     """Return the tasks to run when the user resumes a run, and why.
 
@@ -200,7 +213,7 @@ def to_run(assessment: Assessment, mode: Mode, under_way: Container[TaskKey] = (
     renewed: set[str] = set()
     for name, group in groups.items():
         tasks = [task for task in group.tasks if type(verdicts[task]) is not Cancelled]
-        due: Running = {task: None for task in tasks if _is_due(verdicts[task], mode, groups)}
+        due: Running = {task: None for task in tasks if is_due(verdicts[task], mode, groups)}
         steps = [step for step in group.after if step in renewed]
         for step in steps:
             due = dict.fromkeys(tasks, Along(step, "after")) | due
@@ -258,7 +271,8 @@ def _in_order(wanted: Mapping[str, Wanted]) -> dict[str, Wanted]:
     return {name: replace(wanted[name], after=after[name]) for name in order}
 
 
-def _is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
+def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
+    """Return whether a start in this mode runs a task for its own sake."""
     if not isinstance(verdict, Stale):
         return isinstance(verdict, NotDone)
     return mode is Mode.STALE or any(
@@ -494,6 +508,10 @@ def _unknown_settings(old: Settings, new: Settings) -> Iterator[Part]:
         yield "env"
     if old.has_mounts or new.has_mounts:
         yield "mounts"
+
+
+def _changed_keys(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
+    return sorted(key for key in old if old[key] != new[key])
 
 
 def _differs(old: str | None, new: str | None) -> bool:

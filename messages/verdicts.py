@@ -43,6 +43,12 @@ class SettingChanged(Struct, frozen=True, gc=False, tag=True):
     name: str
 
 
+class LibraryChanged(Struct, frozen=True, gc=False, tag=True):
+    """Another version is installed of a distribution that a call has imported."""
+
+    name: str
+
+
 class OutputAdded(Struct, frozen=True, gc=False, tag=True):
     """The group's `outputs` has a new entry, which was not fetched from the job."""
 
@@ -63,6 +69,7 @@ Change = (
     | EnvFileChanged
     | InputChanged
     | SettingChanged
+    | LibraryChanged
     | OutputAdded
 )
 
@@ -88,7 +95,17 @@ class OutputsEdited(Struct, frozen=True, gc=False, tag=True):
 Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited
 
 Part = Literal[
-    "code", "command", "env", "env_file", "mounts", "inputs", "after", "checkpoint", "outputs"
+    "code",
+    "command",
+    "env",
+    "env_file",
+    "mounts",
+    "inputs",
+    "after",
+    "checkpoint",
+    "outputs",
+    "files",
+    "libraries",
 ]
 """Names something that a job was made from, or the job's own outputs."""
 

@@ -5,6 +5,7 @@ import shlex
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal
 
@@ -20,9 +21,12 @@ from cluster_reconciler.actors.control.errors import ControlError, RequestRefuse
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.functions.call_folder import CallFolder
 from cluster_reconciler.actors.functions.calls import group_keys
+from cluster_reconciler.actors.functions.reuse import NOT_DONE
+from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.actors.records.homes import homes_for
 from cluster_reconciler.actors.records.reader import read
-from cluster_reconciler.actors.resume.progress import progress_of
+from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.actors.resume.progress import history_of, progress_of, with_recorded_rows
 from cluster_reconciler.actors.service.project_provider import from_project
 from cluster_reconciler.actors.service.run_identity import stored_file
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -60,9 +64,11 @@ class CallRun:
         self.name, self._settings = settings.name, settings
         self._provider, table = _provider_of(settings.provider)
         kind = str(table.get("kind") or self._provider)
-        self.repeats_old_code = settings.resume == "stale"
+        self.mode = mode_of(settings.resume)
         self.is_rented = kind not in OWN_KINDS
         self.copy = os.fspath(settings.keys.get("copy") or table.get("copy") or "")
+        self.surroundings = None if self.is_rented else _surroundings(kind, table, settings.keys)
+        """What the calls' reads are compared with.  A rented machine is told nothing of it."""
         self.files = CallFolder(self.name, Path.cwd())
         self._is_new = False
         try:
@@ -75,6 +81,9 @@ class CallRun:
             self.folder, self._file = RunFolder(Path(status.run.folder)), status.run.file
             self.found = jobs_of(status)
             """The calls of earlier scripts that were in the run at the start."""
+            record = self.folder.record()
+            self._loaded = stored_file(record) if record and settings.resume else None
+            self._history = history_of(self._loaded) if self._loaded else None
             self.outdated = self._outdated()
             """These nodes hold earlier calls whose results are stale, as after an edited input."""
             self.rented_calls = set[str | None]()
@@ -97,13 +106,36 @@ class CallRun:
     def _outdated(self) -> set[str]:
         """Judge the successes that are in the run by the same rule as those of an ended run."""
         done = [job for job in self.found if job.result == "succeeded"]
-        if not (done and (record := self.folder.record()) and (loaded := stored_file(record))):
+        if not (done and (loaded := self._loaded)):
             return set()
         rows = {NodeGroupId(self.name): tuple(job.values for job in done)}
-        progress = progress_of(replace(loaded, shape=loaded.shape.with_added_rows(rows)))
+        shape = loaded.shape.with_added_rows(rows)
+        progress = progress_of(replace(loaded, shape=shape), history=self._history)
         again = (progress.records.get(task) for task in progress.to_run(Mode.RESUME))
         calls = {job.values["call"] for job in again if job and job.outcome == "succeeded"}
         return {job.node for job in done if job.values["call"] in calls}
+
+    @cached_property
+    def earlier_calls(self) -> set[str]:
+        """Return the ids of the calls that earlier starts have recorded."""
+        starts = self._history.starts if self._history else ()
+        return {job.values.get("call", "") for start in starts for job in start.jobs.values()}
+
+    def why_again(self, call: str) -> str:
+        """Return why one of the `earlier_calls` cannot be kept."""
+        return self._reasons_by_call.get(call) or NOT_DONE
+
+    @cached_property
+    def _reasons_by_call(self) -> dict[str, str]:
+        if not (self._loaded and self._history):
+            return {}
+        shape = with_recorded_rows(self._loaded.shape, self._history)
+        progress = progress_of(replace(self._loaded, shape=shape), history=self._history)
+        return {
+            job.values["call"]: reasons_text(progress.reasons(task, {}))
+            for task, job in progress.records.items()
+            if task in progress.assessment.verdicts
+        }
 
     def _shape(self, kind: str, table: Mapping[str, object]) -> dict[str, Any]:
         """Return the keys of the run's shape.  `up` adds a provider that they lack."""
@@ -147,9 +179,8 @@ class CallRun:
             run_id_line=None,
             is_short=False,
         )
-        mode = mode_of(self._settings.resume)
         request = StartRequest(
-            way=Way.EXECUTOR, mode=mode, loaded=named, inform=inform, wording=ARGUMENTS
+            way=Way.EXECUTOR, mode=self.mode, loaded=named, inform=inform, wording=ARGUMENTS
         )
         actions: Actions[bool] = {
             StartStep.END: lambda _: _take_down(Run(folder), folder),
@@ -218,6 +249,12 @@ def _provider_of(given: str | Mapping[str, object] | None) -> tuple[str, Mapping
         raise TypeError(f"provider: expected a name, or a table with a kind, such as {example}")
     kind = str(given["kind"])
     return (kind if kind.isidentifier() else "plug-in"), given
+
+
+def _surroundings(kind: str, *tables: Mapping[str, object]) -> Surroundings:
+    envs = (table.get("env") for table in tables)
+    names = [str(name) for env in envs if isinstance(env, Mapping) for name in env]
+    return Surroundings(is_local=kind == "process", own_variables=names)
 
 
 def _of_project(provider: str) -> dict[str, Any]:

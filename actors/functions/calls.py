@@ -3,10 +3,12 @@
 The file is a zip archive with these members:
 
     __main__      `executors/node/call.py`, as bytecode, and as source for another Python
+    call_reads    `executors/node/call_reads.py`, as bytecode
     cloudpickle/  the caller's own version, as bytecode
     helpers       the few functions of cloudpickle that a simple call needs
     about         the call's key, and the caller's version of Python
     modules       the user's own modules, source lines for tracebacks, and checksums of settings
+    scope         what `call_reads` is to note, or None
     logging       the levels of the script's loggers
     call          two pickles: (function, args, kwargs), and the definitions in that by name
 """
@@ -40,7 +42,9 @@ from cluster_reconciler.actors.functions.keys import Hasher, names_in
 from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import values_of
 from cluster_reconciler.actors.functions.modules import Module, OwnModules
+from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.executors.node import call as program
+from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.executors.node.call import FILE
 
 # `os._exit(0)`, or `exit(0)` in a library, must not count as a success.
@@ -167,9 +171,15 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class Packer:
-    """Packs the calls of one executor.  `copy` is the folder that its nodes get, if any."""
+    """Packs the calls of one executor.
 
-    def __init__(self, copy: str | os.PathLike[str] = "") -> None:
+    `copy` is the folder that its nodes get, if any.  With `surroundings`, they note what they read.
+    """
+
+    def __init__(
+        self, copy: str | os.PathLike[str] = "", surroundings: Surroundings | None = None
+    ) -> None:
+        self._surroundings = surroundings
         self._copy = os.path.abspath(os.path.expanduser(copy)) if copy else ""
         self._own = OwnModules()
 
@@ -195,7 +205,10 @@ class Packer:
             (classes, {n: value for n, value in script.items() if id(value) in pickler.whole})
         )
 
-        key, why_no_key, modules, settings = self._identify(call, pickler)
+        hasher = Hasher(pickler)
+        key, why_no_key, modules, settings = self._identify(call, pickler, hasher)
+        paths = {path: False for module in modules for path in module.paths} | hasher.paths
+        scope = self._surroundings.scope(paths) if self._surroundings else None
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
         files = {module.path: module.content for module in modules if module.path}
         content = io.BytesIO(_common_part())
@@ -204,6 +217,7 @@ class Packer:
             archive.writestr(
                 "modules", marshal.dumps((files, self._data(modules), _lines(whole), sums))
             )
+            archive.writestr("scope", marshal.dumps(scope))
             archive.writestr("logging", marshal.dumps(log_levels()))
             archive.writestr("call", pickled.getvalue())
         if content.tell() > zipfile.ZIP64_LIMIT:  # Python before 3.13 cannot run such an archive.
@@ -212,10 +226,10 @@ class Packer:
         return Call(name, key, why_no_key, content.getvalue(), classes, (*unchecked,))
 
     def _identify(
-        self, call: object, pickler: _Pickler
+        self, call: object, pickler: _Pickler, hasher: Hasher
     ) -> tuple[str, str, list[Module], dict[tuple[str, str], str | None]]:
         """Return the call's key, the reason if that is random, its modules and their settings."""
-        hasher, digest = Hasher(pickler), b""
+        digest = b""
         try:
             digest = hasher.digest(call)
         except Exception as error:
@@ -291,6 +305,7 @@ def _common_part() -> bytes:
     """Return an archive with the members that are the same for all calls."""
     content = io.BytesIO()
     sources = {f"cloudpickle/{p.name}": p for p in Path(cloudpickle.__file__).parent.glob("*.py")}
+    sources["call_reads.py"] = Path(call_reads.__file__)
     at_hand = {"sys", "types", "__builtins__", *vars(builtins)}
     helpers = {
         (function.__module__, name): function.__code__

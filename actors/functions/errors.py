@@ -45,14 +45,14 @@ class RemoteError(CallError):
 
 
 class UntrustedValue(CallError):
-    """A rented machine has returned more than plain data.  The value is kept in the file `path`."""
+    """A rented machine or another user has given more than plain data.  It is kept in `path`."""
 
     def __init__(self, message: str, path: str, load: Callable[[], Any]) -> None:
         super().__init__(message)
         self.path, self._load = path, load
 
     def load(self) -> Any:  # noqa: ANN401
-        """Unpickle and return the value.  This lets the machine's owner run code here."""
+        """Unpickle and return the value.  This lets whoever has made it run code here."""
         return self._load()
 
     def __reduce__(self) -> tuple[object, ...]:

@@ -59,12 +59,13 @@ class ClusterExecutor(Executor):
         Args:
             name: the name of the run and of its group, by which `resume` finds them.
             resume: return the results of earlier starts, and attach to calls that still run.
-                "stale" repeats them after any edit in `copy`.
+                "stale" repeats those that have read something that has changed since.
             provider: a kind, a provider of the project's shape file, or a provider's table.
             python: the shell words that start Python on a node.
             budget: what rented machines may cost, as in a shape file.
             accept_price: True, or a function that judges the quote.  Nothing is rented without it.
-            trust: unpickle the answers of rented machines, which lets them run code here.
+            trust: unpickle the answers of rented machines and other users, which lets them run
+                code here.
             start_timeout: how long calls may wait while none runs.
             keys: the keys of a group, such as `parallel`, `gpu`, `setup` and `retries`.
 
@@ -102,7 +103,7 @@ class ClusterExecutor(Executor):
         self._folder, self._trust, self._resumes = own.files.path, trust, resume
         self._equal_calls: Counter[str] = Counter()
         try:
-            self._packer, self._packing = calls.Packer(copy=own.copy), threading.Lock()
+            self._packer, self._packing = calls.Packer(own.copy, own.surroundings), threading.Lock()
             self._follower = Follower(own, start_s)
         except BaseException:
             own.abandon()
@@ -110,6 +111,10 @@ class ClusterExecutor(Executor):
         self._follower.start()
         _followers.add(self._follower)
         weakref.finalize(self, setattr, self._follower, "is_closed", True)
+
+    def __repr__(self) -> str:
+        logs = f"{self.run.hint('logs')} shows their output"
+        return f"<ClusterExecutor {self.run.name}: {self._follower.counts()}; {logs}>"
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[T]:
         """Pickle the call as it is now, and return its future without waiting for the run."""
@@ -132,10 +137,8 @@ class ClusterExecutor(Executor):
         row = {"function": call.name, "call": key if number == 1 else f"{key}-{number}"}
         call.save(self._folder / row["call"])
 
-        def read(folder: str, is_rented: bool) -> object:
-            return read_outcome(
-                folder, key, classes, trust=trust or not is_rented, warn=follower.warn
-            )
+        def read(folder: str, is_own: bool) -> object:
+            return read_outcome(folder, key, classes, trust=trust or is_own, warn=follower.warn)
 
         follower.add(OpenCall(future, row, read, call.unchecked))
         return future

@@ -6,7 +6,7 @@ whole status is read only while no result arrives, which also makes up for lost 
 
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
@@ -23,11 +23,17 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.functions.errors import CallLost, RunEnded
-from cluster_reconciler.actors.functions.outcomes import FAILED
+from cluster_reconciler.actors.functions.outcomes import FAILED, is_foreign, reads_of
+from cluster_reconciler.actors.functions.reuse import Reuse
 from cluster_reconciler.actors.functions.waits import WORKING, Standstill, standstill_of
+from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.decider.freshness import is_due
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.text import some
+from cluster_reconciler.executors.text import printable, some
+from cluster_reconciler.messages.reads import UNSEEN
+from cluster_reconciler.messages.start_mode import Mode
+from cluster_reconciler.messages.verdicts import Done, Stale
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.functions.call_run import CallRun
@@ -37,11 +43,15 @@ QUIET_S = 10.0
 """The seconds without a result after which the whole status is read."""
 CLAIM_S = 15.0
 """The seconds that a script has, after a new call, to submit an earlier script's calls."""
+REPORT_S = 1.0
+"""The seconds without a call after which the first line on reuse is logged."""
 FAULT_S = 1800.0
 """The default limit for machines that fail to start, and for requests that keep failing."""
 TAKEOVERS_MAX = 3
 """The most reconcilers that are replaced without a result in between."""
 BATCH_MAX = 500
+LACKS_MAX = 5
+"""The most warnings about files and variables that calls have not had."""
 
 T = TypeVar("T")
 
@@ -70,10 +80,11 @@ class OpenCall(Struct):
     future: CallFuture[Any]
     row: dict[str, str]
     read: Callable[[str, bool], object]
-    """Returns or raises the outcome in a folder, given whether a rented machine has made it."""
+    """Returns or raises the outcome in a folder, given whether the user's own machine made it."""
     unchecked: tuple[str, ...] = ()
     is_sent: bool = False
     is_resumed: bool = False
+    """Whether the job has succeeded or begun for an earlier script, and was not restarted."""
     undone: NodeView | None = None
     """An earlier result, which the status may show until the job has started again."""
 
@@ -105,8 +116,13 @@ class Follower:
         self._claim_by = self._still_since = self._silent_since = inf
         self._look_at = time.monotonic() + QUIET_S
         self._takeovers, self._last_warning = 0, ""
-        self._unjudged: set[str] = set()
+        self._reuse = Reuse()
+        self._reported = self._reuse.size()
+        self._report_at, self._report_s = inf, REPORT_S
         self._has_judged = self._was_refused = False
+        self._lacks: set[str] = set()
+        self._ends: Counter[str] = Counter()
+        """The number of calls with each result."""
         self._why_ended = ""
         self._ended = threading.Event()
         self._following = threading.Thread(target=self._follow, name="calls", daemon=True)
@@ -145,6 +161,12 @@ class Follower:
         """Return the futures of the calls without a result."""
         return [*self._open.copy()]
 
+    def counts(self) -> str:
+        """Say how many calls wait, run and have ended, as in `3 waiting, 2 running, 1 failed`."""
+        states = Counter("running" if future.running() else "waiting" for future in self.futures())
+        counts = states + self._ends.copy()
+        return ", ".join(f"{count} {state}" for state, count in counts.items()) or "no calls"
+
     def cancel(self, futures: Iterable[Future[Any]]) -> None:
         """Cancel the given calls that have not begun, provided that the reconciler answers."""
         if threading.current_thread() is self._following:  # The garbage collector closes a `map`.
@@ -159,7 +181,7 @@ class Follower:
                     withdrawn = {*self._run.cancel_waiting(nodes)}
                     cancelled += (self._by_node[node] for node in nodes if node in withdrawn)
             for call in cancelled:
-                self._forget(call)
+                self._forget(call, "cancelled")
         for call in cancelled:
             _mark_cancelled(call.future)
 
@@ -209,7 +231,7 @@ class Follower:
             with self._asking, self._adding:
                 self._why_ended = f"{why}\nan executor with resume=True continues the calls"
                 for call in [*self._open.values()]:
-                    self._forget(call)
+                    self._forget(call, "stopped")
                     fail = partial(call.future.set_exception, RunEnded(self._why_ended))
                     self._deliveries.put(fail)
             self._deliveries.put(None)
@@ -227,6 +249,8 @@ class Follower:
             self._send()
             if time.monotonic() >= self._claim_by and not self._unsent:
                 self._give_up_replaced()
+            if time.monotonic() >= self._report_at:
+                self._report_reuse()
             if time.monotonic() >= self._look_at:
                 self._look()
         except ControlError as error:
@@ -275,7 +299,7 @@ class Follower:
                     raise
                 self._was_refused = False
                 for call in calls:
-                    self._forget(call)
+                    self._forget(call, "refused")
                     self._deliveries.put(partial(call.future.set_exception, refusal))
             else:
                 self._claim(dict(zip(nodes, calls, strict=True)))
@@ -294,25 +318,32 @@ class Follower:
                 self._claim_by = time.monotonic() + CLAIM_S
         jobs = self._restarted(calls, jobs)
         for job in jobs:
-            if job.result == "succeeded" and not calls[job.node].undone:
-                calls[job.node].is_resumed = True
-                self._unjudged.add(job.node)
-        resumed = (
-            call for node, call in calls.items() if call.is_resumed or node in self._unclaimed
-        )
+            self._count(calls[job.node], job)
+        resumed = (call for call in calls.values() if call.is_resumed)
         if settings := sorted({name for call in resumed for name in call.unchecked}):
             cause = f"earlier results are not checked for changes in {some(settings)}"
             self.warn(f"{cause}; pass such values as arguments")
-        if not self._has_judged:
-            self._warn_of_stale()
         for node, call in calls.items():
             call.future.node = node
         if not self._by_node:  # Their start is no standstill yet.
             self._look_at = time.monotonic() + QUIET_S
         self._by_node |= calls
-        self._unjudged |= self._unclaimed.intersection(calls)
         self._unclaimed.difference_update(calls)
+        self._report_at = time.monotonic() + self._report_s
         self._take(jobs)
+
+    def _count(self, call: OpenCall, job: NodeView) -> None:
+        """Note for the line on reuse what has become of a call that was just claimed."""
+        reuse = self._reuse
+        if job.node in reuse.repeated:
+            return
+        if job.result == "succeeded" or job.node in self._unclaimed:
+            call.is_resumed = True
+            (reuse.kept if job.result == "succeeded" else reuse.attached).add(job.node)
+        elif call.row["call"] in self._own.earlier_calls:
+            reuse.repeat(job.node, self._own.why_again(call.row["call"]))
+        elif self._own.earlier_calls:
+            reuse.new += 1
 
     def _restarted(
         self, calls: dict[str, OpenCall], jobs: Sequence[NodeView]
@@ -330,10 +361,11 @@ class Follower:
                 order(*(job.node for job in chosen), wait=False)
             for job in chosen:
                 calls[job.node].undone = job if job.result else None
+                self._reuse.repeat(job.node, self._own.why_again(calls[job.node].row["call"]))
         return run.jobs([*calls]) if failed or unusable else jobs
 
     def _has_old_settings(self, job: NodeView) -> bool:
-        return job.has_old_command or (job.has_old_code and self._own.repeats_old_code)
+        return job.has_old_command or (job.has_old_code and self._own.mode is Mode.STALE)
 
     def _is_unusable(self, job: NodeView) -> bool:
         """Return whether an earlier script's running or successful job must start again."""
@@ -349,16 +381,54 @@ class Follower:
         had_ended = job.node in self._given_up or bool(found and found.result)
         return had_ended and job.result in {"failed", "skipped"}
 
-    def _warn_of_stale(self) -> None:
-        """Warn if returned results were made with other files or settings than the present ones."""
-        if not self._unjudged:
-            return
-        stale = [n for n in self._run.status().nodes if n.stale and n.node in self._unjudged]
-        self._unjudged -= {job.node for job in stale}
-        self._has_judged = True
-        if stale:
-            names, why = some([job.node for job in stale]), "; ".join(stale[0].stale or ())
-            self.warn(f'the results of {names} are stale: {why}; resume="stale" runs them again')
+    def _judge_records(self) -> None:
+        """Note which earlier calls had other files or settings than the group has now."""
+        if unjudged := (self._reuse.kept | self._reuse.attached) - self._reuse.stale.keys():
+            for job in self._run.status().nodes:
+                if job.stale and job.node in unjudged:
+                    self._reuse.stale[job.node] = "; ".join(job.stale)
+            self._has_judged = True
+
+    def _judge_reads(self, jobs: Iterable[NodeView], *, may_repeat: bool) -> set[str]:
+        """Compare what earlier scripts' calls have read with the present.
+
+        Restart those that are due, and return their nodes.
+        """
+        due: dict[str, tuple[NodeView, str]] = {}
+        for job in jobs:
+            call = self._by_node.get(job.node)
+            if not (call and call.is_resumed and job.state == "succeeded"):
+                continue
+            verdict = self._verdict_on(call, job)
+            if isinstance(verdict, Done):
+                self._reuse.unchecked.update(verdict.unknown)
+            elif may_repeat and is_due(verdict, self._own.mode, {}):
+                due[job.node] = job, reasons_text(verdict.reasons)
+            else:
+                self._reuse.stale[job.node] = reasons_text(verdict.reasons)
+        for nodes in _batches([*due]):
+            self._run.restart(*nodes, wait=False)
+            for node in nodes:
+                call = self._by_node[node]
+                call.undone, why = due[node]
+                call.is_resumed = False
+                self._reuse.repeat(node, why)
+        return {*due}
+
+    def _verdict_on(self, call: OpenCall, job: NodeView) -> Done | Stale:
+        folder = current_outputs_folder(job)
+        if not (folder and self._own.surroundings and self._is_own_machines(call)):
+            return Done(UNSEEN.unchecked)
+        return self._own.surroundings.verdict_on(reads_of(folder))
+
+    def _report_reuse(self) -> None:
+        """Log the line on reuse, if it has news.  Each further line waits twice as long."""
+        self._judge_records()
+        self._report_at = inf
+        if self._reuse.size() != self._reported:
+            self._reported = self._reuse.size()
+            self._report_s *= 2
+            self.warn(printable(str(self._reuse)))
 
     def _read_news(self) -> None:
         for event in self._news.read():
@@ -426,7 +496,7 @@ class Follower:
     def _end_run(self) -> None:
         with suppress(ControlError):  # The run must end, even if its reconciler does not answer.
             if not self.is_stopped:
-                self._warn_of_stale()
+                self._report_reuse()
                 going = [*self._unclaimed_unfinished()]
                 if going and self.spares_unclaimed and not (self._with_new_calls or self._open):
                     self._run.close_matrix(self._own.name)
@@ -437,25 +507,32 @@ class Follower:
         self._own.end()
         with self._asking:
             if self._by_node:
-                self._take(self._run.status(details=False).nodes)
+                self._take(self._run.status(details=False).nodes, may_repeat=False)
 
     # -- results ----------------------------------------------------------------------------------
 
-    def _take(self, jobs: Iterable[NodeView]) -> None:
+    def _take(self, jobs: Sequence[NodeView], *, may_repeat: bool = True) -> None:
+        had_stale = bool(self._reuse.stale)
+        repeated = self._judge_reads(jobs, may_repeat=may_repeat)
+        if not self._has_judged:
+            self._judge_records()
+        if self._reuse.stale and not had_stale:  # The script is about to use a stale value.
+            self._report_reuse()
         for job in jobs:
-            if (call := self._by_node.get(job.node)) is None:
+            if (call := self._by_node.get(job.node)) is None or job.node in repeated:
                 continue
             if call.undone and job.attempt and job.attempt == call.undone.attempt and job.result:
                 continue
             if job.state in {"running", "finishing", "succeeded"} and not call.future.running():
                 call.future.set_running_or_notify_cancel()
             if job.result and job.state == job.result:
-                self._forget(call)
+                self._forget(call, job.result)
                 self._deliveries.put(partial(self._complete, call, job))
                 self._takeovers, self._still_since = 0, inf
                 self._look_at = time.monotonic() + QUIET_S
 
-    def _forget(self, call: OpenCall) -> None:
+    def _forget(self, call: OpenCall, end: str) -> None:
+        self._ends[end] += 1
         del self._open[call.future]
         self._by_node.pop(call.future.node or "", None)
 
@@ -492,8 +569,28 @@ class Follower:
             cause = job.error or "it has left no outcome"
             logs = self._run.hint("logs", *([] if job.result == "skipped" else [job.node]))
             raise CallLost(f"{call.row['function']} in {job.node}: {cause}; see {logs}")
+        folder = call.future.outputs
+        is_own = self._is_own_machines(call)
+        surroundings = self._own.surroundings if is_own else None
+        lacks = [*map(printable, surroundings.lacks_of(reads_of(folder)))] if surroundings else []
+        self._tell_lacks(lacks)
+        try:
+            return call.read(folder, is_own and not (call.is_resumed and is_foreign(folder)))
+        except Exception as error:
+            for text in lacks:
+                error.add_note(text)
+            raise
+
+    def _is_own_machines(self, call: OpenCall) -> bool:
+        """Return whether the call's outcome comes from a machine that is not rented."""
         was_rented = call.is_resumed and call.row["call"] in self._own.rented_calls
-        return call.read(call.future.outputs, self._own.is_rented or was_rented)
+        return not (self._own.is_rented or was_rented)
+
+    def _tell_lacks(self, texts: Iterable[str]) -> None:
+        for text in texts:
+            if text not in self._lacks and len(self._lacks) < LACKS_MAX:
+                self._lacks.add(text)
+                self.warn(text)
 
 
 def _mark_cancelled(future: Future[Any]) -> None:

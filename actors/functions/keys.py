@@ -11,6 +11,7 @@ two calls gives a wrong result.  Whatever might matter is therefore hashed.
 import dis
 import enum
 import inspect
+import os
 import pickle
 import typing
 from collections.abc import Iterable
@@ -18,6 +19,7 @@ from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
 from itertools import pairwise
+from pathlib import PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -27,9 +29,12 @@ from cluster_reconciler.actors.functions.modules import (
     IMPORTERS,
     LOADERS,
     imported_by,
+    may_be_path,
     names_of_code_in,
 )
 
+PATHS_MAX = 1_000
+"""The most paths in a call that are looked up on the disk."""
 _ACCIDENTS = frozenset(
     {
         "__dict__",
@@ -82,6 +87,9 @@ class Hasher:
         self.modules: set[str] = set()
         self.texts: set[str] = set()
         """The strings that may name code."""
+        self.paths: dict[str, bool] = {}
+        """The texts that may be paths, and for each whether it is an argument or else in code."""
+        self._is_in_code = False
         self.doubt = ""
         """Why the digest does not identify the objects, if that is so."""
         self._pickler = pickler
@@ -115,6 +123,7 @@ class Hasher:
         if kind is str:
             self._put("str", value.encode(errors="surrogatepass"))
             self.texts.update(names_of_code_in(value))
+            self._note_path(value)
         elif value is None or kind in (bool, int, float):
             self._put("number", pickle.dumps(value, 2))
         elif kind is bytes:
@@ -149,10 +158,20 @@ class Hasher:
             self._reduced(value)
         elif not self._pickler.is_sent_whole(value):
             self._reference(value, value.__qualname__)
-        elif kind is FunctionType:
+        else:
+            self._definition(value)
+
+    def _note_path(self, text: object) -> None:
+        if len(self.paths) < PATHS_MAX and type(text) is str and may_be_path(text):
+            self.paths[text] = self.paths.get(text) or not self._is_in_code
+
+    def _definition(self, value: FunctionType | type) -> None:
+        was_in_code, self._is_in_code = self._is_in_code, True
+        if isinstance(value, FunctionType):
             self._function(value)
         else:
             self._class(value)
+        self._is_in_code = was_in_code
 
     def _reference(self, value: object, name: str) -> None:
         module = getattr(value, "__module__", None)
@@ -165,6 +184,8 @@ class Hasher:
     def _reduced(self, value: Any) -> None:
         if isinstance(value, ModuleType):
             self.modules.add(value.__name__)
+        elif issubclass(type(value), PurePath):
+            self._note_path(os.fspath(value))
         reducer = self._pickler.dispatch_table.get(type(value))
         parts = reduced_by_name(value) or (reducer(value) if reducer else value.__reduce_ex__(5))
         if isinstance(parts, str):

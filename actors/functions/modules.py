@@ -63,6 +63,8 @@ class Module(Struct, frozen=True):
     """The variables that the module assigns only once, with a literal as in `RATE = 0.1`."""
     settings: frozenset[str] = frozenset()
     """The variables that the module seems to fill from a file or the environment."""
+    paths: frozenset[str] = frozenset()
+    """The strings in the module that may be absolute paths."""
 
 
 def names_of_code_in(text: str) -> list[str]:
@@ -78,6 +80,11 @@ def names_of_code_in(text: str) -> list[str]:
     if "${" in text and (known := _INTERPOLATED.match(text)):
         return [known[1], f"{known[1]}.{ANY}"]
     return [path.replace("/", ".") for path in _SCRIPT.findall(text)] if ".py" in text else []
+
+
+def may_be_path(text: str) -> bool:
+    """Return whether a string looks like the path of a file, and not only like a word."""
+    return len(text) < 1024 and ("/" in text or "." in text) and text.isprintable()
 
 
 def imported_by(module: str, names: Iterable[str], package: str | None) -> list[str]:
@@ -253,6 +260,7 @@ def _parsed(name: str, origin: str, content: bytes) -> Module:
         siblings = frozenset([f"{package}.{ANY}"] if package else [])
         return Module(path, origin, content, sha256(content).hexdigest(), siblings)
     imports, texts, doubt = set[str](), set[str](), ""
+    paths = set[str]()
     uses_sys_path = _has_sys_path(tree)
     for node in ast.walk(tree):
         match node:
@@ -269,7 +277,9 @@ def _parsed(name: str, origin: str, content: bytes) -> Module:
                 doubt = f"{name}.{word} uses sys.path, so its imports are unknown"
             case ast.Constant(str(text)):
                 texts.update(names_of_code_in(text))
-    facts = doubt, uses_sys_path, _constants(tree), settings_in(tree)
+                if may_be_path(text) and os.path.isabs(text):
+                    paths.add(text)
+    facts = doubt, uses_sys_path, _constants(tree), settings_in(tree), frozenset(paths)
     return Module(path, origin, content, digest, frozenset(imports), frozenset(texts), *facts)
 
 

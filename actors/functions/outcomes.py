@@ -12,6 +12,7 @@ import json
 import os
 import pickle
 import re
+import stat
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -33,8 +34,9 @@ from cluster_reconciler.actors.functions.errors import (
 )
 from cluster_reconciler.executors.node.call import ARRAY_KINDS, FAILED, OUTCOME
 from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.reads import UNSEEN, Reads
 
-__all__ = ["FAILED", "read_outcome"]
+__all__ = ["FAILED", "is_foreign", "read_outcome", "reads_of"]
 
 _FAILURES: dict[str, tuple[type[Exception], str]] = {
     "python": (PythonMismatch, "{}; install that version there, and name it with python="),
@@ -55,6 +57,33 @@ class _Head(msgspec.Struct, frozen=True):
     """As JSON: the value, the code of `sys.exit`, or an exception's arguments and attributes."""
     differing: tuple[str, ...] = ()
     """The settings of modules that had other values on the node than in the script."""
+    reads: Reads = UNSEEN
+
+
+def reads_of(folder: str | os.PathLike[str]) -> Reads:
+    """Return what the call whose outputs are in `folder` has read, as far as that is known."""
+    try:
+        with _opened(os.path.join(folder, OUTCOME)) as file:
+            return _head_of(file).reads
+    except (OSError, ValueError, msgspec.ValidationError, RecursionError):
+        return UNSEEN
+
+
+def is_foreign(folder: str | os.PathLike[str]) -> bool:
+    """Return whether somebody other than this user or root may have written the outcome."""
+    try:
+        facts = os.lstat(os.path.join(folder, OUTCOME))
+    except OSError:
+        return True
+    return facts.st_uid not in {os.geteuid(), 0} or bool(facts.st_mode & stat.S_IWOTH)
+
+
+def _opened(path: str) -> BinaryIO:
+    return open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb")
+
+
+def _head_of(file: BinaryIO) -> _Head:
+    return msgspec.convert(json.loads(file.readline()), _Head)
 
 
 def read_outcome(
@@ -71,12 +100,12 @@ def read_outcome(
     """
     path = os.path.join(folder, OUTCOME)
     try:
-        file = open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb")  # noqa: SIM115
+        file = _opened(path)
     except OSError as error:
         raise CallLost(f"the call has left no outcome in {folder}: {error.strerror}") from None
     with file:
         try:
-            head = msgspec.convert(json.loads(file.readline()), _Head)
+            head = _head_of(file)
         except (ValueError, msgspec.ValidationError, RecursionError):
             raise CallLost(f"{path} is damaged; run the call again") from None
         if head.key != key:
@@ -91,10 +120,11 @@ def read_outcome(
                 "argument, or send its source with env or copy"
             )
         if not (trust or head.plain):
+            kind = _shown(head.type).rpartition(":")[2]
             raise UntrustedValue(
-                f"a rented machine has returned a {_shown(head.type).rpartition(':')[2]} that is "
-                "not plain data, and unpickling it could run any code here; pass trust=True, or "
-                f"call load() on this exception.  The value is kept in {path}",
+                f"a rented machine or another user has given a {kind} that is not plain data, and "
+                "unpickling it could run any code here; pass trust=True, or call load() on this "
+                f"exception.  The value is kept in {path}",
                 path,
                 partial(read_outcome, folder, key, classes, trust=True),
             )

@@ -17,6 +17,7 @@ from cluster_reconciler.messages.verdicts import (
     Done,
     EnvFileChanged,
     InputChanged,
+    LibraryChanged,
     OldCheckpoint,
     OutputAdded,
     OutputsEdited,
@@ -50,7 +51,7 @@ _ALONG = {
 _NOT_DONE = {"failed": "failed", "stopped": "interrupted", "started": "unfinished"}
 
 
-def reason_text(reason: Reason | Along) -> str:
+def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for each reason
     """Describe why a result is stale or is made again, such as `data/train.csv has changed`."""
     match reason:
         case CodeChanged(files):
@@ -65,6 +66,8 @@ def reason_text(reason: Reason | Along) -> str:
             return _have_changed(paths or [name])
         case SettingChanged(name):
             return _have_changed([name])
+        case LibraryChanged(name):
+            return f"the version of {name} has changed"
         case OutputAdded(path):
             return f"{path} was added to outputs"
         case OldCheckpoint(changes):

@@ -192,7 +192,7 @@ def progress_of(
     before = history.starts[-1].record.default_provider if history.starts else ""
     if before not in {"", DEFAULT} and not loaded.default_provider:
         inform(printable(f"warning: the last start had --provider {before}, and this one has none"))
-    wanted = wanted_in(_with_recorded_rows(shape, history))
+    wanted = wanted_in(with_recorded_rows(shape, history))
     tasks = {task for group in wanted.values() for task in group.tasks}
     # `--failed` continues the last start, so it keeps no older result that may be out of date.
     standing = standing_in(history.starts, tasks if mode is Mode.FAILED else ())
@@ -215,7 +215,7 @@ def progress_of(
     return Progress(shape, history, records, assessment)
 
 
-def _with_recorded_rows(shape: ClusterShape, history: History) -> ClusterShape:
+def with_recorded_rows(shape: ClusterShape, history: History) -> ClusterShape:
     """Return the shape as if its open matrices had all the rows that earlier starts have run.
 
     A resumed run keeps their results like those of removed rows, until a client adds them again.

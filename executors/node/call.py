@@ -5,7 +5,8 @@ starts once for each call, so it imports as little as it can.
 
 The outcome is a line of JSON, followed by the pickle of the value or exception.  The line has the
 call's `key`, and the `kind` of outcome.  If the value is plain data, `plain` repeats it in a form
-that can be read without trusting this machine.  See `actors/functions/outcomes.py`.
+that can be read without trusting this machine.  `reads` has the notes of `call_reads.py`.
+See `actors/functions/outcomes.py`.
 """
 
 # ruff: noqa: ANN401, BLE001, PLC0415, S302
@@ -317,9 +318,26 @@ def _load(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str,
 
 
 def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
-    """Load and make the call.  Return the outcome's line and its pickle."""
+    """Make the call, and note what it reads.  Return the outcome's line and its pickle."""
     files, data, lines, settings = marshal.loads(read("modules"))
     _install(files, data)
+    scope = marshal.loads(read("scope"))
+    if scope is None:
+        return _outcome(read, lines, settings)
+    watcher = __import__("call_reads").Watcher(scope, os.path.abspath(MODULES))
+    head, body = _outcome(read, lines, settings)
+    try:
+        return {**head, "reads": watcher.notes()}, body
+    except Exception:  # The result matters more.  Without notes it counts as not checked.
+        return head, body
+
+
+def _outcome(
+    read: Callable[[str], bytes],
+    lines: dict[str, dict[int, str]],
+    settings: dict[tuple[str, str], int],
+) -> tuple[dict[str, Any], bytes]:
+    """Load and make the call."""
     script = sys.modules["__main__"] = types.ModuleType("__main__")
     try:
         (function, args, kwargs), classes, of_script = _load(read)

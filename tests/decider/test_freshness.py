@@ -6,11 +6,13 @@ from msgspec.structs import asdict, replace
 from cluster_reconciler.decider.freshness import (
     Wanted,
     assess,
+    assess_reads,
     changes_since_checkpoint,
     presumptions,
     to_run,
     wanted_in,
 )
+from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
     EarlierStep,
     Fingerprints,
@@ -31,6 +33,7 @@ from cluster_reconciler.messages.verdicts import (
     Done,
     EnvFileChanged,
     InputChanged,
+    LibraryChanged,
     NotDone,
     OldCheckpoint,
     OutputAdded,
@@ -449,3 +452,17 @@ def test_a_checkpoint_is_compared_with_the_defaults_of_the_provider_that_saved_i
 
     assert type(found.verdicts[job.task]) is verdict
     assert changes_since_checkpoint(made) == []
+
+
+def test_a_call_is_stale_by_each_thing_that_it_has_read_and_that_differs_now():
+    def reads(version):
+        files = {"a.csv": version, "b.csv": "same"}
+        return Reads(files, {"data/*": version}, {"LR": version}, {"/lib/numpy": version}, ("env",))
+
+    assert assess_reads(reads("1"), reads("1")) == Done(("env",))
+    assert assess_reads(reads("1"), reads("2")).reasons == (
+        InputChanged("a.csv"),
+        InputChanged("data/*"),
+        SettingChanged("$LR"),
+        LibraryChanged("numpy"),
+    )

@@ -245,6 +245,39 @@ def test_slurm_that_runs_the_projects_reconciler_gives_an_executor_one_that_stay
     assert ["keep the script alive" in text for text in warnings] == [True]
 
 
+COUNTS = """
+import os, pathlib, sys
+from cluster_reconciler import ClusterExecutor
+
+def count(file):
+    with open(file.with_name("begun"), "a") as witness:
+        print(file.stem, file=witness)
+    return len(file.read_text())
+
+os.dup2(1, 2)
+resume = {"True": True, "stale": "stale"}[sys.argv[1]]
+with ClusterExecutor("tune", resume=resume, env={"SETTING": sys.argv[2]}) as pool:
+    counts = list(pool.map(count, sorted(pathlib.Path.cwd().glob("*.txt"))))
+print(counts)
+"""
+
+
+def test_after_an_edit_of_one_data_file_only_its_call_is_stale_and_repeats_on_request(user):
+    for number in range(3):
+        Path(f"{number}.txt").write_text("old")
+    assert output_of(COUNTS, True, 1) == "[3, 3, 3]\n"
+
+    Path("1.txt").write_text("newer")
+
+    kept = output_of(COUNTS, True, 1)
+    assert '1 stale, which resume="stale" runs again: tune-1 (1.txt has changed)' in kept
+    assert "[3, 3, 3]" in kept and begun() == [0, 1, 2]
+    repeated = output_of(COUNTS, "stale", 1)
+    assert "kept 2 results; 1 repeated (1.txt has changed)\n" in repeated
+    assert "[3, 5, 3]" in repeated and begun() == [0, 1, 1, 2]
+    assert "kept 0 results; 3 repeated (the command or env has" in output_of(COUNTS, True, 2)
+
+
 def test_ctrl_c_in_the_constructor_leaves_no_run(user, monkeypatch):
     monkeypatch.setattr(CallRun, "_outdated", Mock(side_effect=KeyboardInterrupt))
 

@@ -29,6 +29,8 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.functions import call_run, executor, follower
 from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.messages.start_mode import Mode
+from cluster_reconciler.messages.verdicts import InputChanged, Stale
 from tests.kits.waiting import DEADLINE_S, until
 
 AT = datetime(2026, 1, 1, tzinfo=UTC)
@@ -38,8 +40,8 @@ RESULTS = {"succeeded", "failed", "skipped", "cancelled"}
 class Memory:
     """Stands for the `CallRun`, with its `Run`, folders and clock."""
 
-    name, copy, is_rented, rented_calls, repeats_old_code = "t", "", False, (), False
-    outdated = ()
+    name, copy, is_rented, rented_calls, mode = "t", "", False, (), Mode.RESUME
+    outdated, earlier_calls, surroundings = (), (), None
 
     def __init__(self, path):
         self.path, self.run, self.folder, self.files = path, self, self, self
@@ -51,6 +53,7 @@ class Memory:
         self.monotonic = lambda: self.now
         self.pid, self.news = lambda: self.info.pid, lambda: self
         self.rerun_failed = self.restart = self.start
+        self.why_again = lambda _: "env has changed"
 
     def sleep(self, _):
         self.steps += 1
@@ -240,6 +243,7 @@ def test_an_earlier_call_without_a_value_runs_again(run, state):
 @pytest.mark.parametrize("trust", [False, True])
 def test_an_earlier_result_of_a_rented_machine_needs_trust_on_any_provider(run, monkeypatch, trust):
     monkeypatch.setattr(executor, "read_outcome", lambda *_, trust, **__: trust)
+    (run.path / "call.outcome").touch()
     run.earlier(1, "succeeded")
     run.rented_calls = {*run.nodes}
     run.earlier(2, "succeeded")
@@ -284,7 +288,7 @@ def test_a_stale_result_comes_after_a_warning(run):
 
     ClusterExecutor("t", resume=True).submit(abs, 1).result(DEADLINE_S)
 
-    assert "t-0 are stale: train.py has changed" in run.warnings[0]
+    assert 'resume="stale" runs again: t-0 (train.py has changed)' in run.warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -425,3 +429,49 @@ def test_a_call_that_a_running_reconciler_refuses_fails_alone_and_at_once(run):
     assert isinstance(refused.exception(DEADLINE_S), RequestRefused)
     run.set("t-0", "succeeded")
     assert earlier.result(DEADLINE_S) == "value"
+
+
+def test_an_earlier_outcome_that_anybody_may_write_needs_trust(run, monkeypatch):
+    monkeypatch.setattr(executor, "read_outcome", lambda *_, trust, **__: trust)
+    (run.path / "call.outcome").touch()
+    (run.path / "call.outcome").chmod(0o666)
+    run.earlier(1, "succeeded")
+
+    assert ClusterExecutor("t", resume=True).submit(abs, 1).result(DEADLINE_S) is False
+
+
+def test_a_resumed_start_says_in_one_line_what_it_keeps_and_why_calls_run(run):
+    for number, state in enumerate(["succeeded", "succeeded", "running", "failed"]):
+        run.earlier(number, state)
+    run.earlier_calls = {*run.nodes}
+    pool = ClusterExecutor("t", resume=True)
+    taken(pool, 0, 1, 2, 3, 4)
+
+    run.advance(follower.REPORT_S)
+    taken(pool, 5)
+    run.advance(2 * follower.REPORT_S)
+
+    [line] = [text for text in run.warnings if "kept" in text]
+    assert line == (
+        "kept 2 results; attached to 1 unfinished call; 1 repeated (env has changed); "
+        "1 with new code or arguments; not checked for changes: env, files, libraries"
+    )
+    assert "t: 1 running, 3 waiting, 2 succeeded; " in repr(pool)
+
+
+@pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])
+def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(run, mode):
+    run.mode = mode
+    run.surroundings = Mock(scope=lambda _: None, lacks_of=lambda _: ())
+    run.surroundings.verdict_on.return_value = Stale((InputChanged("a.csv"),))
+    run.earlier(1, "running")
+    [future] = taken(ClusterExecutor("t", resume=True), 1)
+
+    run.set("t-0", "succeeded")
+    run.advance(0)
+
+    if mode is Mode.STALE:
+        assert run.states() == ["queued"] and not future.done()
+        run.set("t-0", "succeeded")
+    assert future.result(DEADLINE_S) == "value"
+    assert ("t-0 (a.csv has changed)" in run.warnings[-1]) == (mode is Mode.RESUME)

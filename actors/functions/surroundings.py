@@ -1,0 +1,144 @@
+"""Compares what a call has read with the files, variables and libraries of the script."""
+
+import os
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from functools import lru_cache
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster_reconciler.decider.freshness import assess_reads
+from cluster_reconciler.executors.node import call_reads
+from cluster_reconciler.executors.node.call_reads import ABSENT, MIXED, SECRET
+from cluster_reconciler.executors.providers.process.sessions import DEVICE_LIMITS
+from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
+from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.reads import Reads
+from cluster_reconciler.messages.verdicts import Done, Stale
+
+_OF_THE_MACHINE = (*DEVICE_LIMITS, "TMPDIR", "PWD", "OLDPWD", "SHLVL", "_")
+"""The variables that describe where a call runs, which never makes a result stale."""
+_NEVER_DATA = ("/proc/", "/sys/", "/dev/")
+
+
+class Surroundings:
+    """The script's folder and environment, for calls on this machine or on the user's others.
+
+    `own_variables` are the names that the group sets, so that the job's record covers them.
+    """
+
+    def __init__(self, *, is_local: bool, own_variables: Collection[str] = ()) -> None:
+        self._is_local = is_local
+        self._own_variables = [*own_variables, *_OF_THE_MACHINE]
+        self._project = os.getcwd()
+        script = getattr(sys.modules["__main__"], "__file__", None)
+        self._folders = [self._project, os.path.dirname(os.path.abspath(script or "notebook"))]
+
+    def scope(self, paths: Mapping[str, bool]) -> dict[str, Any]:
+        """Tell a node's `Watcher` what to note.
+
+        `paths` has the texts in a call that may be paths, and for each whether it is an argument.
+        """
+        absolute = [path for path in paths if os.path.isabs(path)]
+        # A pattern such as /data/*.csv names its folder.
+        named = (path if os.path.exists(path) else os.path.dirname(path) for path in absolute)
+        roots = {os.path.normpath(root) for root in (*self._folders, *named)}
+        roots |= {*map(os.path.realpath, roots)}
+        return {
+            "is_local": self._is_local,
+            "project": self._project,
+            "roots": _inodes(root for root in roots if _may_hold_data(root)),
+            "sites": _inodes(map(os.path.abspath, sys.path)),
+            "arguments": [path for path in absolute if paths[path]],
+            "relative": [path for path in paths if _is_relative_data(path)],
+            "variables": {name: _fingerprint(name, value) for name, value in os.environ.items()},
+            "own_variables": self._own_variables,
+        }
+
+    def verdict_on(self, reads: Reads) -> Done | Stale:
+        """Decide whether a call would read the same again."""
+        now = replace(
+            reads,
+            files={path: self._file_now(path, then) for path, then in reads.files.items()},
+            listings={pattern: self._listing_now(pattern) for pattern in reads.listings},
+            variables={name: _variable_now(name) for name in reads.variables},
+            libraries={path: _version_now(path) for path in reads.libraries},
+        )
+        return assess_reads(reads, now)
+
+    def _file_now(self, name: str, then: str) -> str:
+        """Return the old fingerprint if the file has the same content, and else another."""
+        path = os.path.join(self._project, name)
+        stamp = call_reads.stamp_of(path) or ABSENT
+        if ABSENT in (stamp, then) or then == MIXED:
+            return stamp
+        old, new = then.split(), stamp.split()
+        has_digest = len(old) > len(new)
+        if old[:3] == new or (old[:2] == new[:2] and not has_digest):
+            return then
+        if has_digest and old[0] == new[0] and old[3] == _digest_of_file(path, stamp):
+            return then
+        return stamp
+
+    def _listing_now(self, pattern: str) -> str:
+        folder, name = os.path.split(os.path.join(self._project, pattern))
+        return call_reads.digest_of_listing(call_reads.names_in(folder), name[1:])
+
+    def lacks_of(self, reads: Reads) -> Iterator[str]:
+        """Say which of the script's files and variables a call has lacked, and how to pass them."""
+        if files := [path for path in reads.lacking_files if _is_in(self._project, path)]:
+            cause = f"a call runs in a folder of its own, which lacks {some(files)}"
+            example = f'inputs={{"{files[0]}": "{files[0]}"}}'
+            yield f"{cause}; if it needs that, pass {example} or an absolute path"
+        if names := [name for name in reads.lacking_variables if name in os.environ]:
+            cause = f"a call has not got this script's value of {some(names)}"
+            is_secret = _variable_now(names[0]) == SECRET
+            value = f'"env:{names[0]}"' if is_secret else f'os.environ["{names[0]}"]'
+            yield f'{cause}; pass env={{"{names[0]}": {value}}}'
+
+
+def _may_hold_data(root: str) -> bool:
+    return root.strip("/") != "" and not f"{root}/".startswith(_NEVER_DATA)
+
+
+def _is_relative_data(path: str) -> bool:
+    return not (os.path.isabs(path) or path.endswith(".py")) and os.path.isfile(path)
+
+
+def _is_in(project: str, path: str) -> bool:
+    return os.path.exists(os.path.join(project, path))
+
+
+def _inodes(paths: Iterator[str]) -> dict[str, int]:
+    return {path: inode for path in paths if (inode := call_reads.inode_of(path))}
+
+
+@lru_cache(maxsize=1024)
+def _fingerprint(name: str, value: str) -> str:
+    if looks_like_secret(LITERAL + value, name):
+        return SECRET
+    return call_reads.digest_of(os.fsencode(value))
+
+
+def _variable_now(name: str) -> str:
+    return _fingerprint(name, os.environ[name]) if name in os.environ else ABSENT
+
+
+def _version_now(path: str) -> str:
+    site, name = os.path.split(path)
+    return (
+        _versions_in(site, os.stat(site).st_mtime_ns).get(name, ABSENT)
+        if os.path.isdir(site)
+        else ABSENT
+    )
+
+
+@lru_cache(maxsize=16)
+def _versions_in(site: str, _changed_at: int) -> dict[str, str]:
+    return call_reads.versions_in(site)
+
+
+@lru_cache(maxsize=call_reads.FILES_MAX)  # The calls of a sweep mostly read the same files.
+def _digest_of_file(path: str, _stamp: str) -> str:
+    return call_reads.digest_of_file(path)

@@ -1,0 +1,27 @@
+"""What a call of a function has read besides its arguments."""
+
+from msgspec import Struct
+
+from cluster_reconciler.messages.verdicts import Part
+
+
+class Reads(Struct, frozen=True):
+    """The fingerprints of what a call has read.  They can be equal or differ, and no more."""
+
+    files: dict[str, str] = {}
+    """The files, by their paths.  Those in the project's folder are relative to it."""
+    listings: dict[str, str] = {}
+    """The names in folders, by patterns such as `data/*.csv`."""
+    variables: dict[str, str] = {}
+    libraries: dict[str, str] = {}
+    """The versions of distributions, each by its name at the end of its folder's path."""
+    unchecked: tuple[Part, ...] = ()
+    """The parts that the caller cannot compare."""
+    lacking_files: tuple[str, ...] = ()
+    """The relative paths that the call may have wanted, and that its folder did not have."""
+    lacking_variables: tuple[str, ...] = ()
+    """The variables that the call has asked for, without getting the script's value."""
+
+
+UNSEEN = Reads(unchecked=("files", "env", "libraries"))
+"""What is known of a call that has left no notes."""

@@ -1,0 +1,264 @@
+"""A call's result is stale by what the call has read, and by nothing else."""
+
+import glob
+import multiprocessing
+import os
+import shutil
+import sqlite3
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.outcomes import read_outcome, reads_of
+from cluster_reconciler.actors.functions.surroundings import Surroundings
+from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.executors.node import call_reads
+from cluster_reconciler.messages.verdicts import Done
+
+pytestmark = pytest.mark.process
+
+MODULES = glob, multiprocessing, os, sqlite3, subprocess
+
+
+class Project:
+    """The current directory with some data, whose calls run in a folder beside it."""
+
+    def __init__(self, root):
+        self.folder = root / "project"
+        self.node = root / "node"
+        self.site = root / "site-packages"
+        for folder in (self.folder / "data", self.node, self.site):
+            folder.mkdir(parents=True)
+        for name in ("a", "b"):
+            (self.folder / f"data/{name}.csv").write_text("old")
+        self.is_local = True
+        self.inherited = ()
+
+    def call(self, source, *args):
+        """Run `source` as a script, call its `f` on the node, and return the value."""
+        scope = {"__name__": "__main__", "HERE": self.folder, "Path": Path}
+        scope |= {module.__name__: module for module in MODULES}
+        exec(source, scope)
+        call = Packer("", Surroundings(is_local=self.is_local)).pack(scope["f"], args, {})
+        call.save(self.node / "file")
+        env = {name: os.environ[name] for name in ("PATH", *self.inherited)}
+        env["PYTHONPATH"] = str(self.site)
+        subprocess.run([sys.executable, "-S", "file"], cwd=self.node, env=env, check=False)
+        return read_outcome(self.node, call.key, call.classes, trust=True)
+
+    def verdict(self):
+        return Surroundings(is_local=self.is_local).verdict_on(reads_of(self.node))
+
+    def why_stale(self):
+        verdict = self.verdict()
+        return "" if verdict == Done() else reasons_text(verdict.reasons)
+
+    def lacks(self):
+        return "\n".join(Surroundings(is_local=self.is_local).lacks_of(reads_of(self.node)))
+
+    def install(self, name, version, package):
+        for old in self.site.glob(f"{name}-*"):
+            shutil.rmtree(old)
+        (self.site / f"{name}-{version}.dist-info").mkdir()
+        (self.site / f"{name}-{version}.dist-info/RECORD").write_text(f"{package}.py,,\n")
+        (self.site / f"{package}.py").touch()
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    made = Project(tmp_path)
+    monkeypatch.chdir(made.folder)
+    return made
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "(HERE / 'data/a.csv').read_text()",
+        "open(HERE / 'data/a.csv', 'r+').close()",
+        "subprocess.run(['cat', 'a.csv'], cwd=HERE / 'data', capture_output=True).stdout",
+        "multiprocessing.get_context('fork').Pool(1).apply(Path.read_text, [HERE / 'data/a.csv'])",
+    ],
+)
+def test_a_result_is_stale_only_while_a_file_that_it_has_read_has_other_content(project, body):
+    project.call(f"def f(): return {body}")
+
+    Path("data/b.csv").write_text("new")
+    assert project.why_stale() == ""
+    Path("data/a.csv").write_text("new")
+    assert project.why_stale() == "data/a.csv has changed"
+    Path("data/a.csv").write_text("old")
+    assert project.why_stale() == ""
+
+
+def test_a_path_argument_counts_as_read_even_outside_the_project(project, tmp_path):
+    file = tmp_path / "weights.h5"
+    file.write_text("old")
+    project.call("def f(path): return 'read by C code'", file)
+
+    file.unlink()
+
+    assert project.why_stale() == f"{file} has changed"
+
+
+def test_a_file_that_the_call_has_looked_for_in_vain_makes_it_stale_once_it_exists(project):
+    project.call("def f():\n try: open(HERE / 'own.toml')\n except OSError: pass")
+    assert project.why_stale() == ""
+
+    Path("own.toml").touch()
+
+    assert project.why_stale() == "own.toml has changed"
+
+
+@pytest.mark.parametrize("files", ["(HERE / 'data').glob('*.csv')", "glob.glob(f'{HERE}/*/*.csv')"])
+def test_a_new_file_in_a_listed_folder_counts_if_it_is_like_those_that_were_read(project, files):
+    project.call(f"def f(): return [Path(file).read_text() for file in {files}]")
+
+    Path("data/notes.txt").touch()
+    Path("plot.py").touch()
+    assert project.why_stale() == ""
+    Path("data/c.csv").touch()
+    assert project.why_stale() == "data/*.csv has changed"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "file.write_text(file.read_text() + '!')",
+        "file.read_text(), (HERE / 'part').write_text('new'), os.replace(HERE / 'part', file)",
+        "os.system(f'echo more >> {file}')",
+        "file.unlink(), sqlite3.connect(file).execute('create table t(a)').close()",
+        "os.makedirs(file.parent, exist_ok=True), os.listdir(file.parent), file.unlink()",
+    ],
+)
+def test_a_file_that_the_call_has_written_makes_nothing_stale(project, body):
+    project.call(f"def f(file): {body}", project.folder / "data/a.csv")
+
+    Path("data/a.csv").write_text("written by the next call")
+
+    assert project.why_stale() == ""
+
+
+def test_a_file_that_was_edited_while_the_call_ran_makes_it_stale(project):
+    edit = "os.system(f'echo >> {HERE}/data/a.csv')"
+
+    project.call(f"def f(): (HERE / 'data/a.csv').read_text(), {edit}")
+
+    assert project.why_stale() == "data/a.csv has changed"
+
+
+def test_caches_and_the_source_for_a_traceback_make_nothing_stale(project):
+    Path(".cache").mkdir()
+    files = Path(".cache/index"), Path("train.py")
+    for file in files:
+        file.write_text("old")
+    reads = "(HERE / '.cache/index').read_text(), linecache.getline(f'{HERE}/train.py', 1)"
+
+    assert project.call(f"import linecache\ndef f(): return {reads}") == ("old", "old\n")
+    for file in files:
+        file.write_text("new")
+
+    assert project.why_stale() == ""
+
+
+def test_a_copy_of_the_project_compares_with_its_own_files(project, tmp_path):
+    project.call("def f(): return (HERE / 'data/a.csv').read_text()")
+
+    os.chdir(shutil.copytree(project.folder, tmp_path / "copy"))
+
+    assert project.why_stale() == ""
+    Path("data/a.csv").write_text("new")
+    assert project.why_stale() == "data/a.csv has changed"
+
+
+def test_a_file_too_large_to_hash_is_compared_by_its_size_and_time(project):
+    os.truncate("data/a.csv", call_reads.HASHED_BYTES_MAX + 1)
+    project.call("def f(): open(HERE / 'data/a.csv').close()")
+
+    os.chmod("data/a.csv", 0o400)
+    assert project.why_stale() == ""
+    os.utime("data/a.csv", (1, 1))
+    assert project.why_stale() == "data/a.csv has changed"
+
+
+def test_the_files_of_a_call_that_opens_too_many_are_not_checked(project):
+    project.call(f"""
+def f():
+    for number in range({call_reads.FILES_MAX + 1}):
+        try: open(f"{{HERE}}/{{number}}")
+        except OSError: pass
+""")
+
+    assert project.verdict() == Done(("files",))
+
+
+def test_another_machines_file_at_the_same_path_is_not_checked(project, monkeypatch):
+    project.is_local = False
+    monkeypatch.setattr(call_reads, "inode_of", lambda _: 1)
+
+    project.call("def f(): return (HERE / 'data/a.csv').read_text()")
+
+    assert project.verdict() == Done(("files",))
+
+
+def test_only_a_variable_that_the_users_code_reads_by_name_counts(project, monkeypatch):
+    project.inherited = "RATE", "COPIED", "OF_A_LIBRARY", "HF_TOKEN"
+    for name in project.inherited:
+        monkeypatch.setenv(name, f"hf_{'x' * 34}" if name == "HF_TOKEN" else "1")
+    project.call("""
+def f():
+    os.getenv("RATE"), os.environ["HF_TOKEN"], "UNSET" in os.environ
+    dict(os.environ), os.environ.copy(), os.path.expandvars("$OF_A_LIBRARY")
+""")
+    assert (project.why_stale(), project.lacks()) == ("", "")
+
+    for name in (*project.inherited, "UNSET"):
+        monkeypatch.setenv(name, "2")
+
+    assert project.why_stale() == "$RATE has changed; $UNSET has changed"
+
+
+def test_an_upgrade_of_an_imported_library_makes_the_result_stale(project):
+    project.install("scikit_learn", "1.0", "sklearn")
+    project.install("other", "1.0", "other")
+    project.call("def f(): import sklearn")
+
+    project.install("other", "2.0", "other")
+    assert project.why_stale() == ""
+    project.install("scikit_learn", "1.1", "sklearn")
+    assert project.why_stale() == "the version of scikit_learn has changed"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "os.path.exists('data/a.csv')",
+        "glob.glob('data/*')",
+        "[*os.walk('data')]",
+    ],
+)
+def test_a_file_beside_the_script_that_the_call_has_not_found_is_named(project, body):
+    project.call(f"def f(): return {body}")
+
+    assert 'pass inputs={"data' in project.lacks()
+
+
+def test_a_name_that_the_call_has_found_or_made_is_not_missed(project):
+    for name in ("config.toml", "model.pt"):
+        Path(name).touch()
+
+    project.call("def f(): (HERE / 'config.toml').read_text(), Path('model.pt').touch()")
+
+    assert project.lacks() == ""
+
+
+def test_a_variable_that_only_the_script_has_is_named_and_repeats_nothing(project, monkeypatch):
+    monkeypatch.setenv("RATE", "5")
+
+    assert project.call("def f(): return os.environ.get('RATE', 'default')") == "default"
+
+    assert 'value of RATE; pass env={"RATE": os.environ["RATE"]}' in project.lacks()
+    assert project.why_stale() == ""
