@@ -67,8 +67,10 @@ class CallRun:
         self.mode = mode_of(settings.resume)
         self.is_rented = kind not in OWN_KINDS
         self.copy = os.fspath(settings.keys.get("copy") or table.get("copy") or "")
-        self.surroundings = None if self.is_rented else _surroundings(kind, table, settings.keys)
+        self.surroundings: Surroundings | None = None
         """What the calls' reads are compared with.  A rented machine is told nothing of it."""
+        if not self.is_rented:
+            self.surroundings = Surroundings({**table, **settings.keys}, is_local=kind == "process")
         self.files = CallFolder(self.name, Path.cwd())
         self._is_new = False
         try:
@@ -249,12 +251,6 @@ def _provider_of(given: str | Mapping[str, object] | None) -> tuple[str, Mapping
         raise TypeError(f"provider: expected a name, or a table with a kind, such as {example}")
     kind = str(given["kind"])
     return (kind if kind.isidentifier() else "plug-in"), given
-
-
-def _surroundings(kind: str, *tables: Mapping[str, object]) -> Surroundings:
-    envs = (table.get("env") for table in tables)
-    names = [str(name) for env in envs if isinstance(env, Mapping) for name in env]
-    return Surroundings(is_local=kind == "process", own_variables=names)
 
 
 def _of_project(provider: str) -> dict[str, Any]:

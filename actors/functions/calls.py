@@ -29,7 +29,7 @@ from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import sha256
 from importlib.util import MAGIC_NUMBER
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -38,10 +38,10 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.functions.errors import NotPicklable
 from cluster_reconciler.actors.functions.generators import reduced_by_name
-from cluster_reconciler.actors.functions.keys import Hasher, names_in
+from cluster_reconciler.actors.functions.keys import PATHS_MAX, Hasher, names_in
 from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import values_of
-from cluster_reconciler.actors.functions.modules import Module, OwnModules
+from cluster_reconciler.actors.functions.modules import Module, OwnModules, may_be_path
 from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.executors.node import call as program
 from cluster_reconciler.executors.node import call_reads
@@ -207,8 +207,10 @@ class Packer:
 
         hasher = Hasher(pickler)
         key, why_no_key, modules, settings = self._identify(call, pickler, hasher)
-        paths = {path: False for module in modules for path in module.paths} | hasher.paths
-        scope = self._surroundings.scope(paths) if self._surroundings else None
+        scope = None
+        if self._surroundings:
+            named = hasher.paths.union(*(module.paths for module in modules))
+            scope = self._surroundings.scope(_path_arguments(function, args, kwargs), named)
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
         files = {module.path: module.content for module in modules if module.path}
         content = io.BytesIO(_common_part())
@@ -274,6 +276,20 @@ def _name_of(function: object) -> str:
         function = function.func
     name = getattr(function, "__qualname__", None) or type(function).__qualname__
     return str(name).rpartition("<locals>.")[2]
+
+
+def _path_arguments(
+    function: object, args: Sequence[object], kwargs: Mapping[str, object]
+) -> list[str]:
+    """Return the absolute paths that are arguments themselves, or in a list that is one."""
+    values = [*args, *kwargs.values()]
+    while isinstance(function, functools.partial):
+        values += (*function.args, *function.keywords.values())
+        function = function.func
+    lists = [value for value in values if isinstance(value, list | tuple)]
+    values += (item for items in lists for item in items[:PATHS_MAX])
+    texts = (str(value) for value in values if type(value) is str or isinstance(value, PurePath))
+    return [text for text in texts if text.startswith("/") and may_be_path(text)]
 
 
 def _culprit(name: str, args: Sequence[object], kwargs: Mapping[str, object]) -> str:

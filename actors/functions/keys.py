@@ -87,9 +87,8 @@ class Hasher:
         self.modules: set[str] = set()
         self.texts: set[str] = set()
         """The strings that may name code."""
-        self.paths: dict[str, bool] = {}
-        """The texts that may be paths, and for each whether it is an argument or else in code."""
-        self._is_in_code = False
+        self.paths: set[str] = set()
+        """The texts that may be paths."""
         self.doubt = ""
         """Why the digest does not identify the objects, if that is so."""
         self._pickler = pickler
@@ -158,20 +157,14 @@ class Hasher:
             self._reduced(value)
         elif not self._pickler.is_sent_whole(value):
             self._reference(value, value.__qualname__)
-        else:
-            self._definition(value)
-
-    def _note_path(self, text: object) -> None:
-        if len(self.paths) < PATHS_MAX and type(text) is str and may_be_path(text):
-            self.paths[text] = self.paths.get(text) or not self._is_in_code
-
-    def _definition(self, value: FunctionType | type) -> None:
-        was_in_code, self._is_in_code = self._is_in_code, True
-        if isinstance(value, FunctionType):
+        elif kind is FunctionType:
             self._function(value)
         else:
             self._class(value)
-        self._is_in_code = was_in_code
+
+    def _note_path(self, text: object) -> None:
+        if len(self.paths) < PATHS_MAX and type(text) is str and may_be_path(text):
+            self.paths.add(text)
 
     def _reference(self, value: object, name: str) -> None:
         module = getattr(value, "__module__", None)

@@ -12,5 +12,8 @@ def log_levels() -> dict[str, int]:
     # A library may need to create its loggers itself, if they have a class of its own.
     loggers = {name: logger for name, logger in named.items() if type(logger) is logging.Logger}
     loggers[""] = logging.root
-    levels = {name: logger.level for name, logger in loggers.items() if logger.hasHandlers()}
-    return {name: level for name, level in levels.items() if level != logging.NOTSET}
+    return {
+        str.__str__(name): int(logger.level)  # Either may be a member of an enum.
+        for name, logger in loggers.items()
+        if logger.level != logging.NOTSET and logger.hasHandlers()
+    }

@@ -57,6 +57,11 @@ class _Head(msgspec.Struct, frozen=True):
     """As JSON: the value, the code of `sys.exit`, or an exception's arguments and attributes."""
     differing: tuple[str, ...] = ()
     """The settings of modules that had other values on the node than in the script."""
+
+
+class _Notes(msgspec.Struct, frozen=True):
+    """The part of the line that can be decoded without the value, which may be large."""
+
     reads: Reads = UNSEEN
 
 
@@ -64,8 +69,8 @@ def reads_of(folder: str | os.PathLike[str]) -> Reads:
     """Return what the call whose outputs are in `folder` has read, as far as that is known."""
     try:
         with _opened(os.path.join(folder, OUTCOME)) as file:
-            return _head_of(file).reads
-    except (OSError, ValueError, msgspec.ValidationError, RecursionError):
+            return msgspec.json.decode(file.readline(), type=_Notes).reads
+    except (OSError, ValueError, msgspec.DecodeError, RecursionError):
         return UNSEEN
 
 
@@ -80,10 +85,6 @@ def is_foreign(folder: str | os.PathLike[str]) -> bool:
 
 def _opened(path: str) -> BinaryIO:
     return open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb")
-
-
-def _head_of(file: BinaryIO) -> _Head:
-    return msgspec.convert(json.loads(file.readline()), _Head)
 
 
 def read_outcome(
@@ -105,7 +106,7 @@ def read_outcome(
         raise CallLost(f"the call has left no outcome in {folder}: {error.strerror}") from None
     with file:
         try:
-            head = _head_of(file)
+            head = msgspec.convert(json.loads(file.readline()), _Head)
         except (ValueError, msgspec.ValidationError, RecursionError):
             raise CallLost(f"{path} is damaged; run the call again") from None
         if head.key != key:

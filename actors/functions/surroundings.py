@@ -8,6 +8,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.functions.module_settings import CREDENTIAL
+from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.decider.freshness import assess_reads
 from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.executors.node.call_reads import ABSENT, MIXED, SECRET
@@ -25,35 +27,43 @@ _NEVER_DATA = ("/proc/", "/sys/", "/dev/")
 class Surroundings:
     """The script's folder and environment, for calls on this machine or on the user's others.
 
-    `own_variables` are the names that the group sets, so that the job's record covers them.
+    `keys` are those of the calls' group.
     """
 
-    def __init__(self, *, is_local: bool, own_variables: Collection[str] = ()) -> None:
+    def __init__(self, keys: Mapping[str, Any], *, is_local: bool) -> None:
         self._is_local = is_local
-        self._own_variables = [*own_variables, *_OF_THE_MACHINE]
+        env = keys.get("env")
+        # The job's record covers the variables that the group sets.
+        self._own_variables = [*map(str, env if isinstance(env, Mapping) else ()), *_OF_THE_MACHINE]
+        self._has_env_file = bool(keys.get("env_file"))
+        self._outputs = os.path.abspath(str(keys.get("outputs_to") or OUTPUTS_TO))
         self._project = os.getcwd()
         script = getattr(sys.modules["__main__"], "__file__", None)
         self._folders = [self._project, os.path.dirname(os.path.abspath(script or "notebook"))]
 
-    def scope(self, paths: Mapping[str, bool]) -> dict[str, Any]:
+    def scope(self, arguments: Collection[str], named: Collection[str]) -> dict[str, Any]:
         """Tell a node's `Watcher` what to note.
 
-        `paths` has the texts in a call that may be paths, and for each whether it is an argument.
+        `arguments` are the absolute paths among a call's arguments.  `named` has all other texts
+        in the call that may be paths.
         """
-        absolute = [path for path in paths if os.path.isabs(path)]
+        absolute = {*arguments, *filter(os.path.isabs, named)}
         # A pattern such as /data/*.csv names its folder.
-        named = (path if os.path.exists(path) else os.path.dirname(path) for path in absolute)
-        roots = {os.path.normpath(root) for root in (*self._folders, *named)}
+        places = (path if os.path.exists(path) else os.path.dirname(path) for path in absolute)
+        roots = {os.path.normpath(root) for root in (*self._folders, *places)}
         roots |= {*map(os.path.realpath, roots)}
         return {
             "is_local": self._is_local,
             "project": self._project,
+            "outputs": self._outputs,
             "roots": _inodes(root for root in roots if _may_hold_data(root)),
             "sites": _inodes(map(os.path.abspath, sys.path)),
-            "arguments": [path for path in absolute if paths[path]],
-            "relative": [path for path in paths if _is_relative_data(path)],
-            "variables": {name: _fingerprint(name, value) for name, value in os.environ.items()},
+            "arguments": [*arguments],
+            "named": [os.path.normpath(path) for path in absolute if os.path.isfile(path)],
+            "relative": [path for path in named if _is_relative_data(path)],
+            "variables": {name: call_reads.hint_of(_variable_now(name)) for name in [*os.environ]},
             "own_variables": self._own_variables,
+            "has_env_file": self._has_env_file,
         }
 
     def verdict_on(self, reads: Reads) -> Done | Stale:
@@ -116,7 +126,8 @@ def _inodes(paths: Iterator[str]) -> dict[str, int]:
 
 @lru_cache(maxsize=1024)
 def _fingerprint(name: str, value: str) -> str:
-    if looks_like_secret(LITERAL + value, name):
+    # A wider guess would also take TOKENIZER, whose change must not go unnoticed.
+    if CREDENTIAL.search(name) or looks_like_secret(LITERAL + value):
         return SECRET
     return call_reads.digest_of(os.fsencode(value))
 

@@ -20,6 +20,7 @@ import marshal
 import os
 import sys
 import types
+from _thread import get_ident
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -166,12 +167,17 @@ class _Interruption:
 
     def __init__(self) -> None:
         self._has_come = False
+        self._masks: dict[int, Any] = {}
+        """The blocked signals of each thread that is forking."""
 
     def __enter__(self) -> None:
         if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._interrupt)
-            # `multiprocessing` ends its workers with this signal.
-            os.register_at_fork(after_in_child=self._disarm)
+            # `multiprocessing` ends its workers with this signal.  One that came before the child
+            # has dropped our handler would be lost, so it is held back during the fork.
+            os.register_at_fork(
+                before=self._hold, after_in_parent=self._release, after_in_child=self._reset_child
+            )
 
     def __exit__(self, *_: object) -> None:
         self._disarm()
@@ -184,6 +190,16 @@ class _Interruption:
         if not self._has_come:  # A scheduler may repeat the signal while the function saves.
             self._has_come = True
             raise KeyboardInterrupt
+
+    def _hold(self) -> None:
+        self._masks[get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def _release(self) -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._masks.pop(get_ident()))
+
+    def _reset_child(self) -> None:
+        self._disarm()
+        self._release()
 
     def _disarm(self) -> None:
         if signal.getsignal(signal.SIGTERM) == self._interrupt:
@@ -327,7 +343,7 @@ def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
     watcher = __import__("call_reads").Watcher(scope, os.path.abspath(MODULES))
     head, body = _outcome(read, lines, settings)
     try:
-        return {**head, "reads": watcher.notes()}, body
+        return {**head, "reads": watcher.notes(has_failed=head["kind"] != "returned")}, body
     except Exception:  # The result matters more.  Without notes it counts as not checked.
         return head, body
 

@@ -29,10 +29,11 @@ MIXED = "mixed"
 SECRET = "secret"  # noqa: S105 - a marker, which stands in place of the digest
 """The fingerprint of a credential, whose renewal changes no result."""
 
-_READ, _MAY_WRITE, _WRITTEN, _LISTED = range(4)
+_READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE = range(5)
 """The ways in which a call uses a path."""
 _READERS_OF_CODE = ("importlib", "_frozen_importlib", "zipimport", "linecache", "tokenize")
 _INSTALLED = ("site-packages", "dist-packages")
+_SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
 
 
 def digest_of(content: bytes) -> str:
@@ -40,6 +41,11 @@ def digest_of(content: bytes) -> str:
     from hashlib import sha256
 
     return sha256(content).hexdigest()[:24]
+
+
+def hint_of(fingerprint: str) -> str:
+    """Return enough of a variable's fingerprint to compare it, but too little to guess it."""
+    return fingerprint if fingerprint == SECRET else fingerprint[:4]
 
 
 def stamp_of(path: str) -> str | None:
@@ -94,12 +100,13 @@ class Watcher:
         self._modules_folder = modules_folder
         self._own_folder = os.path.join(os.getcwd(), "")
         self._modules_before = set(sys.modules)
-        self._shared = self._folders_of(scope["roots"], are_shared=True)
-        self._unshared = self._folders_of(scope["roots"], are_shared=False)
+        self._shared = self._shared_of(scope["roots"])
         self._uses: dict[tuple[str, int], Any] = {}
         """The stamp or the listing of each path, when it was first used in each way."""
-        self._variables: dict[str, str | None] = {}
-        self._lacking_files = {name for name in scope["relative"] if not os.path.exists(name)}
+        self._variables: dict[str, bytes | None] = {}
+        self._others: dict[str, int] = {}
+        """The first use of each path that the caller cannot compare."""
+        self._lacking_files: set[str] = set()
         self._has_missed_files = False
         self._pid = os.getpid()
         self._from_children: BinaryIO | None = None
@@ -107,7 +114,7 @@ class Watcher:
             "open": self._opened,
             "os.listdir": self._listed,
             "os.scandir": self._listed,
-            "os.mkdir": self._changed,
+            "os.mkdir": self._made,
             "os.remove": self._changed,
             "os.rename": self._renamed,
             "sqlite3.connect": self._handed_over,
@@ -119,12 +126,12 @@ class Watcher:
         self._watch_variables()
         os.register_at_fork(before=self._prepare_fork)
 
-    def _folders_of(self, roots: dict[str, int], *, are_shared: bool) -> tuple[str, ...]:
-        """Return the roots that are, or are not, the same here as on the caller's machine."""
+    def _shared_of(self, roots: dict[str, int]) -> tuple[str, ...]:
+        """Return the roots that are the same here as on the caller's machine, with a final "/"."""
         return tuple(
             os.path.join(root, "")
             for root, inode in roots.items()
-            if (self._scope["is_local"] or inode_of(root) == inode) == are_shared
+            if self._scope["is_local"] or inode_of(root) == inode
         )
 
     # -- files ------------------------------------------------------------------------------------
@@ -149,15 +156,18 @@ class Watcher:
     def _opened(self, path: Any, _mode: object, flags: int) -> None:
         if flags & (os.O_WRONLY | os.O_TRUNC):
             self._note(path, _WRITTEN)
-        elif not _is_reading_code():
+        elif not _is_incidental():
             self._note(path, _MAY_WRITE if flags & os.O_RDWR else _READ)
 
     def _listed(self, path: Any) -> None:
-        if not _is_reading_code():
+        if not _is_incidental():
             self._note("." if path is None else path, _LISTED)
 
     def _changed(self, path: Any, *_: object) -> None:
         self._note(path, _WRITTEN)
+
+    def _made(self, path: Any, *_: object) -> None:
+        self._note(path, _MADE)
 
     def _renamed(self, source: Any, target: Any, *_: object) -> None:
         self._note(source, _WRITTEN)
@@ -179,7 +189,7 @@ class Watcher:
             if use in (_READ, _LISTED) and not os.path.exists(path):
                 self._note_lacking(path[len(self._own_folder) :])
             path = os.path.realpath(path)  # Links lead to the data beside the user's modules.
-        if (path, use) in self._uses or not self._counts(path):
+        if (path, use) in self._uses or not self._counts(path, use):
             return
         self._uses[path, use] = None  # The listing below comes back here as an event.
         state = self._uses[path, use] = names_in(path) if use == _LISTED else stamp_of(path)
@@ -192,17 +202,33 @@ class Watcher:
         if len(self._lacking_files) < FILES_MAX:
             self._lacking_files.add(name)
 
-    def _counts(self, path: str) -> bool:
+    def _counts(self, path: str, use: int) -> bool:
         """Return whether the path is the user's data, and the caller can compare it."""
         as_folder = path + "/"
         if as_folder.startswith(self._own_folder):  # The job's record covers `copy` and `inputs`.
             return False
-        if not as_folder.startswith(self._shared):
-            self._has_missed_files |= as_folder.startswith(self._unshared)
+        root = max(
+            (root for root in self._shared if as_folder.startswith(root)), key=len, default=""
+        )
+        folders = (as_folder if use == _LISTED else path)[len(root) :].split("/")[:-1]
+        if any(name.startswith(".") or name in _INSTALLED for name in folders):
             return False
-        root = max((root for root in self._shared if as_folder.startswith(root)), key=len)
-        folders = path[len(root) :].split("/")[:-1]
-        return not any(name.startswith(".") or name in _INSTALLED for name in folders)
+        if not root:
+            if not path.startswith(_SYSTEM) and len(self._others) < FILES_MAX:
+                self._others.setdefault(path, use)
+            return False
+        # A search through the whole project meets the results, which each call changes.
+        outputs = self._scope["outputs"] + "/"
+        return not (
+            use == _LISTED and as_folder.startswith(outputs) and not root.startswith(outputs)
+        )
+
+    def _may_have_missed_files(self) -> bool:
+        """Return whether the call may have read a file of the user's that has no fingerprint."""
+        if any(use == _READ and os.path.isfile(path) for path, use in self._others.items()):
+            return True
+        unseen = set(self._scope["named"]) - {path for path, _ in self._uses}
+        return self._has_missed_files or any(self._counts(path, _READ) for path in unseen)
 
     def _prepare_fork(self) -> None:
         """Open a file through which forked workers, as of a DataLoader, report what they read."""
@@ -252,27 +278,31 @@ class Watcher:
     def _listings(self, read: Iterable[str], written: set[str]) -> dict[str, str]:
         """Return the digest of each folder that the call has listed, by a pattern as `data/*.csv`.
 
-        Only names count that end like those which it has gone on to use, so that other files in
-        the folder make nothing stale.
+        Only names count that end like some that were there, so that a new kind of file makes
+        nothing stale.  The project's own folder gains all kinds, so there only those count that
+        the call has gone on to use.
         """
         listed = {path: names for (path, use), names in self._uses.items() if use == _LISTED}
         used = _names_by_folder([*read, *listed])
         made = _names_by_folder(path for path in written if os.path.lexists(path))
         listings = {}
-        for folder in listed.keys() - written:  # A folder that the call makes is for its outputs.
-            names = [*(listed[folder] or ()), *made.get(folder, ())]
-            suffixes = {os.path.splitext(name)[1] for name in used.get(folder, ())}
-            for suffix in suffixes or {"*"}:
-                listings[f"{folder}/*{suffix}"] = digest_of_listing(names, suffix)
+        for folder, names in listed.items():
+            if (folder, _MADE) in self._uses and folder not in used:  # It is for the outputs.
+                continue
+            is_project = folder == self._scope["project"]
+            typical = used.get(folder, ()) if is_project else names or ()
+            for suffix in {os.path.splitext(name)[1] for name in typical} or {"*"}:
+                then = [*(names or ()), *made.get(folder, ())]
+                listings[f"{folder}/*{suffix}"] = digest_of_listing(then, suffix)
         return listings
 
     # -- variables --------------------------------------------------------------------------------
 
     def _watch_variables(self) -> None:
-        """Note each variable that the user's own code asks for by name, with its first value."""
+        """Note each variable that the user's own code asks for by name, with its value."""
         kind: Any = type(os.environ)
         get, iterate = kind.__getitem__, kind.__iter__
-        at_start = dict(os.environ)
+        at_start = dict(os.environb)
         listed: dict[str, str] = {}
 
         def __iter__(environ: Any) -> Any:  # noqa: N807
@@ -284,7 +314,9 @@ class Watcher:
             # A copy of all variables asks with the very strings that the iteration has made.
             is_by_name = type(name) is str and not _is_compiling() and listed.get(name) is not name
             if is_by_name and name not in self._variables and self._is_users(sys._getframe(1)):
-                self._variables[name] = at_start.get(name)
+                key = os.fsencode(name)
+                if os.environb.get(key) == at_start.get(key):  # Else the call has set it itself.
+                    self._variables[name] = at_start.get(key)
             return get(environ, name)
 
         kind.__getitem__, kind.__iter__ = __getitem__, __iter__
@@ -305,13 +337,17 @@ class Watcher:
             if name in self._scope["own_variables"] or name.startswith("CLUSTER_RECONCILER_"):
                 continue
             in_script = self._scope["variables"].get(name, ABSENT)
-            here = ABSENT if value is None else digest_of(os.fsencode(value))
-            # Another machine has its own values, such as that of HOME.
-            should_be_equal = here == ABSENT or (self._scope["is_local"] and in_script != SECRET)
-            if here == in_script:
+            here = ABSENT if value is None else digest_of(value)
+            if hint_of(here) == in_script:
                 inherited[name] = here
-            elif in_script != ABSENT and should_be_equal:
+            elif here == ABSENT:
                 lacking.append(name)
+            elif self._scope["is_local"] and in_script not in (ABSENT, SECRET):
+                # Other machines have their own values.  Here, an earlier script has started the
+                # reconciler with this one, unless it comes from a file.
+                lacking.append(name)
+                if not self._scope["has_env_file"]:
+                    inherited[name] = here
         return inherited, lacking
 
     # -- libraries --------------------------------------------------------------------------------
@@ -327,7 +363,7 @@ class Watcher:
                 above, is_installed, below = file.rpartition(f"/{folder}/")
                 if is_installed:
                     packages.setdefault(f"{above}/{folder}", set()).add(_top_of(below))
-        shared = self._folders_of(self._scope["sites"], are_shared=True)
+        shared = self._shared_of(self._scope["sites"])
         sites = [site for site in packages if self._scope["is_local"] or f"{site}/" in shared]
         libraries = {
             f"{site}/{name}": version
@@ -336,7 +372,7 @@ class Watcher:
         }
         return libraries, len(sites) == len(packages)
 
-    def notes(self) -> dict[str, Any]:
+    def notes(self, *, has_failed: bool) -> dict[str, Any]:
         """Stop watching, and return what the call has read, as JSON values."""
         self._handlers.clear()
         self._take_from_children()
@@ -344,12 +380,14 @@ class Watcher:
         variables, lacking_variables = self._inherited()
         unchecked = [] if has_all_libraries else ["libraries"]
         is_past_limit = len(self._uses) > FILES_MAX
-        if is_past_limit or self._has_missed_files:
+        if is_past_limit or self._may_have_missed_files():
             unchecked.append("files")
         if is_past_limit:
             self._uses.clear()
-        written = {path for path, use in self._uses if use == _WRITTEN}
+        written = {path for path, use in self._uses if use in (_WRITTEN, _MADE)}
         files = self._files(written)
+        if has_failed:  # Some libraries look for a file in a way that Python does not report.
+            self._lacking_files.update(self._scope["relative"])
         # The call has found a file of such a name in another way, or has made it.
         found = {os.path.basename(path) for path, _ in self._uses if files.get(path) != ABSENT}
         lacking_files = [
@@ -422,10 +460,13 @@ def _names_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
     return names
 
 
-def _is_reading_code() -> bool:
-    """Return whether the event comes from an import, a traceback or a search for plug-ins."""
+def _is_incidental() -> bool:
+    """Return whether the event comes from an import, a traceback or the removal of a folder."""
     frame = sys._getframe(2).f_back  # Past the event's handler and the hook.
-    return frame is not None and str(frame.f_globals.get("__name__")).startswith(_READERS_OF_CODE)
+    if frame is None:
+        return False
+    is_of_code = str(frame.f_globals.get("__name__")).startswith(_READERS_OF_CODE)
+    return is_of_code or "rmtree" in frame.f_code.co_name
 
 
 def _is_compiling() -> bool:

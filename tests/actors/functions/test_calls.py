@@ -1,6 +1,7 @@
 """A call's file runs on a bare Python, and its outcome comes back as a value or an exception."""
 
 import dataclasses
+import enum
 import json
 import logging
 import multiprocessing
@@ -283,33 +284,31 @@ def test_a_stopped_function_unwinds_once_and_what_it_returns_then_is_no_success(
         ran.read()
 
 
-def test_a_function_can_terminate_a_worker_that_it_has_forked(tmp_path):
-    def terminate_a_worker():
-        context = multiprocessing.get_context("fork")
-        has_begun = context.Event()
-        worker = context.Process(target=lambda: (has_begun.set(), signal.pause()))
-        worker.start()
-        has_begun.wait()
-        worker.terminate()
-        worker.join()
-        return worker.exitcode
+def test_a_function_can_terminate_workers_that_it_has_just_forked(tmp_path):
+    def terminate_workers():
+        codes = set()
+        for _ in range(10):
+            worker = multiprocessing.get_context("fork").Process(target=signal.pause, daemon=True)
+            worker.start()
+            worker.terminate()
+            worker.join()
+            codes.add(worker.exitcode)
+        return codes
 
-    ran = Ran(tmp_path, terminate_a_worker)
+    ran = Ran(tmp_path, terminate_workers)
 
-    assert (ran.read(), ran.log) == (-signal.SIGTERM, "")
+    assert (ran.read(), ran.log) == ({-signal.SIGTERM}, "")
 
 
-def test_a_call_logs_at_the_scripts_levels_and_keeps_its_key(tmp_path, caplog):
+def test_a_call_logs_at_the_scripts_levels(tmp_path, caplog):
     def train():
         logging.getLogger("trainer").info("an epoch has ended")
         logging.getLogger("trainer").debug("a step has ended")
         logging.getLogger("trainer.loader").warning("a file is short")
 
-    key = Packer().pack(train, (), {}).key
     caplog.set_level(logging.INFO)
-    caplog.set_level(logging.ERROR, "trainer.loader")
+    caplog.set_level(enum.IntEnum("Level", {"ERROR": logging.ERROR}).ERROR, "trainer.loader")
 
     ran = Ran(tmp_path, train)
 
     assert ran.log == "INFO:trainer:an epoch has ended\n"
-    assert ran.call.key == key

@@ -462,7 +462,7 @@ def test_a_resumed_start_says_in_one_line_what_it_keeps_and_why_calls_run(run):
 @pytest.mark.parametrize("mode", [Mode.RESUME, Mode.STALE])
 def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(run, mode):
     run.mode = mode
-    run.surroundings = Mock(scope=lambda _: None, lacks_of=lambda _: ())
+    run.surroundings = Mock(scope=lambda *_: None, lacks_of=lambda _: ())
     run.surroundings.verdict_on.return_value = Stale((InputChanged("a.csv"),))
     run.earlier(1, "running")
     [future] = taken(ClusterExecutor("t", resume=True), 1)

@@ -57,6 +57,15 @@ def test_the_state_of_a_generator_is_in_the_key_unless_it_is_the_global_one():
     assert packed(own.replace("?", "1")).key != packed(own.replace("?", "2")).key
 
 
+def test_the_level_of_logging_is_in_no_key(caplog):
+    source = "import logging\nlog = logging.getLogger('trainer')\ndef f(): log.info('begun')"
+    key = packed(source).key
+
+    caplog.set_level("INFO", "trainer")
+
+    assert packed(source).key == key
+
+
 def test_arguments_that_a_function_can_tell_apart_have_different_keys():
     shared = []
     values = [1, 1.0, True, "1", b"1", Path("1"), 0.0, -0.0, None, [1], (1,), {1}, frozenset({1})]

@@ -36,28 +36,29 @@ class Project:
             (self.folder / f"data/{name}.csv").write_text("old")
         self.is_local = True
         self.inherited = ()
+        self.of_node = {}
 
     def call(self, source, *args):
         """Run `source` as a script, call its `f` on the node, and return the value."""
         scope = {"__name__": "__main__", "HERE": self.folder, "Path": Path}
         scope |= {module.__name__: module for module in MODULES}
         exec(source, scope)
-        call = Packer("", Surroundings(is_local=self.is_local)).pack(scope["f"], args, {})
+        call = Packer("", Surroundings({}, is_local=self.is_local)).pack(scope["f"], args, {})
         call.save(self.node / "file")
-        env = {name: os.environ[name] for name in ("PATH", *self.inherited)}
+        env = {name: os.environ[name] for name in ("PATH", *self.inherited)} | self.of_node
         env["PYTHONPATH"] = str(self.site)
         subprocess.run([sys.executable, "-S", "file"], cwd=self.node, env=env, check=False)
         return read_outcome(self.node, call.key, call.classes, trust=True)
 
     def verdict(self):
-        return Surroundings(is_local=self.is_local).verdict_on(reads_of(self.node))
+        return Surroundings({}, is_local=self.is_local).verdict_on(reads_of(self.node))
 
     def why_stale(self):
         verdict = self.verdict()
         return "" if verdict == Done() else reasons_text(verdict.reasons)
 
     def lacks(self):
-        return "\n".join(Surroundings(is_local=self.is_local).lacks_of(reads_of(self.node)))
+        return "\n".join(Surroundings({}, is_local=self.is_local).lacks_of(reads_of(self.node)))
 
     def install(self, name, version, package):
         for old in self.site.glob(f"{name}-*"):
@@ -232,25 +233,31 @@ def test_an_upgrade_of_an_imported_library_makes_the_result_stale(project):
     assert project.why_stale() == "the version of scikit_learn has changed"
 
 
-@pytest.mark.parametrize(
-    "body",
-    [
-        "os.path.exists('data/a.csv')",
-        "glob.glob('data/*')",
-        "[*os.walk('data')]",
-    ],
-)
-def test_a_file_beside_the_script_that_the_call_has_not_found_is_named(project, body):
+@pytest.mark.parametrize("body", ["glob.glob('data/*')", "[*os.walk('data')]"])
+def test_a_folder_beside_the_script_that_the_call_has_not_found_is_named(project, body):
     project.call(f"def f(): return {body}")
 
-    assert 'pass inputs={"data' in project.lacks()
+    assert 'pass inputs={"data": "data"}' in project.lacks()
+
+
+def test_a_file_that_a_failed_call_names_and_lacks_is_named_though_it_was_never_opened(project):
+    with pytest.raises(FileNotFoundError):
+        project.call("def f(): os.stat('data/a.csv')")
+
+    assert "lacks data/a.csv" in project.lacks()
 
 
 def test_a_name_that_the_call_has_found_or_made_is_not_missed(project):
     for name in ("config.toml", "model.pt"):
         Path(name).touch()
 
-    project.call("def f(): (HERE / 'config.toml').read_text(), Path('model.pt').touch()")
+    project.call("""
+import tempfile
+def f():
+    (HERE / "config.toml").read_text(), Path("model.pt").touch(), "data/a.csv"
+    with tempfile.TemporaryDirectory() as folder:
+        os.mkdir(f"{folder}/data")
+""")
 
     assert project.lacks() == ""
 
@@ -262,3 +269,61 @@ def test_a_variable_that_only_the_script_has_is_named_and_repeats_nothing(projec
 
     assert 'value of RATE; pass env={"RATE": os.environ["RATE"]}' in project.lacks()
     assert project.why_stale() == ""
+
+
+def test_a_search_through_the_project_is_not_stale_by_new_results(project):
+    Path("outputs/tune-0").mkdir(parents=True)
+    project.call("def f(): return [file.read_text() for file in HERE.rglob('*.csv')]")
+
+    Path("outputs/tune-1").mkdir()
+
+    assert project.why_stale() == ""
+
+
+def test_a_folder_of_data_counts_with_all_its_kinds_of_files_even_after_mkdir(project):
+    Path("data/1.jpg").touch()
+    project.call("""
+def f():
+    (HERE / "data").mkdir(exist_ok=True)
+    return (HERE / "data/a.csv").read_text(), len([*HERE.glob("data/*.jpg")])
+""")
+
+    Path("data/2.jpg").touch()
+
+    assert project.why_stale() == "data/*.jpg has changed"
+
+
+def test_a_log_that_only_a_configuration_names_makes_nothing_stale(project):
+    Path("run.log").touch()
+    project.call("def f(config): pass", {"log": project.folder / "run.log"})
+
+    Path("run.log").write_text("a line of the script")
+
+    assert project.verdict() == Done(("files",))
+
+
+def test_a_file_outside_the_project_that_nothing_names_is_reported_as_not_checked(project):
+    Path("../other.txt").touch()
+
+    project.call("def f(): return (HERE.parent / 'other.txt').read_text()")
+
+    assert project.verdict() == Done(("files",))
+
+
+def test_a_variable_from_an_earlier_scripts_reconciler_is_named_and_stale(project, monkeypatch):
+    monkeypatch.setenv("TOKENIZER", "bert")
+    project.of_node = {"TOKENIZER": "gpt2"}
+
+    project.call("def f(): return os.environ['TOKENIZER']")
+
+    assert "value of TOKENIZER" in project.lacks()
+    assert project.why_stale() == "$TOKENIZER has changed"
+
+
+def test_a_call_carries_nothing_from_which_a_variable_can_be_guessed(project, monkeypatch):
+    monkeypatch.setenv("SSHPASS", "hunter2")
+
+    project.call("def f(): os.environ['SSHPASS'] = 'own'; os.environ['SSHPASS']")
+
+    assert call_reads.digest_of(b"hunter2")[:8].encode() not in (project.node / "file").read_bytes()
+    assert project.lacks() == ""
