@@ -5,7 +5,7 @@ from msgspec import Struct
 from cluster_reconciler.messages.verdicts import Part
 
 
-class Reads(Struct, frozen=True):
+class Reads(Struct, frozen=True, gc=False):
     """The fingerprints of what a call has read.  They can be equal or differ, and no more."""
 
     files: dict[str, str] = {}
