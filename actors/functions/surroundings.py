@@ -127,7 +127,8 @@ def _inodes(paths: Iterator[str]) -> dict[str, int]:
 @lru_cache(maxsize=1024)
 def _fingerprint(name: str, value: str) -> str:
     # A wider guess would also take TOKENIZER, whose change must not go unnoticed.
-    if CREDENTIAL.search(name) or looks_like_secret(LITERAL + value):
+    is_password = name.upper().endswith(("PASSWORD", "PASSWD"))
+    if is_password or CREDENTIAL.search(name) or looks_like_secret(LITERAL + value):
         return SECRET
     return call_reads.digest_of(os.fsencode(value))
 

@@ -31,6 +31,8 @@ SECRET = "secret"  # noqa: S105 - a marker, which stands in place of the digest
 
 _READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE = range(5)
 """The ways in which a call uses a path."""
+_OTHER = False
+"""What a forked worker reports as the state of a path that the caller cannot compare."""
 _READERS_OF_CODE = ("importlib", "_frozen_importlib", "zipimport", "linecache", "tokenize")
 _INSTALLED = ("site-packages", "dist-packages")
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
@@ -193,8 +195,7 @@ class Watcher:
             return
         self._uses[path, use] = None  # The listing below comes back here as an event.
         state = self._uses[path, use] = names_in(path) if use == _LISTED else stamp_of(path)
-        if self._from_children and os.getpid() != self._pid:
-            self._from_children.write(marshal.dumps((path, use, state)))
+        self._tell_parent(path, use, state)
         if len(self._uses) > FILES_MAX:
             self._handlers.clear()
 
@@ -214,8 +215,7 @@ class Watcher:
         if any(name.startswith(".") or name in _INSTALLED for name in folders):
             return False
         if not root:
-            if not path.startswith(_SYSTEM) and len(self._others) < FILES_MAX:
-                self._others.setdefault(path, use)
+            self._note_other(path, use)
             return False
         # A search through the whole project meets the results, which each call changes.
         outputs = self._scope["outputs"] + "/"
@@ -223,9 +223,20 @@ class Watcher:
             use == _LISTED and as_folder.startswith(outputs) and not root.startswith(outputs)
         )
 
+    def _note_other(self, path: str, use: int) -> None:
+        if path in self._others or path.startswith(_SYSTEM) or len(self._others) >= FILES_MAX:
+            return
+        self._others[path] = use
+        self._tell_parent(path, use, _OTHER)
+
+    def _tell_parent(self, path: str, use: int, state: Any) -> None:
+        if self._from_children and os.getpid() != self._pid:
+            self._from_children.write(marshal.dumps((path, use, state)))
+
     def _may_have_missed_files(self) -> bool:
         """Return whether the call may have read a file of the user's that has no fingerprint."""
-        if any(use == _READ and os.path.isfile(path) for path, use in self._others.items()):
+        read = (path for path, use in self._others.items() if use in (_READ, _MAY_WRITE))
+        if any(map(os.path.isfile, read)):
             return True
         unseen = set(self._scope["named"]) - {path for path, _ in self._uses}
         return self._has_missed_files or any(self._counts(path, _READ) for path in unseen)
@@ -251,7 +262,10 @@ class Watcher:
                 except (EOFError, ValueError, TypeError):  # The disk was full.
                     self._has_missed_files = True
                     return
-                self._uses.setdefault((path, use), state)
+                if state is _OTHER:
+                    self._others.setdefault(path, use)
+                else:
+                    self._uses.setdefault((path, use), state)
 
     def _files(self, written: set[str]) -> dict[str, str]:
         """Return the fingerprint of each file that the call has read, and has not written."""

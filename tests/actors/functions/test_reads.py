@@ -200,18 +200,18 @@ def test_another_machines_file_at_the_same_path_is_not_checked(project, monkeypa
     project.is_local = False
     monkeypatch.setattr(call_reads, "inode_of", lambda _: 1)
 
-    project.call("def f(): return (HERE / 'data/a.csv').read_text()")
+    project.call("def f(file): return file.read_text()", project.folder / "data/a.csv")
 
     assert project.verdict() == Done(("files",))
 
 
 def test_only_a_variable_that_the_users_code_reads_by_name_counts(project, monkeypatch):
-    project.inherited = "RATE", "COPIED", "OF_A_LIBRARY", "HF_TOKEN"
+    project.inherited = "RATE", "COPIED", "OF_A_LIBRARY", "HF_TOKEN", "PGPASSWORD"
     for name in project.inherited:
         monkeypatch.setenv(name, f"hf_{'x' * 34}" if name == "HF_TOKEN" else "1")
     project.call("""
 def f():
-    os.getenv("RATE"), os.environ["HF_TOKEN"], "UNSET" in os.environ
+    os.getenv("RATE"), os.environ["HF_TOKEN"], os.environ["PGPASSWORD"], "UNSET" in os.environ
     dict(os.environ), os.environ.copy(), os.path.expandvars("$OF_A_LIBRARY")
 """)
     assert (project.why_stale(), project.lacks()) == ("", "")
@@ -302,10 +302,13 @@ def test_a_log_that_only_a_configuration_names_makes_nothing_stale(project):
     assert project.verdict() == Done(("files",))
 
 
-def test_a_file_outside_the_project_that_nothing_names_is_reported_as_not_checked(project):
+@pytest.mark.parametrize(
+    "run", ["read()", "multiprocessing.get_context('fork').Pool(1).apply(read)"]
+)
+def test_a_file_outside_the_project_that_nothing_names_is_reported_as_not_checked(project, run):
     Path("../other.txt").touch()
 
-    project.call("def f(): return (HERE.parent / 'other.txt').read_text()")
+    project.call(f"def f(): read = (HERE.parent / 'other.txt').read_text; {run}")
 
     assert project.verdict() == Done(("files",))
 
