@@ -10,6 +10,7 @@ from pathlib import Path
 
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders, runs_dir
+from cluster_reconciler.actors.functions import call_files
 from cluster_reconciler.executors.provider import ProviderError
 
 UNUSED_S = 3600.0
@@ -45,6 +46,10 @@ class CallFolder:
     def run(self) -> RunFolder | None:
         """Return the run that gets its calls from this folder, if that run has not ended."""
         return _run_using(self.path)
+
+    def remove(self, call: str) -> None:
+        """Delete a call that has succeeded."""
+        call_files.remove(self.path / call)
 
     def release(self) -> None:
         """Delete the calls that no run needs any more, also those of killed scripts, and unlock."""

@@ -1,6 +1,6 @@
-"""Packs a call of a function into one file, which a node runs with nothing but Python.
+"""Packs a call of a function, so that a node can run it with nothing but Python.
 
-The file is a zip archive with these members:
+A call has these members, which `call_files.py` stores:
 
     __main__      `executors/node/call.py`, as bytecode, and as source for another Python
     call_reads    `executors/node/call_reads.py`, as bytecode
@@ -10,10 +10,12 @@ The file is a zip archive with these members:
     modules       the user's own modules, source lines for tracebacks, and checksums of settings
     scope         what `call_reads` is to note, or None
     logging       the levels of the script's loggers
-    call          two pickles: (function, args, kwargs), and the definitions in that by name
+    counts        the number of pickles, and of their pieces
+    piece-N       pickles that share one memo: the call's bulky parts, (function, args, kwargs),
+                  the state of the user's modules, and the definitions in all that by name
 """
 
-# ruff: noqa: ANN401, BLE001
+# ruff: noqa: BLE001
 
 import builtins
 import functools
@@ -23,25 +25,28 @@ import marshal
 import os
 import secrets
 import sys
-import tempfile
 import zipfile
-from collections import ChainMap
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from importlib.util import MAGIC_NUMBER
+from itertools import islice
 from pathlib import Path, PurePath
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType
 from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped]
 from msgspec import Struct
 
+from cluster_reconciler.actors.functions import call_files
 from cluster_reconciler.actors.functions.errors import NotPicklable
-from cluster_reconciler.actors.functions.generators import reduced_by_name
+from cluster_reconciler.actors.functions.generators import SentGenerators
 from cluster_reconciler.actors.functions.keys import PATHS_MAX, Hasher, names_in
 from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import values_of
 from cluster_reconciler.actors.functions.modules import Module, OwnModules, may_be_path
+from cluster_reconciler.actors.functions.pickling import LARGE, Pickler, Pieces, pickled_size
+from cluster_reconciler.actors.functions.state.changes import Changes, State
+from cluster_reconciler.actors.functions.state.reach import Place, Reach
 from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.executors.node import call as program
 from cluster_reconciler.executors.node import call_reads
@@ -51,6 +56,8 @@ from cluster_reconciler.executors.node.call import FILE
 _REQUIRE_OUTCOME = (
     f"{{ test -f {program.OUTCOME} || ! echo Python has exited before the call returned >&2; }}"
 )
+ITEMS_MAX = 50
+"""The most items of a tuple, list or dict in a call that are each tried as a shared part."""
 _REFUSED = {
     "initializer": "each call has its own process; call it in the function, or use setup",
     "initargs": "each call has its own process; pass them to the function",
@@ -72,26 +79,31 @@ class Call(Struct, frozen=True):
     key: str
     why_no_key: str
     """Why the call cannot be recognised again, or "".  Its `key` is then random."""
-    content: bytes
+    members: dict[str, bytes]
     classes: dict[str, type]
     """The classes that are sent whole, by the names under which the outcome refers to them."""
     unchecked: tuple[str, ...] = ()
     """The settings of modules that `key` does not cover, as in `config.RATE`."""
+    warnings: tuple[str, ...] = ()
+    """What the call will see in another way than the script does."""
 
     def __repr__(self) -> str:
-        return f"Call({self.name}, {self.key})"  # `content` has the arguments.
+        return f"Call({self.name}, {self.key})"  # `members` has the arguments.
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the call's file atomically, so that only this user can read it."""
-        os.makedirs(Path(path).parent, 0o700, exist_ok=True)
-        descriptor, part = tempfile.mkstemp(dir=Path(path).parent, prefix=".")
-        try:
-            with open(descriptor, "wb") as file:
-                file.write(self.content)
-            os.replace(part, path)
-        except BaseException:
-            Path(part).unlink(missing_ok=True)
-            raise
+        """Store the call at a path that Python can run."""
+        call_files.save(Path(path), _common_part(), self.members)
+
+
+class Variant(Struct, frozen=True):
+    """A function that differs from `original` only by checks, so that its calls keep their keys."""
+
+    original: Callable[..., object]
+    sent: Callable[..., object]
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        """Call the variant."""
+        return self.sent(*args, **kwargs)
 
 
 def group_keys(
@@ -120,56 +132,6 @@ def group_keys(
     }
 
 
-def _reduce_cached(cached: Any) -> Any:
-    """Send a script's cached function whole.  By itself it pickles as a name that no node has."""
-    if cached.__module__ != "__main__" and "<locals>" not in cached.__qualname__:
-        return cached.__qualname__
-    return functools.lru_cache(**cached.cache_parameters()), (cached.__wrapped__,)
-
-
-def _reduce_cached_property(cached: Any) -> Any:
-    """Send a `cached_property` without the lock that it has in Python 3.11."""
-    return functools.cached_property, (cached.func,), {"attrname": cached.attrname}
-
-
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles as cloudpickle does, and notes the code that it meets."""
-
-    dispatch_table = ChainMap[type, Any](  # noqa: RUF012
-        {
-            # Some versions of cloudpickle drop the file's name, which a traceback needs.
-            CodeType: lambda code: (marshal.loads, (marshal.dumps(code),)),
-            type(functools.cache(len)): _reduce_cached,
-            functools.cached_property: _reduce_cached_property,
-        },
-        cloudpickle.Pickler.dispatch_table,
-    )
-
-    def __init__(self, file: io.BytesIO) -> None:
-        super().__init__(file, protocol=5)
-        self.whole: dict[int, Any] = {}
-        """The functions and classes that are sent with their code, by id."""
-        self.modules: set[str] = set()
-
-    def reducer_override(self, value: Any) -> Any:
-        if generator := reduced_by_name(value):
-            return generator
-        reduced = super().reducer_override(value)
-        if issubclass(type(value), ModuleType):
-            self.modules.add(value.__name__)
-        elif reduced is not NotImplemented:
-            if len(reduced) > 2:  # The others are built-in types without a name, such as NoneType.
-                self.whole[id(value)] = value
-        elif issubclass(type(value), type | FunctionType):
-            self.modules.add(value.__module__)
-        return reduced
-
-    def is_sent_whole(self, value: object) -> bool:
-        return id(value) in self.whole or (
-            (reduced := super().reducer_override(value)) is not NotImplemented and len(reduced) > 2
-        )
-
-
 class Packer:
     """Packs the calls of one executor.
 
@@ -182,80 +144,90 @@ class Packer:
         self._surroundings = surroundings
         self._copy = os.path.abspath(os.path.expanduser(copy)) if copy else ""
         self._own = OwnModules()
+        self._changes = Changes()
+        self._generators = SentGenerators()
 
     def pack(
         self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Call:
         """Return the call `function(*args, **kwargs)` with its key.  Raises NotPicklable."""
-        name, call, pickled = _name_of(function), (function, (*args,), {**kwargs}), io.BytesIO()
-        pickler = _Pickler(pickled)
+        variant = function if isinstance(function, Variant) else Variant(function, function)
+        name, call = _name_of(variant.original), (variant.original, (*args,), {**kwargs})
         try:
-            pickler.dump(call)
+            pickler, pieces, count = _pickled((variant.sent, *call[1:]))
         except Exception as error:
             culprit = _culprit(name, args, kwargs)
             remedy = "create such objects inside the function"
             raise NotPicklable(f"{culprit} cannot be pickled: {error}; {remedy}") from error
+        hasher = Hasher(pickler)
+        digest = _digest(hasher, call)
+        reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
+        variables, state = self._state_of(call, reached, pickler, hasher)
+        pickler.dump(state.values)
+        if state.values:  # It may need further modules.
+            _digest(hasher, [*state.values.values()])
+            pickler.modules.update(place[0] for place in state.values)
+            reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
         whole = [*pickler.whole.values()]
-        classes: dict[str, type] = {}
-        for kind in (kind for kind in whole if isinstance(kind, type)):
-            label = program.name_of(kind)
-            classes[f"{label}#{len(classes)}" if label in classes else label] = kind
+        classes = _classes_by_name(whole)
         script = vars(sys.modules["__main__"]).copy()
         pickler.dump(
             (classes, {n: value for n, value in script.items() if id(value) in pickler.whole})
         )
+        pieces.cut()
 
-        hasher = Hasher(pickler)
-        key, why_no_key, modules, settings = self._identify(call, pickler, hasher)
+        modules = [*filter(None, reached.values())]
+        settings = _settings_of(reached)
+        why_no_key = hasher.doubt or doubt
+        key = secrets.token_hex(10) if why_no_key else self._key(digest, reached, settings, state)
         scope = None
         if self._surroundings:
             named = hasher.paths.union(*(module.paths for module in modules))
-            scope = self._surroundings.scope(_path_arguments(function, args, kwargs), named)
+            scope = self._surroundings.scope(_path_arguments(*call), named)
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
         files = {module.path: module.content for module in modules if module.path}
-        content = io.BytesIO(_common_part())
-        with zipfile.ZipFile(content, "a") as archive:
-            archive.writestr("about", f"{key}\n{program.PYTHON}")
-            archive.writestr(
-                "modules", marshal.dumps((files, self._data(modules), _lines(whole), sums))
-            )
-            archive.writestr("scope", marshal.dumps(scope))
-            archive.writestr("logging", marshal.dumps(log_levels()))
-            archive.writestr("call", pickled.getvalue())
-        if content.tell() > zipfile.ZIP64_LIMIT:  # Python before 3.13 cannot run such an archive.
-            raise NotPicklable(f"the call of {name} is larger than 2 GiB; send data with inputs")
+        members = {
+            "about": f"{key}\n{program.PYTHON}".encode(),
+            "modules": marshal.dumps((files, self._data(modules), _lines(whole), sums)),
+            "scope": marshal.dumps(scope),
+            "logging": marshal.dumps(log_levels()),
+            "counts": marshal.dumps((count + 2, len(pieces.pieces))),
+            **{f"piece-{number}": piece for number, piece in enumerate(pieces.pieces)},
+        }
         unchecked = sorted(map(".".join, settings.keys() - sums.keys()))
-        return Call(name, key, why_no_key, content.getvalue(), classes, (*unchecked,))
+        copied = {".".join(place): variables[place] for place in variables.keys() - state.random}
+        same_draws = self._generators.warnings(copied | dict(_variables_of(call, whole)))
+        warnings = *state.warnings, *same_draws
+        return Call(name, key, why_no_key, members, classes, (*unchecked,), warnings)
 
-    def _identify(
-        self, call: object, pickler: _Pickler, hasher: Hasher
-    ) -> tuple[str, str, list[Module], dict[tuple[str, str], str | None]]:
-        """Return the call's key, the reason if that is random, its modules and their settings."""
-        digest = b""
-        try:
-            digest = hasher.digest(call)
-        except Exception as error:
-            hasher.doubt = f"its function or an argument cannot be hashed ({type(error).__name__})"
-        reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
+    def _state_of(
+        self, call: object, reached: Mapping[str, Module | None], pickler: Pickler, hasher: Hasher
+    ) -> tuple[dict[Place, object], State]:
+        """Return the variables of the user's modules that the call reaches, and their state."""
+        modules = {name: module for name, module in reached.items() if module}
+        if not modules:
+            return {}, State()
+        variables = Reach(self._own.module, pickler.whole).variables(call, modules, hasher.texts)
+        for name in {place[0] for place in variables} - modules.keys():
+            if module := self._own.module(name):
+                modules[name] = module
+        return variables, self._changes.state_of(variables, pickler.modules, modules)
+
+    def _key(
+        self,
+        digest: bytes,
+        reached: Mapping[str, Module | None],
+        settings: Mapping[tuple[str, str], str | None],
+        state: State,
+    ) -> str:
         versions = {name: module.digest for name, module in reached.items() if module}
         built = self._own.built
         versions = {name: built[name] for name in reached.keys() & built} | versions
-        settings = {
-            (name, variable): text
-            for name, module in reached.items()
-            if module
-            for variable, text in values_of(name, module.settings).items()
-        }
         known = sorted(item for item in settings.items() if item[1])
-        parts = program.PYTHON, digest, sorted(versions.items()), known
-        key = sha256(ascii(parts).encode()).hexdigest()
-        doubt = hasher.doubt or doubt
-        return (
-            secrets.token_hex(10) if doubt else key[:20],
-            doubt,
-            [*filter(None, reached.values())],
-            settings,
-        )
+        # A call without state must keep the key that earlier versions gave it.
+        with_state = [state.changes] if state.values else []
+        parts = program.PYTHON, digest, sorted(versions.items()), known, *with_state
+        return sha256(ascii(parts).encode()).hexdigest()[:20]
 
     def _data(self, modules: list[Module]) -> dict[str, str]:
         """Return, for each folder of modules, where a node may find the data files beside them."""
@@ -269,6 +241,84 @@ class Packer:
                 is_copied = self._copy and own.is_relative_to(self._copy)
                 places[str(sent)] = os.path.relpath(own, self._copy) if is_copied else str(own)
         return places
+
+
+def _pickled(call: object) -> tuple[Pickler, Pieces, int]:
+    """Pickle a call, and return the pickler, the pieces so far and the number of pickles.
+
+    The bytes of a long list depend on all that was pickled before it.  So if the call has such
+    parts, each is pickled first and by itself, and comes out the same in all calls that share it.
+    """
+    pieces = Pieces()
+    pickler = Pickler(pieces.write)
+    pickler.dump(call)
+    pieces.cut()
+    if not pieces.is_bulky:
+        return pickler, pieces, 1
+    parts = sorted(_large_parts(call), key=lambda pair: -pair[0])
+    pieces = Pieces()
+    pickler = Pickler(pieces.write)
+    for part in (*(part for _, part in parts), call):
+        pickler.dump(part)
+        pieces.cut()
+    return pickler, pieces, len(parts) + 1
+
+
+def _large_parts(value: object, depth: int = 4) -> list[tuple[int, object]]:
+    """Return the innermost large objects in small containers, each after the size of its pickle."""
+    items: Iterable[object] = ()
+    if type(value) is functools.partial:
+        items = value.func, *value.args, *value.keywords.values()
+    elif type(value) is tuple or type(value) is list:
+        items = value
+    elif type(value) is dict:
+        items = value.values()
+    items = [*islice(items, ITEMS_MAX + 1)]
+    inner = items if depth and len(items) <= ITEMS_MAX else ()
+    if parts := [part for item in inner for part in _large_parts(item, depth - 1)]:
+        return parts
+    size = pickled_size(value)
+    return [(size, value)] if size >= LARGE else []
+
+
+def _digest(hasher: Hasher, value: object) -> bytes:
+    try:
+        return hasher.digest(value)
+    except Exception as error:
+        hasher.doubt = f"its function or an argument cannot be hashed ({type(error).__name__})"
+        return b""
+
+
+def _settings_of(reached: Mapping[str, Module | None]) -> dict[tuple[str, str], str | None]:
+    return {
+        (name, variable): text
+        for name, module in reached.items()
+        if module
+        for variable, text in values_of(name, module.settings).items()
+    }
+
+
+def _classes_by_name(definitions: Iterable[object]) -> dict[str, type]:
+    classes: dict[str, type] = {}
+    for kind in (kind for kind in definitions if isinstance(kind, type)):
+        label = program.name_of(kind)
+        classes[f"{label}#{len(classes)}" if label in classes else label] = kind
+    return classes
+
+
+def _variables_of(
+    call: tuple[object, Sequence[object], Mapping[str, object]], definitions: Iterable[object]
+) -> Iterator[tuple[str, object]]:
+    """Yield the call's arguments and the globals of its functions, each after a label."""
+    function, args, kwargs = call
+    while isinstance(function, functools.partial):
+        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        function = function.func
+    for label, value in (*enumerate(args, 1), *kwargs.items()):
+        yield f"in the argument {label}", value
+    for definition in (each for each in definitions if isinstance(each, FunctionType)):
+        scope = definition.__globals__
+        yield from ((name, scope[name]) for name in names_in(definition.__code__)[0] & scope.keys())
 
 
 def _name_of(function: object) -> str:
@@ -296,7 +346,7 @@ def _culprit(name: str, args: Sequence[object], kwargs: Mapping[str, object]) ->
     """Name the part of a call that cannot be pickled."""
     for label, value in (*enumerate(args, 1), *kwargs.items()):
         try:
-            _Pickler(io.BytesIO()).dump(value)
+            Pickler().dump(value)
         except Exception:
             return f"the argument {label} of {name}"
     return f"{name}, or a variable that it uses,"

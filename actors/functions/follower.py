@@ -38,7 +38,8 @@ from cluster_reconciler.messages.verdicts import Done, Stale
 if TYPE_CHECKING:
     from cluster_reconciler.actors.functions.call_run import CallRun
 
-POLL_S = 0.1
+POLL_S, QUICK_POLL_S = 0.1, 0.003
+"""The seconds between looks at the run's events, in general and just after a new call."""
 QUIET_S = 10.0
 """The seconds without a result after which the whole status is read."""
 CLAIM_S = 15.0
@@ -50,8 +51,8 @@ FAULT_S = 1800.0
 TAKEOVERS_MAX = 3
 """The most reconcilers that are replaced without a result in between."""
 BATCH_MAX = 500
-LACKS_MAX = 5
-"""The most warnings about files and variables that calls have not had."""
+WARNINGS_MAX = 20
+"""The most warnings about what calls see in another way than the script."""
 
 T = TypeVar("T")
 
@@ -103,6 +104,8 @@ class Follower:
         self._adding = threading.Lock()
         self._open: dict[Future[Any], OpenCall] = {}
         self._unsent: deque[OpenCall] = deque()
+        self._has_calls = threading.Event()
+        self._sent_at = -inf
         self._by_node: dict[str, OpenCall] = {}
         self._changed: set[str] = set()
         self._deliveries: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
@@ -120,7 +123,7 @@ class Follower:
         self._reported = self._reuse.size()
         self._report_at, self._report_s = inf, REPORT_S
         self._has_judged = self._was_refused = False
-        self._lacks: set[str] = set()
+        self._told: set[str] = set()
         self._ends: Counter[str] = Counter()
         """The number of calls with each result."""
         self._why_ended = ""
@@ -156,6 +159,8 @@ class Follower:
             self.refuse_if_over()
             self._open[call.future] = call
             self._unsent.append(call)
+        if self._silent_since == inf:  # New calls must not hasten the repeats of a failed request.
+            self._has_calls.set()
 
     def futures(self) -> list[Future[Any]]:
         """Return the futures of the calls without a result."""
@@ -209,6 +214,13 @@ class Follower:
             self._last_warning = text
             logger.warning("run {}: {}", self._own.name, text)
 
+    def warn_once(self, texts: Iterable[str]) -> None:
+        """Log the warnings about calls that have not been logged yet, up to a limit."""
+        for text in map(printable, texts):
+            if text not in self._told and len(self._told) < WARNINGS_MAX:
+                self._told.add(text)
+                self.warn(text)
+
     # -- following --------------------------------------------------------------------------------
 
     def _follow(self) -> None:
@@ -218,7 +230,7 @@ class Follower:
                 while not self._is_over():
                     with self._asking:
                         self._step()
-                    time.sleep(POLL_S)
+                    self._pause()
             except RunEnded as ended:
                 why = why if self.is_stopped else str(ended)
             self._end_run()
@@ -235,6 +247,12 @@ class Follower:
                     fail = partial(call.future.set_exception, RunEnded(self._why_ended))
                     self._deliveries.put(fail)
             self._deliveries.put(None)
+
+    def _pause(self) -> None:
+        """Wait for a new call, or for a time that is short compared with the last call's age."""
+        age = time.monotonic() - self._sent_at if self._by_node else inf
+        self._has_calls.wait(min(POLL_S, max(QUICK_POLL_S, age / 20)))
+        self._has_calls.clear()
 
     def _is_over(self) -> bool:
         with self._adding:
@@ -303,6 +321,7 @@ class Follower:
                     self._deliveries.put(partial(call.future.set_exception, refusal))
             else:
                 self._claim(dict(zip(nodes, calls, strict=True)))
+                self._sent_at = time.monotonic()
         for _ in batch:  # Until here, a failed request leaves the calls to be sent again.
             self._unsent.popleft()
 
@@ -557,8 +576,7 @@ class Follower:
         except BaseException as error:  # noqa: BLE001 - the function may raise anything
             future.set_exception(error)
         else:
-            with suppress(OSError):
-                (self._own.files.path / call.row["call"]).unlink()
+            self._own.files.remove(call.row["call"])
             future.set_result(value)
 
     def _outcome(self, call: OpenCall, job: NodeView) -> object:
@@ -573,7 +591,7 @@ class Follower:
         is_own = self._is_own_machines(call)
         surroundings = self._own.surroundings if is_own else None
         lacks = [*map(printable, surroundings.lacks_of(reads_of(folder)))] if surroundings else []
-        self._tell_lacks(lacks)
+        self.warn_once(lacks)
         try:
             return call.read(folder, is_own and not (call.is_resumed and is_foreign(folder)))
         except Exception as error:
@@ -585,12 +603,6 @@ class Follower:
         """Return whether the call's outcome comes from a machine that is not rented."""
         was_rented = call.is_resumed and call.row["call"] in self._own.rented_calls
         return not (self._own.is_rented or was_rented)
-
-    def _tell_lacks(self, texts: Iterable[str]) -> None:
-        for text in texts:
-            if text not in self._lacks and len(self._lacks) < LACKS_MAX:
-                self._lacks.add(text)
-                self.warn(text)
 
 
 def _mark_cancelled(future: Future[Any]) -> None:

@@ -1,10 +1,15 @@
-"""Sends the global random generators of Python, NumPy and PyTorch by name.
+"""Keeps calls from drawing the same random numbers, or says that they do.
 
-After `from random import random`, a function holds a method of such a generator.  A copy of its
-state would make all calls draw the same numbers, and give them a new key at each start.
+After `from random import random`, a function holds a method of a global generator.  A copy of its
+state would make all calls draw the same numbers, and give them a new key at each start.  So the
+global generators of Python, NumPy and PyTorch are sent by name.
 """
 
+import pickle
 import sys
+from collections.abc import Iterator, Mapping
+from hashlib import sha256
+from types import BuiltinMethodType, MethodType
 
 _GLOBAL_GENERATORS = {
     "random": "_inst",
@@ -24,3 +29,35 @@ def reduced_by_name(value: object) -> tuple[object, ...] | None:
         if getattr(module, name, None) is value:
             return getattr, (module, name)
     return None
+
+
+def is_generator(value: object) -> bool:
+    """Return whether `value` is a random generator of Python, NumPy or PyTorch."""
+    kind = type(value)
+    library = str(kind.__module__).partition(".")[0]
+    return kind.__name__ in _CLASS_NAMES and library in {"random", "numpy", "torch"}
+
+
+class SentGenerators:
+    """Remembers the script's own generators, and the state in which calls have got them."""
+
+    def __init__(self) -> None:
+        self._sent: dict[tuple[int, bytes], object] = {}
+        """Each generator by its id and state.  Keeping it keeps the id unique."""
+
+    def warnings(self, variables: Mapping[str, object]) -> Iterator[str]:
+        """Yield a warning for each of a call's variables with a generator that another call has."""
+        sent = {}
+        for name, value in variables.items():
+            is_method = isinstance(value, MethodType | BuiltinMethodType)
+            generator = value.__self__ if is_method else value  # type: ignore[attr-defined]
+            if not is_generator(generator) or reduced_by_name(generator):
+                continue
+            state = id(generator), sha256(pickle.dumps(generator)).digest()
+            sent[state] = generator
+            if state in self._sent:
+                cause = (
+                    f"several calls get a copy of the generator {name}, and draw the same numbers"
+                )
+                yield f"{cause}; to avoid that, pass each a seed and create the generator from it"
+        self._sent |= sent

@@ -8,22 +8,22 @@ key.  A module counts as a whole, because importing it runs all of it.
 import ast
 import os
 import re
+import struct
 import sys
 import sysconfig
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
 from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec, resolve_name
+from importlib.util import cache_from_source, find_spec, resolve_name
 from pathlib import Path
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.functions.module_settings import changed_in, settings_in
-from cluster_reconciler.executors.node.call import setting_text
 
 ANY = "*"
 """Stands for all modules beside the script, or at the end of a name for all in that package."""
@@ -65,6 +65,12 @@ class Module(Struct, frozen=True):
     """The variables that the module seems to fill from a file or the environment."""
     paths: frozenset[str] = frozenset()
     """The strings in the module that may be absolute paths."""
+    imported: dict[str, tuple[str, ...]] = {}
+    """The module, and the name in it if any, from which each imported variable comes."""
+    with_computed_defaults: frozenset[str] = frozenset()
+    """The names of the functions that have a default which is not a constant."""
+    is_newer_than_import: bool = False
+    """Whether this process has imported an earlier version of the file."""
 
 
 def names_of_code_in(text: str) -> list[str]:
@@ -125,7 +131,7 @@ class OwnModules:
             if not name or name in found:
                 continue
             parent, _, last = name.rpartition(".")
-            module = found[name] = None if last == ANY else self._module(name)
+            module = found[name] = None if last == ANY else self.module(name)
             waiting.append(parent)
             try:
                 waiting.extend(self._all_in(parent) if last == ANY else ())
@@ -135,7 +141,6 @@ class OwnModules:
                 doubt = doubt or module.doubt
                 if module.uses_sys_path and name not in sys.modules:
                     doubt = f"the module {name} uses sys.path; import it at the top of the script"
-                _warn_of_assignments(name, module)
                 waiting += [*module.imports, *self._named_in(module.texts)]
                 texts |= module.texts
             if ANY in found:  # A name may be computed, as in f"models.{kind}".
@@ -164,7 +169,7 @@ class OwnModules:
                 yield text
             # "data.csv" does not mean the module `data`, unless that may have something called so.
             elif rest in ([], ["py"]) or (
-                (module := self._module(name))
+                (module := self.module(name))
                 and re.search(rf"\b{rest[0]}\b|import \*".encode(), module.content)
             ):
                 yield name
@@ -185,7 +190,8 @@ class OwnModules:
                     if file.endswith(".py") and os.path.join(folder, file) != script:
                         yield ".".join([*above, file[:-3]]).removesuffix(".__init__")
 
-    def _module(self, name: str) -> Module | None:
+    def module(self, name: str) -> Module | None:
+        """Return the user's module of this name, or None if it is not a file of the user's."""
         spec = _own_spec(name)
         if spec is None or spec.origin is None:
             return None
@@ -200,22 +206,34 @@ class OwnModules:
         except OSError as error:
             return Module("", "", b"", "", doubt=f"{spec.origin} cannot be read: {error.strerror}")
         if known is None or known.content != content:
+            is_newer = (known and known_as is loaded) or _is_newer_than_bytecode(spec.origin)
             known = _parsed(name, spec.origin, content)
+            known = replace(known, is_newer_than_import=bool(loaded and is_newer))
+        elif known_as is not loaded:
+            known = replace(known, is_newer_than_import=False)
         self._read[name] = loaded, known
         return known
 
 
-def _warn_of_assignments(name: str, module: Module) -> None:
-    """Warn if the caller has changed a module's constant, as in `config.RATE = 0.5`."""
-    loaded = getattr(sys.modules.get(name), "__dict__", {})
-    for variable, written in module.constants.items():
-        value = loaded.get(variable, written)
-        if setting_text(value) != setting_text(written):
-            warnings.warn(
-                f"{name}.{variable} has another value here than in {module.origin}, which each "
-                "call imports anew; if the call needs the value, pass it as an argument",
-                stacklevel=1,
-            )
+def has_other_content(module: Module) -> bool:
+    """Return whether the module's file now differs from what calls get."""
+    try:
+        return Path(module.origin).read_bytes() != module.content
+    except OSError:
+        return True
+
+
+def _is_newer_than_bytecode(origin: str) -> bool:
+    """Return whether a source file has changed since Python has last imported it."""
+    if sys.dont_write_bytecode:
+        return False
+    try:
+        with open(cache_from_source(origin), "rb") as bytecode:
+            flags, *compiled = struct.unpack("<4xIII", bytecode.read(16))  # PEP 552
+        facts = os.stat(origin)
+    except (OSError, struct.error):
+        return False
+    return not flags and compiled != [int(facts.st_mtime) & 0xFFFFFFFF, facts.st_size]
 
 
 def _is_in_ipython() -> bool:
@@ -279,8 +297,41 @@ def _parsed(name: str, origin: str, content: bytes) -> Module:
                 texts.update(names_of_code_in(text))
                 if may_be_path(text) and os.path.isabs(text):
                     paths.add(text)
-    facts = doubt, uses_sys_path, _constants(tree), settings_in(tree), frozenset(paths)
-    return Module(path, origin, content, digest, frozenset(imports), frozenset(texts), *facts)
+    return Module(
+        path,
+        origin,
+        content,
+        digest,
+        frozenset(imports),
+        frozenset(texts),
+        doubt=doubt,
+        uses_sys_path=uses_sys_path,
+        constants=_constants(tree),
+        settings=settings_in(tree),
+        paths=frozenset(paths),
+        imported=dict(_imported(tree, package)),
+        with_computed_defaults=frozenset(_with_computed_defaults(tree)),
+    )
+
+
+def _imported(tree: ast.Module, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
+    for node in tree.body:
+        match node:
+            case ast.Import(names):
+                for alias in names:
+                    source = alias.name if alias.asname else alias.name.partition(".")[0]
+                    yield alias.asname or source, (source,)
+            case ast.ImportFrom(module, names, level):
+                for source in imported_by("." * level + (module or ""), (), package):
+                    yield from ((a.asname or a.name, (source, a.name)) for a in names)
+
+
+def _with_computed_defaults(tree: ast.Module) -> Iterator[str]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            defaults = *node.args.defaults, *node.args.kw_defaults
+            if not all(isinstance(default, ast.Constant | None) for default in defaults):
+                yield node.name
 
 
 def _has_sys_path(tree: ast.AST) -> bool:

@@ -38,6 +38,7 @@ class Surroundings:
         self._has_env_file = bool(keys.get("env_file"))
         self._outputs = os.path.abspath(str(keys.get("outputs_to") or OUTPUTS_TO))
         self._project = os.getcwd()
+        self._at_start = dict(os.environ)
         script = getattr(sys.modules["__main__"], "__file__", None)
         self._folders = [self._project, os.path.dirname(os.path.abspath(script or "notebook"))]
 
@@ -62,6 +63,12 @@ class Surroundings:
             "named": [os.path.normpath(path) for path in absolute if os.path.isfile(path)],
             "relative": [path for path in named if _is_relative_data(path)],
             "variables": {name: call_reads.hint_of(_variable_now(name)) for name in [*os.environ]},
+            "set_later": [
+                name
+                for name in {*os.environ, *self._at_start}
+                if os.environ.get(name) != self._at_start.get(name)
+            ],
+            "has_command_line": len(sys.argv) > 1,
             "own_variables": self._own_variables,
             "has_env_file": self._has_env_file,
         }
@@ -106,6 +113,9 @@ class Surroundings:
             is_secret = _variable_now(names[0]) == SECRET
             value = f'"env:{names[0]}"' if is_secret else f'os.environ["{names[0]}"]'
             yield f'{cause}; pass env={{"{names[0]}": {value}}}'
+        if reads.lacks_command_line:
+            cause = "a call has read sys.argv, which does not have this script's arguments"
+            yield f"{cause}; parse them in the script, and pass the values to the function"
 
 
 def _may_hold_data(root: str) -> bool:

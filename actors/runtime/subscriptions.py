@@ -207,12 +207,15 @@ class Reader:
         """The number of unread events that must accumulate before the waiting subscriber is woken.
         """
         self._next_batch = 0.0
+        self._urgent: EventKind | None = None
+        self._has_urgent = False
 
     def put(self, lane: int, numbered: tuple[int, ClusterEvent]) -> None:
         """Queue a (sequence number, event) pair.  `lane` is 1 for node output and otherwise 0."""
         with self._lock:
             self._lanes[lane].put(numbered)
-            if self._lanes[lane].unread >= self._wanted:
+            self._has_urgent = self._has_urgent or numbered[1].kind is self._urgent
+            if self._has_urgent or self._lanes[lane].unread >= self._wanted:
                 self._changed.notify()
 
     def close(self) -> None:
@@ -225,20 +228,22 @@ class Reader:
         """Return whether `get` would return without blocking."""
         return self._closed or any(lane.events for lane in self._lanes)
 
-    def gather(self) -> bool:
+    def gather(self, urgent: EventKind | None = None) -> bool:
         """Block until there are events to read.  Return False if the subscription has ended and no
         event is left.
 
         Waking a thread for each event is expensive.  So when events arrive quickly, this waits for
-        `GATHER_S` seconds or `GATHER_MAX` events, whichever comes first.
+        `GATHER_S` seconds or `GATHER_MAX` events, or for an event of the kind `urgent`.
         """
         with self._changed:
-            self._wanted = GATHER_MAX
-            self._changed.wait_for(self._has_enough, self._next_batch - monotonic())
+            self._wanted, self._urgent = GATHER_MAX, urgent
+            self._changed.wait_for(
+                lambda: self._has_urgent or self._has_enough(), self._next_batch - monotonic()
+            )
             self._wanted = 1
             while not self._has_enough():
                 self._changed.wait(timeout=1.0)
-            self._next_batch = monotonic() + GATHER_S
+            self._next_batch, self._has_urgent = monotonic() + GATHER_S, False
             return any(lane.events for lane in self._lanes)
 
     def _has_enough(self) -> bool:

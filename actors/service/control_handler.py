@@ -116,6 +116,9 @@ class ControlHandler:
         self._started, self._closed = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
         self._has_news = True
+        self._is_awaited = False
+        """Whether a program adds rows, and so waits for each result in the event log."""
+        self._has_new_result = False
         self._using = threading.Lock()
         self._users, self._used_until, self._is_retired = 0, 0.0, False
         self._storing = threading.Lock()
@@ -210,8 +213,11 @@ class ControlHandler:
             self._server.close()
 
     def _record(self, events: Reader) -> None:
-        while events.gather():
+        while events.gather(EventKind.RESULT if self._is_awaited else None):
             self._catch_up()
+            if self._is_awaited and self._has_new_result:
+                self._has_new_result = False
+                self._journal.flush()
         self._journal.flush()
 
     def _catch_up(self) -> None:
@@ -253,6 +259,7 @@ class ControlHandler:
             )
         )
         self._has_news = True
+        self._has_new_result = self._has_new_result or event.kind is EventKind.RESULT
 
     def _tick(self) -> None:
         due, callers = 0.0, Callers()
@@ -440,6 +447,7 @@ class ControlHandler:
         with desired.lock:
             desired.refuse_if_ending()
             if isinstance(request, protocol.AddRows):
+                self._is_awaited = True
                 names = desired.cluster.add_rows(request.group, request.rows)
             elif isinstance(request, protocol.CancelWaiting):
                 names = desired.cluster.cancel_waiting(request.names)

@@ -1,6 +1,6 @@
 """Runs one call of a Python function on a node, and writes its outcome.
 
-This is `__main__` of the call's file, a zip archive that `actors/functions/calls.py` makes.  It
+This is `__main__` of the call's archive or folder, which `actors/functions/calls.py` packs.  It
 starts once for each call, so it imports as little as it can.
 
 The outcome is a line of JSON, followed by the pickle of the value or exception.  The line has the
@@ -325,12 +325,32 @@ def _load(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str,
     Plain pickle, as in `torch.save`, looks for the script's definitions in `__main__`.  A process
     that `multiprocessing` spawns gets them by running `__file__` under the name `__mp_main__`.
     """
-    unpickler = _Unpickler(io.BytesIO(read("call")))
+    pickles, pieces = marshal.loads(read("counts"))
+    unpickler = _Unpickler(io.BytesIO(b"".join(read(f"piece-{n}") for n in range(pieces))))
     unpickler.helpers = marshal.loads(read("helpers"))
     own = {"__file__": os.path.dirname(os.path.abspath(__file__)), "__spec__": None}
-    call = unpickler.load()
-    classes, of_script = unpickler.load()
+    *_, call, state, (classes, of_script) = [unpickler.load() for _ in range(pickles)]
+    _set_state(state)
     return call, classes, {**of_script, **own}
+
+
+def _set_state(state: dict[tuple[str, ...], object]) -> None:
+    """Give variables of the user's modules the values that they have in the script."""
+    for module, *_ in state:  # An import must see the other modules as it did in the script.
+        __import__(module)
+    for (module, *owners, name), value in state.items():
+        owner = sys.modules[module]
+        for attribute in owners:
+            owner = getattr(owner, attribute)
+        setattr(owner, name, value)
+
+
+def _reader(loader: Any) -> Callable[[str], bytes]:
+    """Return a function that reads a member of the call's archive or folder."""
+    home = os.path.dirname(__file__)
+    if os.path.isdir(home):  # A resumed script may point the link to another folder.
+        home = os.path.realpath(home)
+    return lambda name: loader.get_data(os.path.join(home, name))
 
 
 def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
@@ -339,9 +359,10 @@ def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
     _install(files, data)
     scope = marshal.loads(read("scope"))
     if scope is None:
-        return _outcome(read, lines, settings)
+        return _outcome(read, lines, settings, lambda: None)
     watcher = __import__("call_reads").Watcher(scope, os.path.abspath(MODULES))
-    head, body = _outcome(read, lines, settings)
+    # What a module parses at its import is replaced by the script's state.
+    head, body = _outcome(read, lines, settings, watcher.watch_command_line)
     try:
         return {**head, "reads": watcher.notes(has_failed=head["kind"] != "returned")}, body
     except Exception:  # The result matters more.  Without notes it counts as not checked.
@@ -352,6 +373,7 @@ def _outcome(
     read: Callable[[str], bytes],
     lines: dict[str, dict[int, str]],
     settings: dict[tuple[str, str], int],
+    when_loaded: Callable[[], None],
 ) -> tuple[dict[str, Any], bytes]:
     """Load and make the call."""
     script = sys.modules["__main__"] = types.ModuleType("__main__")
@@ -361,6 +383,7 @@ def _outcome(
         kind = "missing" if isinstance(error, ModuleNotFoundError) else "unloadable"
         return _failure(kind, error, lines), b""
     vars(script).update(of_script)
+    when_loaded()
     _set_log_levels(marshal.loads(read("logging")))
     differing = _differing(settings)  # The function may change them.
     try:
@@ -450,6 +473,6 @@ if __name__ == "__main__":
     sys.path[0] = os.path.abspath(sys.path[0])  # The function may change the directory.
     gc.freeze()  # The collections at the exit need not visit the modules so far.
     _this: Any = sys.modules[__name__]
-    sys.exit(main(_this.__loader__.get_data))
+    sys.exit(main(_reader(_this.__loader__)))
 elif __name__ == "__mp_main__":
-    globals().update(_load(globals()["__loader__"].get_data)[2])
+    globals().update(_load(_reader(globals()["__loader__"]))[2])

@@ -16,7 +16,7 @@ import sys
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import FrameType
-    from typing import Any, BinaryIO, Callable, Iterable
+    from typing import Any, BinaryIO, Callable, Iterable, Iterator
 
 FILES_MAX = 10_000
 """The most files and folders that are noted.  Beyond that, none of a call's files is checked."""
@@ -34,6 +34,8 @@ _READ, _MAY_WRITE, _WRITTEN, _LISTED, _MADE = range(5)
 _OTHER = False
 """What a forked worker reports as the state of a path that the caller cannot compare."""
 _READERS_OF_CODE = ("importlib", "_frozen_importlib", "zipimport", "linecache", "tokenize")
+_GO_BETWEENS = ("os", "collections.abc", "genericpath", "pathlib", "pathlib._abc", "pathlib._local")
+_PARSERS = ("argparse", "optparse", "click.core")
 _INSTALLED = ("site-packages", "dist-packages")
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
 
@@ -110,6 +112,7 @@ class Watcher:
         """The first use of each path that the caller cannot compare."""
         self._lacking_files: set[str] = set()
         self._has_missed_files = False
+        self._has_read_command_line = False
         self._pid = os.getpid()
         self._from_children: BinaryIO | None = None
         self._handlers: dict[str, Callable[..., None]] = {
@@ -125,6 +128,7 @@ class Watcher:
         for path in scope["arguments"]:  # C code may open them, which Python does not report.
             self._handed_over(path)
         self._watch_events()
+        self._watch_probes()
         self._watch_variables()
         os.register_at_fork(before=self._prepare_fork)
 
@@ -154,6 +158,24 @@ class Watcher:
                     pass
 
         sys.addaudithook(hook)
+
+    def _watch_probes(self) -> None:
+        """Note each path that the user's own code finds missing, as with `os.path.exists`."""
+        original = os.stat
+
+        def watched(path: Any, **options: Any) -> os.stat_result:
+            try:
+                return original(path, **options)
+            except FileNotFoundError:
+                is_plain = options.get("dir_fd") is None and not _is_compiling()
+                if self._handlers and is_plain and self._is_users(sys._getframe(1)):
+                    self._note(path, _READ)
+                raise
+
+        watched.__module__, watched.__qualname__ = "os", "stat"
+        for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
+            functions.update([watched] if original in functions else [])
+        os.stat = watched
 
     def _opened(self, path: Any, _mode: object, flags: int) -> None:
         if flags & (os.O_WRONLY | os.O_TRUNC):
@@ -238,8 +260,21 @@ class Watcher:
         read = (path for path, use in self._others.items() if use in (_READ, _MAY_WRITE))
         if any(map(os.path.isfile, read)):
             return True
-        unseen = set(self._scope["named"]) - {path for path, _ in self._uses}
+        used = {path for path, _ in self._uses}
+        unseen = set(self._scope["named"]) - used
+        unseen.update(self._folders_read_unseen(used))
         return self._has_missed_files or any(self._counts(path, _READ) for path in unseen)
+
+    def _folders_read_unseen(self, used: set[str]) -> Iterator[str]:
+        """Yield the folders whose files, if any, only C code or another program has opened."""
+        for folder in filter(os.path.isdir, map(os.path.normpath, self._scope["arguments"])):
+            if not any(f"{path}/".startswith(f"{folder}/") for path in used):
+                yield folder
+        parents = {os.path.dirname(path) for path in used}
+        for (folder, use), names in self._uses.items():
+            is_data = use == _LISTED and folder != self._scope["project"]
+            if is_data and names and folder not in parents:
+                yield folder
 
     def _prepare_fork(self) -> None:
         """Open a file through which forked workers, as of a DataLoader, report what they read."""
@@ -335,8 +370,37 @@ class Watcher:
 
         kind.__getitem__, kind.__iter__ = __getitem__, __iter__
 
+    def watch_command_line(self) -> None:
+        """Note from now on whether the user's code or a parser looks for the script's arguments."""
+        watcher = self
+
+        class Arguments(list):  # type: ignore[type-arg]
+            def __getitem__(self, index: Any) -> Any:
+                if index != 0:
+                    self._note()
+                return list.__getitem__(self, index)
+
+            def __len__(self) -> int:
+                self._note()
+                return list.__len__(self)
+
+            def __contains__(self, word: object) -> bool:
+                self._note()
+                return list.__contains__(self, word)
+
+            def __reduce__(self) -> Any:
+                return list, (self.copy(),)
+
+            def _note(self) -> None:
+                frame = sys._getframe(2)
+                if frame.f_globals.get("__name__") in _PARSERS or watcher._is_users(frame):
+                    watcher._has_read_command_line = True
+
+        if self._scope["has_command_line"]:
+            sys.argv = Arguments(sys.argv)
+
     def _is_users(self, frame: FrameType) -> bool:
-        while frame.f_back and frame.f_globals.get("__name__") in ("os", "collections.abc"):
+        while frame.f_back and frame.f_globals.get("__name__") in _GO_BETWEENS:
             frame = frame.f_back
         is_of_script = frame.f_globals.get("__name__") == "__main__"
         return is_of_script or frame.f_code.co_filename.startswith(self._modules_folder)
@@ -358,9 +422,10 @@ class Watcher:
                 lacking.append(name)
             elif self._scope["is_local"] and in_script not in (ABSENT, SECRET):
                 # Other machines have their own values.  Here, an earlier script has started the
-                # reconciler with this one, unless it comes from a file.
+                # reconciler with this one, so that a repeat gets the right one.  That does not hold
+                # if it comes from a file, or if the script has set it after the run's start.
                 lacking.append(name)
-                if not self._scope["has_env_file"]:
+                if not (self._scope["has_env_file"] or name in self._scope["set_later"]):
                     inherited[name] = here
         return inherited, lacking
 
@@ -417,6 +482,7 @@ class Watcher:
             "unchecked": unchecked,
             "lacking_files": lacking_files,
             "lacking_variables": lacking_variables,
+            "lacks_command_line": self._has_read_command_line,
         }
 
     def _in_project(self, by_path: dict[str, str]) -> dict[str, str]:

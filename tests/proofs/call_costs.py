@@ -1,13 +1,18 @@
 """Measures what the calls of `ClusterExecutor` cost, and fails if a figure misses its aim.  Run it
 on a quiet machine, with the extra `peers` and TMPDIR on a disk.
 
-    python -m tests.proofs.call_costs [trivial] [one-more]
+    python -m tests.proofs.call_costs [trivial] [one-more] [latency] [many-files] [shared]
 
 trivial   The CPU time of all processes for a script that makes 40 trivial calls, in turns with
           submitit's local executor.  It includes the start and the end of the background run.
 one-more  The cost of a call from `submit` to its result, in a run with 10 000 finished calls and
           in a run with 100.  The finished calls are copies of one real call's record and outputs.
           Calls follow each other for 30 s, so that the reconciler's periodic work counts too.
+latency   The time of a trivial call from `submit` to its result, in turns with the start of a
+          Python that imports cloudpickle.
+many-files  The time and memory of a call that opens 100 000 small files, in turns with the same
+          call when it notes nothing.
+shared    The disk space of 500 waiting calls that share an argument of 200 MB.
 """
 
 import ctypes
@@ -16,10 +21,11 @@ import resource
 import shutil
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
-from contextlib import chdir
+from contextlib import chdir, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -27,6 +33,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster_reconciler import ClusterExecutor
+from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.actors.records.contents import with_contents
 from cluster_reconciler.actors.records.format import encoded
 from cluster_reconciler.actors.records.reader import read
@@ -52,6 +60,14 @@ values = [job.result() for job in LocalExecutor("logs").map_array(square, number
 """
 CPU_OF_ALL, OWN_CPU, TIME = "CPU of all processes", "CPU of the caller and the reconciler", "time"
 NAME, FEW, BATCH, SETTLE_S = "call", 100, 500, 10
+FILES, SHARING = 100_000, 500
+WITH_PEAK = """
+import os, sys
+_, status, usage = os.wait4(os.spawnv(os.P_NOWAIT, sys.argv[1], sys.argv[1:]), 0)
+print(usage.ru_maxrss)
+sys.exit(status != 0)
+"""
+"""Prints a command's peak memory in kB.  A child of this large process would inherit its peak."""
 
 
 def run_script(side, calls):
@@ -88,8 +104,7 @@ def record_calls(count):
 
 def calls_after(count, seconds):
     """Return the mean seconds of calls that follow each other, after `count` finished calls."""
-    with tempfile.TemporaryDirectory(prefix="call-costs-") as folder, chdir(folder):
-        os.environ["XDG_STATE_HOME"] = f"{folder}/state"
+    with own_project():
         rows = record_calls(count)
         with ClusterExecutor(NAME, resume=True) as pool:
             for at in range(0, count, BATCH):
@@ -105,7 +120,6 @@ def calls_after(count, seconds):
                 calls += 1
             used = time.process_time() + cpu_of(reconciler) - before
             elapsed = time.monotonic() - began
-        assert collect_all(60), "the run has left a process"
     return {OWN_CPU: used / calls, TIME: elapsed / calls}
 
 
@@ -145,7 +159,95 @@ def one_more(options):
     return compare(measure, (options.after, FEW), {OWN_CPU: 2, TIME: 2}, options.turns)
 
 
-PARTS = {"trivial": trivial, "one-more": one_more}
+@contextmanager
+def own_project():
+    with tempfile.TemporaryDirectory(prefix="call-costs-") as folder, chdir(folder):
+        os.environ["XDG_STATE_HOME"] = f"{folder}/state"
+        yield Path(folder)
+        assert collect_all(60), "the run has left a process"
+
+
+def timed(work):
+    began = time.monotonic()
+    work()
+    return {TIME: time.monotonic() - began}
+
+
+def latency(options):
+    print(
+        f"{'from submit to the result':40}{'a call':30}{'import cloudpickle':30}ratio", flush=True
+    )
+    with own_project(), ClusterExecutor(NAME) as pool:
+        sides = (
+            lambda: pool.submit(abs, -1).result(),
+            partial(subprocess.run, [sys.executable, "-c", "import cloudpickle"], check=True),
+        )
+        sides[0]()  # The reconciler imports some modules only for its first job.
+        return compare(timed, sides, {TIME: 1.6}, 20 * options.turns)
+
+
+def many_files(options):
+    print(f"{f'a call that opens {FILES} files':40}{'observed':30}{'not observed':30}ratio")
+
+    def read_all(folder):
+        for number in range(FILES):
+            with open(f"{folder}/{number % 100}/{number}") as file:
+                file.read()
+
+    peaks = {}
+
+    def run(path):
+        began = time.monotonic()
+        command = [sys.executable, "-c", WITH_PEAK, sys.executable, path]
+        peaks[path] = int(subprocess.check_output(command, cwd="node")) / 1000
+        return {TIME: time.monotonic() - began}
+
+    with own_project() as project:
+        for number in range(FILES):
+            os.makedirs(f"data/{number % 100}", exist_ok=True)
+            Path(f"data/{number % 100}/{number}").write_text("small")
+        os.mkdir("node")
+        paths = project / "observed", project / "plain"
+        for path, surroundings in zip(paths, (Surroundings({}, is_local=True), None), strict=True):
+            Packer("", surroundings).pack(read_all, [str(project / "data")], {}).save(path)
+            run(path)
+        is_quick = compare(run, paths, {TIME: 1.2}, 5 * options.turns)
+    return is_within("more memory", peaks[paths[0]] - peaks[paths[1]], 20) and is_quick
+
+
+def shared(_options):
+    print(f"{SHARING} calls that share an argument of 200 MB", flush=True)
+
+    def work(number, data, gate):
+        while not os.path.exists(gate):
+            time.sleep(0.1)
+        return data[number]
+
+    data = os.urandom(200 * 10**6)
+    with own_project() as project, ClusterExecutor(NAME, parallel=1) as pool:
+        began = time.monotonic()
+        futures = [pool.submit(work, n, data, str(project / "gate")) for n in range(SHARING)]
+        print(f"  {'one submit':38}{(time.monotonic() - began) / SHARING:.3g} s")
+        used = int(subprocess.check_output(["du", "-sk", "."]).split()[0]) * 1024 / 10**6
+        for future in futures[:2:-1]:
+            future.cancel()
+        Path("gate").touch()
+        assert bytes(future.result() for future in futures[:3]) == data[:3]
+    return is_within("disk space", used, 500)
+
+
+def is_within(figure, megabytes, aim):
+    print(f"  {figure:38}{megabytes:.3g} MB, aim {aim}: {'met' if megabytes < aim else 'MISSED'}")
+    return megabytes < aim
+
+
+PARTS = {
+    "trivial": trivial,
+    "one-more": one_more,
+    "latency": latency,
+    "many-files": many_files,
+    "shared": shared,
+}
 
 
 def main():

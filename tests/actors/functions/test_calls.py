@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler.actors.functions import errors
-from cluster_reconciler.actors.functions.calls import Packer, group_keys
+from cluster_reconciler.actors.functions import call_files, errors
+from cluster_reconciler.actors.functions.calls import Packer, Variant, group_keys
 from cluster_reconciler.actors.functions.outcomes import FAILED, read_outcome
 from cluster_reconciler.executors.node import call as program
 from tests.kits.waiting import until
@@ -28,11 +28,13 @@ pytestmark = pytest.mark.process
 class Ran:
     """One call, after a Python without any installed package has run it."""
 
-    def __init__(self, folder, function, *args):
+    def __init__(self, folder, function, *args, env=None):
         self.folder, self.call = folder, Packer().pack(function, args, {})
         self.call.save(folder / "file")
         command = [sys.executable, "-E", "-S", "file"]
-        ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+        ended = subprocess.run(
+            command, cwd=folder, env=env, capture_output=True, text=True, check=False
+        )
         self.code, self.log = ended.returncode, ended.stdout + ended.stderr
 
     def read(self, *, trust=True):
@@ -241,10 +243,11 @@ def test_a_value_comes_with_a_warning_if_its_node_had_another_setting(tmp_path, 
     import with_settings as module
 
     monkeypatch.setitem(sys.modules, "with_settings", sys.modules.pop("with_settings"))
-    monkeypatch.setenv("N", "there")
+
+    ran = Ran(tmp_path, module.f, env={"PATH": os.environ["PATH"], "N": "there"})
 
     with pytest.warns(UserWarning, match=r"another value of with_settings\.N than"):
-        assert Ran(tmp_path, module.f).read(trust=False) == "there"
+        assert ran.read(trust=False) == "there"
 
 
 def test_a_thread_that_waits_for_a_subprocess_is_not_idle():
@@ -312,3 +315,49 @@ def test_a_call_logs_at_the_scripts_levels(tmp_path, caplog):
     ran = Ran(tmp_path, train)
 
     assert ran.log == "INFO:trainer:an epoch has ended\n"
+
+
+def bytes_in(folder):
+    return sum(
+        {f.stat().st_ino: f.stat().st_size for f in folder.rglob("*") if f.is_file()}.values()
+    )
+
+
+@pytest.mark.parametrize("kind", ["buffer", "small objects"])
+@pytest.mark.parametrize("way", ["argument", "item", "closure"])
+def test_a_large_argument_is_stored_once_until_its_last_call_is_removed(tmp_path, kind, way):
+    data = os.urandom(4 * 2**20) if kind == "buffer" else [os.urandom(999) for _ in range(4200)]
+    packer, calls = Packer(), tmp_path / "calls"
+
+    for label in ("a", "b" * 999, "c" * 70_000):
+        function, args = {
+            "argument": (lambda label, data: (label[0], len(data)), (label, data)),
+            "item": (lambda job: (job["label"][0], len(job["in"])), [{"label": label, "in": data}]),
+            "closure": (lambda label: (label[0], len(data)), [label]),
+        }[way]
+        call = packer.pack(function, args, {})
+        call.save(calls / label[0])
+
+    assert 4 * 2**20 < bytes_in(calls) < 5 * 2**20
+    call_files.remove(calls / "a")
+    call_files.remove(calls / "b")
+    subprocess.run([sys.executable, "-E", "-S", "calls/c"], cwd=tmp_path, check=True)
+    assert read_outcome(tmp_path, call.key, {}, trust=False) == ("c", len(data))
+    call_files.remove(calls / "c")
+    assert bytes_in(calls) == 0
+
+
+def test_a_large_call_keeps_its_objects_shared_and_can_spawn_workers(tmp_path, monkeypatch):
+    script = type(sys)("__main__")
+    monkeypatch.setitem(sys.modules, "__main__", script)
+    exec(f"{SPAWNS}\ndef f(data, item): return data[0] is item, main(['spawn'])", vars(script))
+    data = [[os.urandom(999)] for _ in range(1100)]
+
+    assert Ran(tmp_path, script.f, data, data[0]).read() == (True, 9)
+
+
+def test_a_variant_runs_in_place_of_its_original_and_has_its_key_and_name(tmp_path):
+    ran = Ran(tmp_path, Variant(abs, lambda number: "checked"), -1)
+    original = Packer().pack(abs, [-1], {})
+
+    assert (ran.call.key, ran.call.name, ran.read()) == (original.key, "abs", "checked")

@@ -48,6 +48,7 @@ class Memory:
         self.views, self.nodes, self.events, self.warnings = {}, {}, [], []
         self.info = RunInfo("t", "t", "", "running", 1)
         self.now = self.steps = self.asked = self.takeovers = 0
+        self.remove = lambda _: None
         self.hint = self.release = self.mark_ending = self.close_matrix = lambda *_: ""
         self.is_ending = self.has_ended = lambda: self.info.state == "ended"
         self.monotonic = lambda: self.now
@@ -55,7 +56,7 @@ class Memory:
         self.rerun_failed = self.restart = self.start
         self.why_again = lambda _: "env has changed"
 
-    def sleep(self, _):
+    def pause(self):
         self.steps += 1
         time.sleep(0.002)
 
@@ -128,6 +129,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.setattr(call_run, "CallRun", lambda _: memory)
     monkeypatch.setattr(executor, "read_outcome", lambda *_, **__: "value")
     monkeypatch.setattr(follower, "time", memory)
+    monkeypatch.setattr(follower.Follower, "_pause", memory.pause)
     monkeypatch.setattr(follower, "logger", log)
     yield memory
     memory.end()
@@ -475,3 +477,13 @@ def test_an_attached_call_whose_data_was_edited_is_named_or_repeated_at_its_end(
         run.set("t-0", "succeeded")
     assert future.result(DEADLINE_S) == "value"
     assert ("t-0 (a.csv has changed)" in run.warnings[-1]) == (mode is Mode.RESUME)
+
+
+def test_an_earlier_scripts_running_call_keeps_the_file_from_which_it_reads(run):
+    key = Packer().pack(abs, [1], {}).key
+    run.earlier(1, "running", values={"function": "abs", "call": key})
+    (run.path / key).write_text("of an earlier version")
+
+    taken(ClusterExecutor(), 1)
+
+    assert (run.path / key).read_text() == "of an earlier version"

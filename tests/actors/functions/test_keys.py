@@ -105,6 +105,7 @@ def project(tmp_path, monkeypatch):
         "import importlib\ndef f(name): importlib.import_module(name)",
     ],
 )
+@pytest.mark.process
 def test_an_edit_of_a_reached_module_changes_the_key_and_a_comment_does_not(project, source):
     packer, keys = Packer(), []
 
@@ -153,11 +154,6 @@ def test_a_call_has_no_key_if_a_module_extends_sys_path_only_on_the_node(
     (project / "model.py").write_text(f"import sys\n{module}")
 
     assert (not packed(source).why_no_key) == has_key
-
-
-def test_assigning_to_a_constant_of_a_module_warns_that_the_call_will_not_see_it(project):
-    with pytest.warns(UserWarning, match=r"mine\.deep\.N has another value"):
-        packed("from mine import deep\ndeep.N = 2\ndef f(): return deep.N")
 
 
 def test_a_running_script_keeps_its_modules_until_it_reloads_them(project, monkeypatch):
@@ -230,6 +226,7 @@ def test_a_call_names_the_settings_of_a_module_that_only_its_node_imports(projec
         ("HF_TOKEN = os.getenv('N')", False),
     ],
 )
+@pytest.mark.process
 def test_the_key_covers_what_a_module_reads_at_its_import(project, monkeypatch, text, counts):
     (project / "deep.py").write_text(f"import os\n{text}")
     calls = []
@@ -242,10 +239,3 @@ def test_the_key_covers_what_a_module_reads_at_its_import(project, monkeypatch, 
 
     assert [call.key != calls[0].key for call in calls] == [False, False, counts]
     assert not calls[0].unchecked
-
-
-def test_changing_an_item_of_a_modules_constant_warns(project):
-    (project / "deep.py").write_text("CFG = {'lr': 1}")
-
-    with pytest.warns(UserWarning, match=r"mine\.deep\.CFG has another value"):
-        packed("from mine import deep\ndeep.CFG['lr'] = 2\ndef f(): return deep.CFG")

@@ -37,13 +37,15 @@ class Project:
         self.is_local = True
         self.inherited = ()
         self.of_node = {}
+        self.surroundings = None
 
     def call(self, source, *args):
         """Run `source` as a script, call its `f` on the node, and return the value."""
         scope = {"__name__": "__main__", "HERE": self.folder, "Path": Path}
         scope |= {module.__name__: module for module in MODULES}
         exec(source, scope)
-        call = Packer("", Surroundings({}, is_local=self.is_local)).pack(scope["f"], args, {})
+        surroundings = self.surroundings or Surroundings({}, is_local=self.is_local)
+        call = Packer("", surroundings).pack(scope["f"], args, {})
         call.save(self.node / "file")
         env = {name: os.environ[name] for name in ("PATH", *self.inherited)} | self.of_node
         env["PYTHONPATH"] = str(self.site)
@@ -307,8 +309,9 @@ def test_a_log_that_only_a_configuration_names_makes_nothing_stale(project):
 )
 def test_a_file_outside_the_project_that_nothing_names_is_reported_as_not_checked(project, run):
     Path("../other.txt").touch()
+    read = "Path(os.getcwd()).with_name('other.txt').read_text"
 
-    project.call(f"def f(): read = (HERE.parent / 'other.txt').read_text; {run}")
+    project.call(f"def f(): read = {read}; {run}")
 
     assert project.verdict() == Done(("files",))
 
@@ -330,3 +333,58 @@ def test_a_call_carries_nothing_from_which_a_variable_can_be_guessed(project, mo
 
     assert call_reads.digest_of(b"hunter2")[:8].encode() not in (project.node / "file").read_bytes()
     assert project.lacks() == ""
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "os.system(f'cat {folder}/* >/dev/null')",
+        "[os.system(f'cat {file} >/dev/null') for file in folder.iterdir()]",
+    ],
+)
+def test_a_folder_whose_files_only_another_program_opens_is_not_checked(project, body):
+    project.call(f"def f(folder): {body}", project.folder / "data")
+
+    assert project.verdict() == Done(("files",))
+
+
+def test_a_file_that_the_call_has_only_probed_is_named_or_makes_it_stale(project):
+    project.call("def f(): os.path.isfile('data/a.csv'), (HERE / 'own.toml').exists()")
+    assert project.why_stale() == ""
+    assert "lacks data/a.csv" in project.lacks()
+
+    Path("own.toml").touch()
+
+    assert project.why_stale() == "own.toml has changed"
+
+
+def test_a_variable_that_the_script_sets_after_the_runs_start_is_named_and_repeats_nothing(
+    project, monkeypatch
+):
+    monkeypatch.setenv("LANG", "de")
+    project.of_node = {"LANG": "de"}
+    project.surroundings = Surroundings({}, is_local=True)
+    monkeypatch.setenv("LANG", "fr")
+
+    project.call("def f(): return os.environ['LANG']")
+
+    assert "value of LANG" in project.lacks()
+    assert project.why_stale() == ""
+
+
+@pytest.mark.parametrize(
+    ("body", "is_named"),
+    [
+        ("argparse.ArgumentParser().parse_args()", True),
+        ("'--fast' in sys.argv", True),
+        ("argparse.ArgumentParser().parse_args([]), sys.argv[0]", False),
+    ],
+)
+def test_a_call_that_looks_for_the_scripts_arguments_is_told_that_it_has_none(
+    project, monkeypatch, body, is_named
+):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--fast"])
+
+    project.call(f"import argparse, sys\ndef f(): {body}")
+
+    assert ("sys.argv" in project.lacks()) == is_named

@@ -1,0 +1,224 @@
+"""What a script has set in its own modules reaches its calls and their keys, and nothing else does."""
+
+import importlib
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import NotPicklable
+from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.outcomes import read_outcome
+from cluster_reconciler.actors.functions.state import changes
+
+pytestmark = pytest.mark.process
+
+
+class Script:
+    """A script in this process with the module `conf`, whose calls run in another folder."""
+
+    def __init__(self, node):
+        self.node = node
+        self.scope = {"__name__": "__main__"}
+        self.packer = Packer()
+
+    def begin(self, module):
+        Path("conf.py").write_text(module)
+        importlib.invalidate_caches()
+        self.run("import conf")
+
+    def run(self, source):
+        exec(source, self.scope)
+
+    def call(self):
+        return self.packer.pack(sys.modules["conf"].f, (), {})
+
+    def value_of(self, call, **env):
+        call.save(self.node / "file")
+        subprocess.run([sys.executable, "-S", "file"], cwd=self.node, env=env, check=False)
+        return read_outcome(self.node, call.key, call.classes, trust=True)
+
+
+@pytest.fixture
+def script(tmp_path, monkeypatch):
+    for name in ("project", "node"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.syspath_prepend(tmp_path / "project")
+    monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
+    yield Script(tmp_path / "node")
+    sys.modules.pop("conf", None)
+
+
+@pytest.mark.parametrize(
+    ("module", "change"),
+    [
+        ("N = 1\ndef f(): return N", "conf.N = ?"),
+        ("C = {'n': [1]}\ndef f(): return C['n'][0]", "conf.C['n'][0] = ?"),
+        ("def f(): return globals().get('N', 1)", "conf.N = ?"),
+        ("class C: _n = 1\ndef f(): return C()._n", "conf.C._n = ?"),
+        ("C = {'n': 1}\ndef f(c=C): return c['n']", "conf.C['n'] = ?"),
+        ("def f(): return f.n\nf.n = 1", "conf.f.n = ?"),
+        (
+            "class C:\n def __call__(s): return 1\ndef f(): return C()()",
+            "conf.C.__call__ = lambda s: ?",
+        ),
+        (
+            "import functools\nN = 1\n@functools.cache\ndef g(): return N\ndef f(): return g()",
+            "conf.N = ?",
+        ),
+    ],
+)
+def test_a_changed_variable_arrives_and_gives_the_call_a_new_key(script, module, change):
+    script.begin(module)
+    calls = [script.call()]
+
+    for value in "232":
+        script.run(change.replace("?", value))
+        calls.append(script.call())
+
+    assert script.value_of(calls[2]) == 3
+    assert len({call.key for call in calls}) == 3 and calls[1].key == calls[3].key
+    assert not any(call.warnings for call in calls)
+
+
+def test_a_change_that_the_call_cannot_read_and_a_renewed_secret_keep_the_key(script):
+    script.begin("OTHER, API_KEY = 1, ''\ndef g(): return OTHER\ndef f(): return API_KEY")
+    script.run("conf.API_KEY = 'old'")
+    before = script.call()
+
+    script.run("conf.OTHER, conf.API_KEY = 2, 'new'")
+
+    assert script.call().key == before.key
+    assert script.value_of(script.call()) == "new"
+
+
+def test_a_value_that_a_module_computes_for_its_machine_stays_the_nodes_own(script):
+    script.begin("""
+import os
+DEVICE = "cuda" if "GPU" in os.path.expandvars("$KIND") else "cpu"
+RATE = 1
+def f(): return DEVICE, RATE
+""")
+    script.run("conf.RATE = 5")
+
+    assert script.value_of(script.call(), KIND="GPU") == ("cuda", 5)
+
+
+def test_a_timestamp_is_named_and_is_in_no_key_even_beside_a_changed_field(script):
+    script.begin("""
+import time, types
+STAMP = time.strftime("%H:%M")
+current = types.SimpleNamespace(rate=1, began=time.time())
+def f(): return STAMP and current.rate
+""")
+    script.run("conf.STAMP = 'a minute ago'; conf.current.rate = 5")
+    before = script.call()
+
+    script.run("conf.STAMP = 'now'; conf.current.began += 1")
+
+    assert script.call().key == before.key and script.value_of(before) == 5
+    assert ["each import gives conf.STAMP another" in text for text in before.warnings] == [True]
+
+
+def test_an_object_that_two_variables_share_is_one_object_on_the_node(script):
+    script.begin("FAST, SLOW = object(), object()\nmode = []\ndef f(): return mode[0] is FAST")
+    script.run("conf.mode.append(conf.FAST)")
+
+    assert script.value_of(script.call()) is True
+
+
+def test_a_connection_that_the_script_has_opened_is_named_and_the_call_opens_its_own(script):
+    script.begin("""
+import sqlite3
+_db = None
+def f():
+    global _db
+    _db = _db or sqlite3.connect(":memory:")
+    return _db.execute("select 7").fetchone()[0]
+""")
+    script.run("conf.f()")
+    call = script.call()
+    script.run("conf._db.close()")
+
+    assert script.value_of(call) == 7
+    assert "conf._db cannot be pickled" in call.warnings[0]
+
+
+def test_a_change_that_cannot_be_sent_is_an_error_that_names_it(script):
+    script.begin("import threading\nC = {'n': 1, 'lock': threading.Lock()}\ndef f(): return C['n']")
+    assert not script.call().warnings
+
+    script.run("conf.C['n'] = 2")
+
+    with pytest.raises(NotPicklable, match=r"has changed conf\.C\.n, but conf\.C cannot"):
+        script.call()
+
+
+@pytest.mark.parametrize(
+    "cleaning", ["open(HERE / 'out/a', 'w').close()", "shutil.rmtree(HERE / 'out')"]
+)
+def test_a_fresh_import_destroys_no_file_of_the_project(script, cleaning):
+    Path("out").mkdir()
+    script.begin(f"""
+import pathlib, shutil
+HERE = pathlib.Path(__file__).parent
+{cleaning}
+def f(): return HERE
+""")
+    Path("out").mkdir(exist_ok=True)
+    Path("out/a").write_text("a result")
+
+    [warning] = script.call().warnings
+
+    assert Path("out/a").read_text() == "a result"
+    assert "conf.HERE" in warning and "it would change" in warning
+
+
+def test_a_module_that_reads_a_file_of_the_project_at_its_import_can_be_compared(script):
+    Path("rate.txt").write_text("1")
+    script.begin("with open('rate.txt') as file: N = int(file.read())\ndef f(): return N")
+
+    assert not script.call().warnings and os.listdir().count("rate.txt") == 1
+
+
+def test_a_notebook_does_not_undo_an_edit_of_a_module_with_the_old_value(script):
+    script.begin("N = 1\ndef f(): return N")
+    script.call()
+
+    Path("conf.py").write_text("N = 22\ndef f(): return N")
+
+    assert script.value_of(script.call()) == 22
+    assert "conf.py was edited after its import; reload it" in script.call().warnings[0]
+    importlib.reload(sys.modules["conf"])
+    assert not script.call().warnings
+
+
+def test_a_module_of_definitions_and_constants_is_not_imported_again(script, monkeypatch):
+    monkeypatch.setattr(changes, "fresh_fingerprints", None)
+    script.begin("""
+import logging, os.path as paths
+from math import sqrt
+log, RATE = logging.getLogger(), 0
+SIZES = [1, 2]
+class Net:
+    @property
+    def size(self): return SIZES
+    @staticmethod
+    def make(depth=3): return Net()
+def f(): return log.info(sqrt(Net.make().size[0])), paths.sep
+""")
+
+    assert not script.call().warnings
+
+
+@pytest.mark.parametrize(("seed", "is_named"), [("0", True), ("", False)])
+def test_a_modules_generator_is_named_if_calls_would_draw_the_same(script, seed, is_named):
+    script.begin(f"import random\nrng = random.Random({seed})\ndef f(): return rng.random()")
+
+    first, second = script.call(), script.call()
+
+    assert (script.value_of(first) == script.value_of(second)) == is_named
+    assert not first.warnings and len(second.warnings) == is_named
