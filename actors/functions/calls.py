@@ -40,6 +40,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.functions import call_files
 from cluster_reconciler.actors.functions.errors import NotPicklable
 from cluster_reconciler.actors.functions.generators import SentGenerators
+from cluster_reconciler.actors.functions.hydra_whitelist import with_whitelist
 from cluster_reconciler.actors.functions.keys import PATHS_MAX, Hasher, names_in
 from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import values_of
@@ -95,17 +96,6 @@ class Call(Struct, frozen=True):
         call_files.save(Path(path), _common_part(), self.members)
 
 
-class Variant(Struct, frozen=True):
-    """A function that differs from `original` only by checks, so that its calls keep their keys."""
-
-    original: Callable[..., object]
-    sent: Callable[..., object]
-
-    def __call__(self, *args: object, **kwargs: object) -> object:
-        """Call the variant."""
-        return self.sent(*args, **kwargs)
-
-
 def group_keys(
     folder: str | os.PathLike[str], python: str, given: Mapping[str, Any]
 ) -> dict[str, Any]:
@@ -151,10 +141,9 @@ class Packer:
         self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Call:
         """Return the call `function(*args, **kwargs)` with its key.  Raises NotPicklable."""
-        variant = function if isinstance(function, Variant) else Variant(function, function)
-        name, call = _name_of(variant.original), (variant.original, (*args,), {**kwargs})
+        name, call = _name_of(function), (function, (*args,), {**kwargs})
         try:
-            pickler, pieces, count = _pickled((variant.sent, *call[1:]))
+            pickler, pieces, count = _pickled((with_whitelist(function), *call[1:]))
         except Exception as error:
             culprit = _culprit(name, args, kwargs)
             remedy = "create such objects inside the function"

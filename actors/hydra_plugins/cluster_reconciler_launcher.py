@@ -14,7 +14,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from hydra import utils, version
+from hydra import version
 from hydra._internal.callbacks import Callbacks
 from hydra.core.config_store import ConfigStore
 from hydra.core.hydra_config import HydraConfig
@@ -79,13 +79,11 @@ class ClusterLauncher(Launcher):  # type: ignore[misc]
         from cluster_reconciler import ClusterExecutor  # noqa: PLC0415
 
         setup_globals()
-        whitelist = getattr(self._context, "execution_whitelist", None)  # Hydra 1.4 has it.
-        guard = {} if whitelist is None else {"execution_whitelist": whitelist}
-        configure_log(self._config.hydra.hydra_logging, self._config.hydra.verbose, **guard)
+        configure_log(self._config.hydra.hydra_logging, self._config.hydra.verbose)
         # All batches share the machines and the budget.  The executor ends with the program.
         pool = self._pool = self._pool or ClusterExecutor(**self._settings)
         log.info("Launching %d jobs in the run %s", len(job_overrides), pool.run.name)
-        function, jobs = _job_function(self._task, whitelist), {}
+        function, jobs = _job_function(self._task), {}
         try:
             for number, overrides in enumerate(job_overrides, initial_job_idx):
                 config = self._context.config_loader.load_sweep_config(self._config, [*overrides])
@@ -109,16 +107,11 @@ class ClusterLauncher(Launcher):  # type: ignore[misc]
         return [*jobs.values()]
 
 
-def _job_function(
-    task: TaskFunction, whitelist: object
-) -> Callable[[DictConfig, list[str]], object]:
+def _job_function(task: TaskFunction) -> Callable[[DictConfig, list[str]], object]:
     """Return the function that runs one job on a node.
 
     A nested function is pickled with its code, so the node needs Hydra but not this package.
-    The bytecode of `job` is in the key of every call, so an edit of it repeats finished jobs.
     """
-    from cluster_reconciler.actors.functions.calls import Variant  # noqa: PLC0415
-
     base = str(version.getbase())
     resolvers = {
         name: resolver
@@ -135,21 +128,7 @@ def _job_function(
         context = HydraContext(config_loader=None, callbacks=Callbacks(config))
         return run_job(task, config, "hydra.sweep.dir", "hydra.sweep.subdir", context).return_value
 
-    if whitelist is None:
-        return job
-    allowing = utils.execution_whitelist
-
-    def guarded_job(config: DictConfig, _targets: list[str]) -> object:
-        version.setbase(base)
-        setup_globals()
-        BaseContainer._resolvers.update(resolvers)
-        JobRuntime.instance().set("name", config.hydra.job.name)
-        config.hydra.runtime.cwd = os.getcwd()
-        with allowing(whitelist):
-            context = HydraContext(None, Callbacks(config), execution_whitelist=whitelist)
-        return run_job(task, config, "hydra.sweep.dir", "hydra.sweep.subdir", context).return_value
-
-    return Variant(job, guarded_job)
+    return job
 
 
 def _for_a_node(config: DictConfig) -> DictConfig:

@@ -33,6 +33,7 @@ from tests.kits.clouds.vast_kit import environment, project_at_vast
 from tests.kits.exec_kit import provider_table
 from tests.kits.schedulers.alice import alice_on
 from tests.kits.seeds import SEED
+from tests.kits.ssh.outage_kit import released_build
 from tests.kits.variants import proofs
 from tests.kits.waiting import DEADLINE_S, until
 from tests.kits.web.web_kit import dashboard
@@ -43,12 +44,12 @@ TUNE = """
 import json, os, sys
 from cluster_reconciler import ClusterExecutor
 
-def train(lr):
-    return {"loss": 1 / lr, "token": os.urandom(4).hex()}
+def train(lr, data=b""):
+    return {"loss": 1 / lr, "size": len(data), "token": os.urandom(4).hex()}
 
 keys = dict(provider=sys.argv[1], accept_price=True, time_limit="10m")
 with ClusterExecutor(name="tune", parallel=1, resume=True, **keys) as pool:
-    print(json.dumps(list(pool.map(train, [2, 4]))))
+    print(json.dumps(list(pool.map(train, [2, 4], [b"", bytes(2**21)]))))
     error = pool.submit(train, 0).exception()
     assert isinstance(error, ZeroDivisionError) and "1 / lr" in str(error.__cause__), error
 """
@@ -146,7 +147,7 @@ def tune(kind, user, tmp_path, request):
 def test_one_script_runs_on_each_kind_and_its_second_start_repeats_no_success(tune):
     first = json.loads(tune())
 
-    assert [result["loss"] for result in first] == [0.5, 0.25]
+    assert [(result["loss"], result["size"]) for result in first] == [(0.5, 0), (0.25, 2**21)]
     assert json.loads(tune()) == first
 
 
@@ -190,6 +191,52 @@ def test_twenty_kills_at_random_moments_repeat_no_call(user):
 
     assert output_of(GATED, 21).split() == [f"{n}.5" for n in range(21)]
     assert begun() == [*range(21)] and not list_runs()
+
+
+WITH_MODULES = """
+import os, sys, time
+from fractions import Fraction
+import model
+from cluster_reconciler import ClusterExecutor
+
+def train(n, here, data):
+    with open(f"{here}/begun", "a") as file:
+        print(n, file=file)
+    while not os.path.exists(f"{here}/gate-{n}"):
+        time.sleep(0.05)
+    return Fraction(model.scaled(data[n]))
+
+data = bytes(range(256)) * 2**14
+with ClusterExecutor(name="tune", parallel=1, resume=True) as pool:
+    for call in [pool.submit(train, n, os.getcwd(), data) for n in range(int(sys.argv[1]))]:
+        print(call.result(), flush=True)
+"""
+MODEL = """
+import pathlib, time
+ROOT, BEGAN, OPTIONS = pathlib.Path(__file__).parent, time.time(), {"scale": [2]}
+def scaled(n): return ROOT and BEGAN and n * OPTIONS["scale"][0]
+"""
+
+
+def test_the_calls_of_0_5_0_keep_their_keys_beside_large_arguments_and_module_variables(
+    user, tmp_path, monkeypatch
+):
+    if (old := released_build("9567853", tmp_path / "old")) is None:
+        pytest.skip("this clone lacks the commit of version 0.5.0")
+    Path("model.py").write_text(MODEL)
+    let_finish(0)
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(old))
+        with script(WITH_MODULES, 3) as process:
+            assert process.stdout.readline() == "0\n"
+            until(lambda: begun() == [0, 1])
+
+    with script(WITH_MODULES, 4) as process:
+        assert process.stdout.readline() == "0\n"
+        let_finish(1, 2, 3)
+
+        assert process.communicate(timeout=DEADLINE_S)[0].split() == ["2", "4", "6"]
+    assert begun() == [0, 1, 2, 3]
 
 
 def test_an_edit_gets_no_old_result_and_deletes_none_and_ctrl_c_ends_the_run(user):

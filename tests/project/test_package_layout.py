@@ -3,6 +3,7 @@
 import ast
 import re
 import tomllib
+from hashlib import sha256
 
 import pytest
 
@@ -133,3 +134,10 @@ def test_the_changelog_has_an_unreleased_section_and_the_current_version(reposit
     changelog = (repository / "CHANGELOG.md").read_text(encoding="utf-8")
     assert "## [Unreleased]" in changelog
     assert project["project"]["version"] in changelog
+
+
+def test_the_hydra_launcher_is_the_released_file_because_it_is_in_the_key_of_every_job(repository):
+    launcher = repository / "actors/hydra_plugins/cluster_reconciler_launcher.py"
+
+    assert [*launcher.parent.glob("*.py")] == [launcher]
+    assert sha256(launcher.read_bytes()).hexdigest().startswith("f6aee855a335d8f6")

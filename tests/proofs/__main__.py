@@ -148,6 +148,9 @@ PROOFS = {
         """tests.proofs.recipes --mistakes
         tests.proofs.lightning_sweep""",
     ),
+    "hydra-launcher": Proof(
+        "Hydra's whitelist holds, and a sweep of 0.5.0 resumes", "tests.proofs.hydra_launcher"
+    ),
     "schedulers": Proof(
         "kills of the reconciler on Slurm and Kubernetes, and what nodes cost there",
         """tests.proofs.scheduler_kills slurm --seed SEED

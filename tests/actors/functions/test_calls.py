@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from cluster_reconciler.actors.functions import call_files, errors
-from cluster_reconciler.actors.functions.calls import Packer, Variant, group_keys
+from cluster_reconciler.actors.functions.calls import Packer, group_keys
 from cluster_reconciler.actors.functions.outcomes import FAILED, read_outcome
 from cluster_reconciler.executors.node import call as program
 from tests.kits.waiting import until
@@ -354,10 +354,3 @@ def test_a_large_call_keeps_its_objects_shared_and_can_spawn_workers(tmp_path, m
     data = [[os.urandom(999)] for _ in range(1100)]
 
     assert Ran(tmp_path, script.f, data, data[0]).read() == (True, 9)
-
-
-def test_a_variant_runs_in_place_of_its_original_and_has_its_key_and_name(tmp_path):
-    ran = Ran(tmp_path, Variant(abs, lambda number: "checked"), -1)
-    original = Packer().pack(abs, [-1], {})
-
-    assert (ran.call.key, ran.call.name, ran.read()) == (original.key, "abs", "checked")
