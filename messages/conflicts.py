@@ -50,7 +50,8 @@ def lifecycle_of(group: RunNodeGroupSpec) -> Lifecycle:
 def _within(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
     lifecycle = lifecycle_of(group)
     if lifecycle.is_job and not group.boot.start_swactor_command.strip():
-        yield "restart", "a job needs a command", "add one, or remove restart"
+        key = "matrix" if group.matrix else "restart"
+        yield key, "a job needs a command", f"add one, or remove {key}"
     if group.after and group.boot.lifecycle is None:
         yield "after", "after needs a lifecycle", "give its boot one, such as Lifecycle()"
     if group.parallel is not None:

@@ -72,7 +72,8 @@ def _group_keys(group: object, provider: str | None) -> object:
 
 def _is_job(group: dict[str, Any]) -> bool:
     lifecycle = _table(_table(group.get("boot")).get("lifecycle"))
-    return bool((lifecycle | group).get("restart", "always") != "always")
+    default = "on-failure" if group.get("matrix") else "always"
+    return bool((lifecycle | group).get("restart", default) != "always")
 
 
 def _plain(table: object) -> dict[str, Any]:

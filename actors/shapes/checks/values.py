@@ -252,6 +252,10 @@ class Checked:
         }
         fields |= {name: value for name, value in values.items() if value is not None}
         short = {name: fields.pop(name) for name in [*fields] if keys[name].to}
+        # The key decides and not its rows, so that a faulty matrix causes no faults of a service.
+        long_restart = (*path, *GROUP_KEYS["restart"].destination)
+        if values.get("matrix") is not None and long_restart not in self._document.positions:
+            short.setdefault("restart", "on-failure")
         restart_on = kinds.kind_of(kind).restart_on
         group = self.groups[path] = GroupTable(
             **fields, short=short, kind_restarts_on=restart_on, is_sampled=bool(size)

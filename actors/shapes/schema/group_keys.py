@@ -217,7 +217,8 @@ class GroupKeys(TypedDict, total=False):
     restart: Annotated[
         str,
         Key(
-            'With "on-failure" or "never" the group is a job, which ends.  Default: "always".',
+            'With "on-failure" or "never" the group is a job, which ends.  Default: "always", '
+            'or "on-failure" with a `matrix`.',
             choices=get_args(RestartPolicy),
             to="boot.lifecycle.restart",
         ),

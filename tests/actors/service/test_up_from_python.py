@@ -126,6 +126,10 @@ def test_the_generated_file_describes_the_same_shape(keys):
     assert loaded(shape).shape == shape.canonical()
 
 
+def test_the_tasks_of_a_matrix_without_restart_finish_unattended_like_other_jobs():
+    assert loaded({"groups": {"t": {"command": "true", "matrix": {"x": [1]}}}}).finishes_jobs
+
+
 def test_a_provider_comes_from_the_project_with_its_budget():
     Path("cluster.toml").write_text(
         'budget = { total = 9, per_hour = 1 }\n[providers.lab]\nkind = "process"\nworkdir = "."'

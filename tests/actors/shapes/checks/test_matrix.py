@@ -59,6 +59,26 @@ def test_a_job_matrix_defined_in_python_accepts_numbers_and_ranges():
     assert group.matrix == ({"lr": "0.001", "seed": "0"}, {"lr": "0.001", "seed": "1"})
 
 
+def test_a_matrix_without_restart_makes_the_same_job_as_on_failure(tmp_path):
+    keys = {"command": "x", "matrix": {"a": [1, 2]}, "scalars": {"loss": "loss {}"}, "parallel": 1}
+    text = "command = 'x'\nmatrix.a = [1, 2]\nscalars.loss = 'loss {}'\nparallel = 1"
+
+    implied = load_shape(write(tmp_path, text)).shape
+
+    assert implied == load_shape(write(tmp_path, f"{text}\nrestart = 'on-failure'")).shape
+    assert Group("t", **keys) == Group("t", **keys, restart="on-failure")
+
+
+@pytest.mark.parametrize(
+    ("keys", "restart"),
+    [("boot.lifecycle.restart = 'never'", "never"), ("boot.lifecycle.setup = 'x'", "on-failure")],
+)
+def test_a_matrix_keeps_a_restart_in_its_long_form(tmp_path, keys, restart):
+    [group] = load_shape(write(tmp_path, f"command = 'x'\nmatrix.a = [1]\n{keys}")).shape.groups
+
+    assert group.boot.lifecycle.restart == restart
+
+
 @pytest.mark.parametrize(
     ("keys", "told"),
     [
@@ -78,7 +98,10 @@ def test_a_job_matrix_defined_in_python_accepts_numbers_and_ranges():
         (f"{JOB}\nmatrix = {{ a = [1, 2] }}\ncount = 3", "the count cannot be 3"),
         (f"{JOB}\nmatrix = {{ a = [1, 2] }}\ntogether = true", "remove matrix or together"),
         (f"{JOB}\nmatrix = {{ a = [1] }}\ninputs.data = 'sets/$a'", "one path for all tasks"),
-        ("command = 'serve'\nmatrix = { a = [1] }", "a service never ends"),
+        ("command = 'x'\nmatrix.a = [1]\nrestart = 'always'", "a service never ends"),
+        ("command = 'x'\nmatrix.a = [1]\nboot.lifecycle.restart = 'always'", "never ends"),
+        ("command = 'x'\nmatrix.a = []\nscalars.loss = 'loss {}'", "at least one value"),
+        ("command = 'x'\nopen_matrix = true", "a service never ends"),
     ],
     ids=lambda text: text[-30:],
 )
