@@ -7,7 +7,7 @@
 - Repairs and new nodes never wait for a turn, so the two limits cannot block each other.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from msgspec.structs import replace
 
@@ -25,6 +25,7 @@ from cluster_reconciler.decider.retry import later
 from cluster_reconciler.decider.state import (
     ACTIVE,
     DESTROYED,
+    TRIAL_TIME,
     ClusterState,
     ManagedNode,
     is_asked_to_restart,
@@ -99,12 +100,47 @@ def trial_end(
 ) -> datetime | None:
     """Return the moment at which a rolling update may move on from this restarted node.
 
-    The node must first stay ready for `node.trial_time`, to show that it works.  Return None if
-    that wait has not begun, is over, or does not apply.
+    The node must first stay ready for a while, to show that it works.  Return None if that wait
+    has not begun, is over, or does not apply.
     """
-    if node is None or not node.trial_time or node.ready_at is None or not node.record.ready:
+    if node is None:
         return None
-    end = later(node.ready_at, node.trial_time)
+    return healthy_at(node, _trial_time(node, desired), observed, desired, now)
+
+
+def _trial_time(node: ManagedNode, desired: ExpandedShape) -> timedelta | None:
+    """Return how long the node must stay ready before a rolling update counts it as available.
+
+    A group's own `min_healthy_time` holds after every start, whatever its cause.  So an edit of it
+    counts at once, and a crash begins the whole time again however late it comes.
+    """
+    written = desired.min_healthy_time.get(node.record.group_id)
+    if written is None:
+        return node.trial_time
+    if node.trial_time and has_crashed_early(node):
+        return max(written, node.trial_time)
+    return written
+
+
+def has_crashed_early(node: ManagedNode) -> bool:
+    """Return whether the node's previous command failed before it had run for `stable_after`."""
+    return node.trial_time is not None and node.trial_time > TRIAL_TIME
+
+
+def healthy_at(
+    node: ManagedNode,
+    time: timedelta | None,
+    observed: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
+) -> datetime | None:
+    """Return the moment at which the node will have been ready for `time`.
+
+    Return None if that moment has passed, or if the node is not ready or is outdated.
+    """
+    if not time or node.ready_at is None or not node.record.ready:
+        return None
+    end = later(node.ready_at, time)
     return end if end > now and not is_outdated(node, observed, desired) else None
 
 

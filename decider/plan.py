@@ -4,7 +4,7 @@ Each action names the attempt that it was planned for, so that an action is refu
 has changed since.
 """
 
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Literal, final
 
 from msgspec import Struct
@@ -251,6 +251,8 @@ class ExpandedShape(Struct, frozen=True, gc=False):
     grown_from: ClusterShape | None = None
     """The shape that was last expanded in full, if only the tasks `added` have changed since."""
     added: tuple[LogicalNodeId, ...] = ()
+    min_healthy_time: dict[NodeGroupId, timedelta] = {}
+    """The `min_healthy_time` of each group that sets it."""
 
     def added_since(self, old: "ExpandedShape | None") -> tuple[LogicalNodeId, ...]:
         """Return the new tasks if they are all that has changed since the earlier shape `old`.
@@ -291,7 +293,7 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     stopped = {node_id: nodes.pop(node_id) for node_id in shape.stopped}
     most = {g.group_id: g.max_unavailable for g in shape.groups if g.max_unavailable}
     paced = {n: spec.group_id for n, spec in nodes.items() if spec.group_id in most} if most else {}
-    paced |= {n: nodes[n].group_id for n in shape.restarts if _restarts_in_turn(nodes[n])}
+    paced |= {n: nodes[n].group_id for n in shape.restarts if restarts_in_turn(nodes[n])}
     named_by: dict[LogicalNodeId, list[LogicalNodeId]] = {}
     if references := shape.references():
         references |= {pool: references[name] for name, pool in pools.items() if name in references}
@@ -322,9 +324,13 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
         pools,
         cancelled,
         shape.open_groups(),
+        min_healthy_time={
+            g.group_id: g.min_healthy_time for g in groups if g.min_healthy_time is not None
+        },
     )
 
 
-def _restarts_in_turn(spec: LogicalNodeSpec) -> bool:
+def restarts_in_turn(spec: LogicalNodeSpec) -> bool:
+    """Return whether the node can have a rolling update, which jobs and gangs cannot."""
     lifecycle = spec.boot.lifecycle
     return lifecycle is None or not (lifecycle.is_job or lifecycle.together)

@@ -37,6 +37,11 @@ from cluster_reconciler.messages.lifecycle import CHECKPOINTS, folder_name
 from cluster_reconciler.messages.pools import Place
 from cluster_reconciler.messages.shape import ALL_LIVES, EVICTED
 
+TRIAL_TIME = timedelta(seconds=5)
+"""The default `min_healthy_time`: how long an updated node must stay ready before a rolling update
+replaces the next one.
+"""
+
 ATTEMPT_ID_MAX = NodeAttemptId(2**64 - 1)
 """The upper bound of attempt ids.  It is never used itself, as the next id must fit in 64 bits."""
 
@@ -205,7 +210,7 @@ class ManagedNode(Struct, frozen=True, gc=False):
     """
     trial_time: timedelta | None = None
     """How long this restarted node must stay ready before a rolling update moves on to the next
-    node.
+    node, unless its group sets `min_healthy_time`.
     """
     exited: bool = False
     """Whether the node failed because its command was seen to exit, rather than because it stopped

@@ -36,6 +36,7 @@ from cluster_reconciler.decider.state import (
     DESTROYED,
     FIRST_SEQUENCE,
     LEASE_REQUESTED,
+    TRIAL_TIME,
     ClusterState,
     ManagedNode,
     PendingOperation,
@@ -62,10 +63,6 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.pools import is_pool
 from cluster_reconciler.messages.retry_policy import RetryPolicy
-
-TRIAL_TIME = timedelta(seconds=5)
-"""In a rolling update, how long an updated node must stay ready before the next node is replaced.
-"""
 
 
 def refusal(state: ClusterState, action: NodeAction) -> str | None:

@@ -51,6 +51,8 @@ class WaitKind(StrEnum):
     """A task waits for a reusable machine (`reuse`), or such a machine waits for a task."""
     BUDGET = auto()
     """The node waits until `budget.per_hour` has room for its machine."""
+    TRIAL = auto()
+    """The node runs, but has not yet been ready for the `min_healthy_time` that its group sets."""
 
 
 AT_SCHEDULER = frozenset({WaitKind.QUEUE, WaitKind.SCHEDULER})

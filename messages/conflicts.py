@@ -61,9 +61,10 @@ def _within(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
             yield "parallel", "a gang runs all its nodes at once", "remove parallel or together"
         elif not lifecycle.is_job:
             yield "parallel", "the nodes of a service never make room", f"add {_MAKE_A_JOB}"
-    if group.max_unavailable is not None and (lifecycle.together or lifecycle.is_job):
-        noun = "gang" if lifecycle.together else "job"
-        yield "max_unavailable", f"a {noun} has no rolling update", "remove max_unavailable"
+    for key in ("max_unavailable", "min_healthy_time"):
+        if getattr(group, key) is not None and (lifecycle.together or lifecycle.is_job):
+            noun = "gang" if lifecycle.together else "job"
+            yield key, f"a {noun} has no rolling update", f"remove {key}"
     if group.gather_timeout is not None and not lifecycle.together:
         remedy = "add together = true, or remove gather_timeout"
         yield "gather_timeout", "only a gang waits for all its machines", remedy

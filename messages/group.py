@@ -106,6 +106,11 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
     """
     open_matrix: bool = False
     """Whether `add_rows` extends `matrix` while the run is up.  A later shape keeps those rows."""
+    min_healthy_time: timedelta | None = None
+    """How long a service's node must stay ready before a rolling update or `apply` trusts it.
+
+    The default is 5 seconds.  Changing this value restarts nothing.
+    """
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -128,6 +133,7 @@ class RunNodeGroupSpec(Struct, frozen=True, gc=False):
             matrix: Sequence[Mapping[str, str]] = ...,
             idle_timeout: timedelta | None = ...,
             open_matrix: bool = ...,
+            min_healthy_time: timedelta | None = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:

@@ -539,7 +539,7 @@ def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:
         raise ShapeError(f"{named}: repair_share must be from 0 to 1, found {group.repair_share}")
     if (most := group.max_unavailable) is not None and most < 1:
         raise ShapeError(f"{named}: max_unavailable must be at least 1, found {most}")
-    for key in ("replace_after", "gather_timeout", "idle_timeout"):
+    for key in ("replace_after", "gather_timeout", "idle_timeout", "min_healthy_time"):
         time: timedelta | None = getattr(group, key)
         if time is not None and (expected := expected_time(key, time)):
             raise ShapeError(f"{named}: {key} must be {expected}, found {time.total_seconds():g} s")

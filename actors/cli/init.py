@@ -35,6 +35,7 @@ env = {{ GREETING = "hello" }}
 # ready = {{ output = "hello" }}   # when a node is running; or port = 8000, or command = "..."
 # stop_time = "10s"              # how long it may take to end after TERM, before it is killed
 # max_unavailable = 1            # a change replaces so many nodes at a time, not all at once
+# min_healthy_time = "5s"        # a change goes on only when a new node has stayed ready so long
 
 # These nodes run until you stop them.  For work that ends, such as a training, remove this file
 # and use `init --job`.

@@ -1,6 +1,6 @@
 """Reports on stopped nodes and on rolling updates, for the status and the events."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 
 from msgspec import Struct
@@ -16,10 +16,18 @@ from cluster_reconciler.decider import (
     ReconcilePlan,
 )
 from cluster_reconciler.decider.addresses import awaited
-from cluster_reconciler.decider.changes import is_outdated, is_spared, trial_end, unavailable
+from cluster_reconciler.decider.changes import (
+    has_crashed_early,
+    healthy_at,
+    is_outdated,
+    is_spared,
+    trial_end,
+    unavailable,
+)
+from cluster_reconciler.decider.plan import restarts_in_turn
+from cluster_reconciler.decider.state import TRIAL_TIME
 from cluster_reconciler.decider.steps import holds_nothing
-from cluster_reconciler.decider.transitions import TRIAL_TIME
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, RetryPolicy
 
 TRIES = 3
 """The number of consecutive failed provider calls for a node after which its group's rolling update
@@ -69,6 +77,31 @@ class Changes:
                 if stall := _stall(group, others, state, desired):
                     self.stalled += (stall,)
         self.warnings = (*map(str, self.stalled), *stopped_but_named(desired))
+
+
+def on_trial(
+    state: ClusterState,
+    desired: ExpandedShape,
+    now: datetime,
+    restarts: Mapping[LogicalNodeId, int],
+    retry: RetryPolicy,
+) -> dict[LogicalNodeId, datetime]:
+    """Return when each service node that has just become ready reaches its `min_healthy_time`.
+
+    The default time holds only for nodes that have `restarts`, since a first start is no update.
+    """
+    default = min(TRIAL_TIME, retry.stable_after)
+    times = {node_id: default for node_id, count in restarts.items() if count}
+    for group, time in desired.min_healthy_time.items():
+        times |= dict.fromkeys(desired.members[group], time)
+    ends = {}
+    for node_id, time in times.items():
+        node, spec = state.nodes.get(node_id), desired.nodes.get(node_id)
+        if node is None or spec is None or not restarts_in_turn(spec):
+            continue
+        if end := healthy_at(node, time, state, desired, now):
+            ends[node_id] = end
+    return ends
 
 
 def stopped_but_named(desired: ExpandedShape) -> Iterator[str]:
@@ -122,7 +155,7 @@ def _failure(node_id: LogicalNodeId, state: ClusterState, desired: ExpandedShape
     node = state.nodes[node_id]
     record, retry = node.record, node.retry
     if record.ready:
-        crashed = node.missing is None and (node.trial_time or TRIAL_TIME) > TRIAL_TIME
+        crashed = node.missing is None and has_crashed_early(node)
         return "it ended soon after its last start" if crashed else ""
     ended = retry.last_error == record.failed_reason or retry.last_error_attempt != node.attempt
     ended = ended or (node.life is not None and node.life.tries > 0)

@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports import location
-from cluster_reconciler.actors.reports.changes import Changes, Stall
+from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
 from cluster_reconciler.actors.reports.waits import (
@@ -257,6 +257,8 @@ class ClusterStatus(Struct, frozen=True, gc=False):
     """The estimated spend, or None if the run has no budget and has rented nothing."""
     open_for: dict[NodeGroupId, timedelta] = {}
     """How much longer each open matrix waits for rows, if its client stays silent."""
+    on_trial: dict[LogicalNodeId, datetime] = {}
+    """When each service node that has just become ready will reach its `min_healthy_time`."""
 
 
 _OPERATIONS = {
@@ -317,17 +319,15 @@ def cluster_status(
         elif node_id in changes.spared and is_steady(node, node.record.desired):
             wait = Wait(changes.waits[node.record.group_id], None, WaitKind.TURN)
         elif node_id in held_back and node.record.stage is not NodeStage.DESTROYED:
-            money = wait_for_budget(node, state.account, desired.shape)
-            turn = Wait("its turn under its provider's limit", requeue_at, WaitKind.TURN)
-            wait = Wait(money, None, WaitKind.BUDGET) if money else turn
+            wait = _wait_for_limit(wait_for_budget(node, state.account, desired.shape), requeue_at)
         else:
             wait = _wait(node, spec, now, exhausted, retry)
         count, code = restarted.get(node_id, 0), codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    nodes = _with_lives_and_stops(
-        tuple(map(status_of, _shown(state, desired, now))), lives, desired
-    )
+    trials = on_trial(state, desired, now, restarted, retry)
+    nodes = tuple(map(status_of, _shown(state, desired, now)))
+    nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials, desired)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -342,7 +342,22 @@ def cluster_status(
         finished=lives.groups.have_finished(desired),
         failure=lives.first_failure(),
         spend=spend_of(state, desired.shape, now),
+        on_trial=trials,
     )
+
+
+def _with_trials(
+    nodes: tuple[NodeStatus, ...], trials: Mapping[LogicalNodeId, datetime], desired: ExpandedShape
+) -> tuple[NodeStatus, ...]:
+    """Show a group's own `min_healthy_time` as a wait.  The default is too short to be shown."""
+
+    def with_trial(node: NodeStatus) -> NodeStatus:
+        if node.waits_for or node.node not in trials or node.group not in desired.min_healthy_time:
+            return node
+        text = "the end of its min_healthy_time"
+        return replace(node, waits_for=text, until=trials[node.node], wait_kind=WaitKind.TRIAL)
+
+    return tuple(map(with_trial, nodes)) if trials else nodes
 
 
 def job_status(
@@ -416,6 +431,12 @@ def _with_life(node: NodeStatus, lives: Lives) -> NodeStatus:
 def _wait_for_named(named: Iterable[LogicalNodeId], desired: ExpandedShape) -> Wait:
     names = (f"{name} (stopped)" if name in desired.stopped else name for name in named)
     return Wait(" and ".join(names) + " to be running", None, WaitKind.NAMED_NODES)
+
+
+def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> Wait:
+    if money:
+        return Wait(money, None, WaitKind.BUDGET)
+    return Wait("its turn under its provider's limit", requeue_at, WaitKind.TURN)
 
 
 def _wait_to_stop(order: StopOrder, node: ManagedNode) -> Wait:

@@ -30,6 +30,7 @@ from cluster_reconciler.actors.service import hosts
 from cluster_reconciler.actors.service.callers import Callers
 from cluster_reconciler.actors.service.changes import file_edits, warm
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
+from cluster_reconciler.actors.service.changes.other_values import other_values
 from cluster_reconciler.actors.service.exec import ExecRouter
 from cluster_reconciler.actors.service.own_files import output_event
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
@@ -424,17 +425,20 @@ class ControlHandler:
             plan = desired.plan(loading, restart=restart)
             assert loading.loaded is not None, "a file with faults has no plan"
             shape = desired.shape_for(loading.loaded, keeps_scales=False, restart=restart)
-            return replace(plan, quote=desired.quote(shape))
+            notices = other_values(shape, request.variables, self._run.folder)
+            return replace(plan, other_values=tuple(notices), quote=desired.quote(shape))
         if isinstance(request, protocol.Again):
             desired.before_repeat()
             return self._if_warm(request)
         if isinstance(request, protocol.Apply):
             self._apply(request, desired)
+            notices = other_values(desired.file.shape, request.variables, self._run.folder)
         else:
             self._order(request, desired)
+            notices = []
         self._has_news = True
         self._store_status()
-        return protocol.Done()
+        return protocol.Done(tuple(notices))
 
     def _jobs(self, names: tuple[str, ...]) -> protocol.JobViews:
         if self._desired is None or self._phase.is_ending:

@@ -107,6 +107,7 @@ def view_of_run(
         refusal=desired.provisioning.refusal,
         is_warm=may_stay and all(node.state == node.result for node in nodes if node.is_job),
         results_wait=desired.file.where_results_wait() if desired.finishes_jobs else (),
+        on_trial=tuple(n.node for n in nodes if n.node in status.on_trial),
     )
 
 

@@ -112,7 +112,8 @@ def up(
     run = Run(files, progress)
     if wait and not run.has_ended():
         try:
-            run.wait_after(news, limit, once_timeout(loaded.shape))
+            has_applied = apply and caller.has_attached
+            run.wait_after(news, limit, once_timeout(loaded.shape), until_healthy=has_applied)
         except RunFailed as failed:
             # Whether quick jobs fail before this call returns is chance, so `Run.wait` says that.
             if not (failed.status.finished and failed.status.ends_with_jobs):
@@ -268,6 +269,8 @@ def _attach(last: LastRun, caller: _Caller, *, restart: bool) -> RunFolder | Non
             raise
         return None
     caller.has_attached = True
+    if plan.other_values:
+        inform("; ".join(plan.other_values))
     if request.mode is Mode.STALE:
         inform(f"the run is still up, and {ARGUMENTS[Mode.STALE]} repeats jobs only after its end")
     return folder

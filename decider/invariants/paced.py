@@ -7,9 +7,10 @@ from msgspec.structs import replace
 from cluster_reconciler.decider.invariants.addresses import must_end
 from cluster_reconciler.decider.plan import BeginDelete, ExpandedShape, ReconcilePlan, Restart
 from cluster_reconciler.decider.retry import later
-from cluster_reconciler.decider.state import ACTIVE, DESTROYED, ClusterState, is_live
+from cluster_reconciler.decider.state import ACTIVE, DESTROYED, TRIAL_TIME, ClusterState, is_live
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.addresses import references_among
+from cluster_reconciler.messages.boot import NO_TIME
 from cluster_reconciler.messages.shape import EVICTED
 
 
@@ -47,9 +48,12 @@ class Paced:
                 self._spared.add(node_id)
                 if runs and node.pending is None:
                     self._queued.add(node_id)
-        elif record.ready and node.ready_at and node.trial_time:
-            end = later(node.ready_at, node.trial_time)
-            if end > now:
+        elif record.ready and node.ready_at:
+            own = node.trial_time or NO_TIME
+            after_crash = own if own > TRIAL_TIME else NO_TIME
+            time = max(desired.min_healthy_time.get(record.group_id, own), after_crash)
+            end = later(node.ready_at, time)
+            if time and end > now:
                 self.trials.append((end, node_id))
                 return
         if runs:

@@ -66,6 +66,12 @@ def is_read(value: str) -> bool:
     return kind in {"env", "plain-env"} and bool(re.fullmatch(r"[\w.-]+", name))
 
 
+def variable_named(value: str) -> str | None:
+    """Return NAME if the value is `env:NAME` or `plain-env:NAME`, and otherwise None."""
+    kind, _, name = value.partition(":")
+    return name if kind != "file" and is_read(value) else None
+
+
 def begins_like_reference(value: str) -> bool:
     """Return whether the value begins with `env:`, `file:` or `plain-env:`, valid or not."""
     return value.startswith(("env:", "file:", PLAIN_ENV))

@@ -1,5 +1,7 @@
 """Whole clusters that are changed, restarted or stopped a few nodes at a time."""
 
+from datetime import timedelta
+
 import pytest
 from msgspec.structs import replace
 
@@ -25,6 +27,65 @@ def test_changing_max_unavailable_replaces_no_node():
     world = running(group())
     world.change(group(most=2))
     assert world.sizes == {3}
+
+
+def cautious(version=1, seconds=30, **keys):
+    return replace(group(version, **keys), min_healthy_time=timedelta(seconds=seconds))
+
+
+@pytest.mark.parametrize(("time", "seconds"), [(0, 0), (2, 4), (30, 60), (90, 180)])
+def test_a_rolling_update_waits_for_min_healthy_time_after_each_node(time, seconds):
+    world = running(cautious(1, time))
+
+    world.change(cautious(2, time))
+
+    assert world.run_until(lambda: world.cluster.converged, 200) == seconds
+    assert (min(world.sizes), world.each("restarts")) == (2, [1, 1, 1])
+
+
+@pytest.mark.parametrize(("time", "lasts"), [(30, 12), (90, 70)])
+def test_a_version_that_crashes_within_min_healthy_time_reaches_only_one_node(time, lasts):
+    world = running(cautious(1, time))
+    world.change(cautious(2, time))
+
+    for _ in range(3):
+        world.run(lasts)
+        world.lose("w-0")
+        world.settle()
+        assert world.cluster.status().stalled
+        world.run_until(lambda: "w-0" in world.ready, 60)
+
+    assert world.each("restarts") == [4, 0, 0]
+
+
+def test_editing_min_healthy_time_restarts_nothing_and_holds_for_an_update_under_way():
+    world = running(group())
+    world.change(cautious(1, 50))
+    assert (world.sizes, world.each("restarts")) == ({3}, [0, 0, 0])
+
+    world.change(cautious(2, 50))
+    world.run(20)
+    first = world.cluster.status().nodes[0]
+    assert (first.wait_kind, first.until) == ("trial", world.now + timedelta(seconds=30))
+    world.change(cautious(2, 10))
+
+    assert world.each("restarts") == [1, 1, 0]
+
+
+@pytest.mark.parametrize("most", [None, 1])
+def test_the_last_node_of_an_update_is_on_trial_for_five_seconds_by_default(most):
+    world = running(group(most=most, count=1))
+
+    world.change(group(2, most, count=1))
+
+    assert world.cluster.status().on_trial == {"w-0": world.now + timedelta(seconds=5)}
+    world.run(5)
+    assert not world.cluster.status().on_trial
+
+
+def test_a_negative_min_healthy_time_is_refused():
+    with pytest.raises(m.ShapeError, match="min_healthy_time must be a duration from 0 to 7 days"):
+        shape(cautious(1, -1)).canonical()
 
 
 def stalled():

@@ -246,7 +246,8 @@ def apply(options: Options, output: Output) -> int:
     if keeps and not plan.changed:
         head += " to the nodes"
     price = quote_lines(plan.quote) if plan.quote else []
-    text = "\n".join([head, *plan.lines, *kept, *later, *price])
+    variables = [f"! {text}" for text in plan.other_values]
+    text = "\n".join([head, *plan.lines, *kept, *later, *variables, *price])
     output.data(as_json(plan) if options.json else text)
     if options.dry_run:
         return DONE

@@ -177,6 +177,8 @@ def awaited_at_start(
         if node.is_job and node.node not in unwanted:
             lacks_room = is_crowded and node.machine is None and node.error is not None
             return node.group not in begun and not lacks_room
+        if node.wait_kind == WaitKind.TRIAL:
+            return node.state != "running"
         return not node.result and (node.state != "running" or bool(node.waits_for))
 
     return [*filter(is_awaited, nodes)]

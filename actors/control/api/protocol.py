@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.reports import NodeView, Quote, RunPlan, RunStatus
+from cluster_reconciler.actors.control.api.variables import Variables
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.fleet import Cordon
 from cluster_reconciler.executors.redaction import handed_over
@@ -55,6 +56,8 @@ class Plan(_Message, frozen=True):
     """Asks what applying the shape file at this absolute path would change."""
 
     file: str
+    variables: Variables | None = None
+    """The client's environment.  The plan names the file's variables that differ from it."""
 
 
 class Apply(_Message, frozen=True):
@@ -68,6 +71,8 @@ class Apply(_Message, frozen=True):
     token: str | None = None
     keep: bool = False
     """Whether the run should from now on stay up after its jobs have ended."""
+    variables: Variables | None = None
+    """The client's environment.  The answer names the file's variables that differ from it."""
 
 
 class PlanNoRestart(Plan, frozen=True):

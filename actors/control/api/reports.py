@@ -375,6 +375,8 @@ class RunStatus(Struct, frozen=True, tag_field="type", tag="status"):
     """
     leaving: Leaving | None = None
     """What happens if the user leaves now.  It is None unless the run's state is "running"."""
+    on_trial: tuple[str, ...] = ()
+    """The service nodes that run, but have not yet been ready for their `min_healthy_time`."""
 
 
 class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
@@ -406,6 +408,10 @@ class RunPlan(Struct, frozen=True, tag_field="type", tag="plan"):
     """
     restart: bool = True
     """Whether jobs that have begun get the change too.  It is False for `apply --no-restart`."""
+    other_values: tuple[str, ...] = ()
+    """Messages that name the variables which the run has with another value than the caller, and
+    say how to pass the caller's.
+    """
 
 
 class DownReport(Struct, frozen=True, tag_field="type", tag="down"):

@@ -25,6 +25,7 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
 )
 from cluster_reconciler.actors.control.api.result_table import ResultTable
+from cluster_reconciler.actors.control.api.variables import Variables
 from cluster_reconciler.actors.control.client import hosts, teardown, waiting
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.exec import (
@@ -198,7 +199,7 @@ class Run:
     def plan(self, file: Path | str, *, restart: bool = True) -> RunPlan:
         """Return the changes that `apply` would make with this file now."""
         request = protocol.Plan if restart else protocol.PlanNoRestart
-        return self._run.ask(request(os.path.abspath(file)), RunPlan)
+        return self._run.ask(request(os.path.abspath(file), Variables.of_this_process()), RunPlan)
 
     def quote(self, counts: Mapping[str, int]) -> Quote | None:
         """Return a price estimate for `scale(counts)`, without changing the run.
@@ -229,15 +230,20 @@ class Run:
         `file` is either the file's path or a plan returned by `Run.plan`.  A plan is refused if the
         file or the run has changed since it was made.  With `keep`, the run stays up after its jobs
         have ended.  With `restart=False`, here or in `plan`, jobs finish as they began.
+
+        The wait lasts until the changed services have run for their `min_healthy_time`, and raises
+        NotReady if one fails before that.
         """
         if isinstance(file, RunPlan):
             if file.restart and not restart:
                 raise RequestRefused("this plan may restart jobs; pass restart=False to `plan`")
             restart = file.restart
-        request = protocol.Apply if restart else protocol.ApplyNoRestart
-        if isinstance(file, RunPlan):
-            return self._change(request(file.file, file.token, keep), wait, timeout)
-        return self._change(request(os.path.abspath(file), None, keep), wait, timeout)
+        kind = protocol.Apply if restart else protocol.ApplyNoRestart
+        if isinstance(file, RunPlan):  # It has already named the variables that differ.
+            request = kind(file.file, file.token, keep)
+        else:
+            request = kind(os.path.abspath(file), None, keep, Variables.of_this_process())
+        return self._change(request, wait, timeout)
 
     def scale(
         self, counts: Mapping[str, int], *, wait: bool = True, timeout: Span | None = None
@@ -327,8 +333,13 @@ class Run:
     def _change(self, request: protocol.Request, wait: bool, timeout: Span | None) -> RunStatus:
         limit = checked_timeout(timeout)
         news = self.news()
-        self._run.ask(request, protocol.Done)
-        return self.wait_after(news, limit) if wait else self.status(details=False)
+        if notices := self._run.ask(request, protocol.Done).lines:
+            from cluster_reconciler.executors.log import logger  # noqa: PLC0415  # slow
+
+            logger.warning("{}", "; ".join(notices))
+        if not wait:
+            return self.status(details=False)
+        return self.wait_after(news, limit, until_healthy=isinstance(request, protocol.Apply))
 
     # -- hosts: these also work without a reconciler, and while the run ends ----------------------
 
@@ -510,16 +521,24 @@ class Run:
         return self._run.news()
 
     def wait_after(
-        self, news: Cursor[RunEvent], timeout: timedelta | None, default: timedelta = waiting.WAIT
+        self,
+        news: Cursor[RunEvent],
+        timeout: timedelta | None,
+        default: timedelta = waiting.WAIT,
+        *,
+        until_healthy: bool = False,
     ) -> RunStatus:
         """Wait for a change to the run to take effect, and return the run's status.
 
         The wait ends when all services are running and the jobs have begun.  It is limited by
         `timeout`, or by `default` if `timeout` is None.  `news` is a cursor into the run's event
-        log, and each event read from it is passed to the progress callback.
+        log, and each event read from it is passed to the progress callback.  With `until_healthy`,
+        the services must also last for their `min_healthy_time`.
         """
         MIRROR_LOCKS.close()
-        status = waiting.wait_after(self._run, news, timeout, default, leaves_queues=True)
+        status = waiting.wait_after(
+            self._run, news, timeout, default, leaves_queues=True, until_healthy=until_healthy
+        )
         return self._reader.judged(status).status
 
     def down(self, timeout: Span | None = None, *, abandon_outputs: bool = False) -> DownReport:

@@ -22,6 +22,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, Ru
 from cluster_reconciler.actors.control.client.connection import POLL_S, Connection
 from cluster_reconciler.actors.control.client.live import reader_of
 from cluster_reconciler.actors.control.client.teardown import complete_teardown, way_out
+from cluster_reconciler.actors.control.client.trials import Trials, waiting_text
 from cluster_reconciler.actors.control.errors import (
     ControlError,
     NoAnswer,
@@ -216,6 +217,7 @@ def wait_after(
     default: timedelta = WAIT,
     *,
     leaves_queues: bool = False,
+    until_healthy: bool = False,
 ) -> RunStatus:
     """Wait until the run's services are running and its jobs have begun, and return its status.
 
@@ -223,13 +225,14 @@ def wait_after(
     `default`.  Each event read from `news` is passed to the progress callback.
 
     With `leaves_queues` and no `timeout`, do not wait for nodes that are queued at a scheduler such
-    as Slurm.
+    as Slurm.  With `until_healthy`, services must also last for their `min_healthy_time`.
     """
     from cluster_reconciler.actors.control.client.repeated_failures import Failures  # noqa: PLC0415 - slow
 
     deadline = time.monotonic() + (default if timeout is None else timeout).total_seconds()
     failures = Failures(only_waits=True)
     capacity = _CapacityWarnings(run, timeout)
+    trials = Trials(run.progress)
     queued_at = inf
     while True:
         began = time.monotonic()
@@ -237,7 +240,10 @@ def wait_after(
         pause = max(POLL_S, 5 * (time.monotonic() - began))
         why = status.stalled
         jobs = {job.node for job in jobs_of(status)}
-        for event in run.report_events(news):
+        events = run.report_events(news)
+        crash = trials.why_failed(status, events) if until_healthy else None
+        why = why or crash
+        for event in events:
             # A job has its own count of tries, and may wait for the machine of another.
             if event.node not in jobs or (event.kind != "failed" and not is_under_way(status)):
                 why = why or failures.why_give_up(event)
@@ -247,13 +253,14 @@ def wait_after(
             return status
         is_queue = leaves_queues and timeout is None and not why and _waits_only_for_queues(status)
         queued_at = min(queued_at, began) if is_queue else inf
+        has_started = (status.started if jobs else status.converged) or began >= queued_at + QUEUE_S
         if ends_for_lack_of_jobs(status):
             if status.run.state == "ended":
                 return status
         elif status.run.state in {"stopping", "ended"}:
             how = "has ended" if is_archived(run.folder) else "is ending"
             raise RequestRefused(f"run {run.name} {how}")
-        elif (status.started if jobs else status.converged) or began >= queued_at + QUEUE_S:
+        elif has_started and not crash and not (until_healthy and trials.go_on(status)):
             return _wait_for_submissions(run, status, deadline)
         capacity.check(status, awaited_at_start(status.nodes))
         if timeout is None and any(map(_has_own_limit, status.nodes)):
@@ -261,8 +268,7 @@ def wait_after(
         if why and timeout is None:
             raise NotReady(why, status)
         if (left := deadline - time.monotonic()) <= 0:
-            calm = {"running", "stopped", "queued"}
-            raise _late([n for n in status.nodes if n.state not in calm and not n.result], status)
+            raise _late_start(status, until_healthy=until_healthy)
         time.sleep(min(pause, 2.0, left))
 
 
@@ -330,12 +336,13 @@ class _CapacityWarnings:
 
 
 def _has_own_limit(node: NodeView) -> bool:
-    """Return whether the node is running its setup, fetching outputs, or queued at a scheduler.
+    """Return whether the node is in its setup or its `min_healthy_time`, is fetching outputs, or is
+    queued at a scheduler.
 
     These steps can be very slow, so they do not count against the default timeout for starting
     nodes.
     """
-    if node.wait_kind in AT_SCHEDULER:
+    if node.wait_kind in AT_SCHEDULER or node.wait_kind == WaitKind.TRIAL:
         return True
     is_fetched = node.wait_kind == WaitKind.FETCH and not node.error
     return is_fetched or (node.state == "setup" and not node.last_failure)
@@ -345,3 +352,11 @@ def _late(nodes: Sequence[NodeView], status: RunStatus, more: str = "") -> NotRe
     named = some([node.node for node in sorted(nodes, key=lambda node: node.state == "queued")])
     text = f"the time is up; waiting for {named or 'the reconciler'}"
     return NotReady(f"{text}\n{more}" if more else text, status)
+
+
+def _late_start(status: RunStatus, *, until_healthy: bool) -> NotReady:
+    calm = {"running", "stopped", "queued"}
+    late = [node for node in status.nodes if node.state not in calm and not node.result]
+    if until_healthy and status.on_trial and not late:
+        return NotReady(f"the time is up; {waiting_text(status)}", status)
+    return _late(late, status)

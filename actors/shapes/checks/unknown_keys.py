@@ -110,6 +110,8 @@ _HINTS = _by_word({
         "accelerators gres",
     "a group has count, max_unavailable and gpu, and for containers cpus and memory": "deploy",
     "a group's max_unavailable sets the pace of a rolling update": "update_config strategy",
+    "a group's min_healthy_time says how long a new node must stay ready":
+        "minReadySeconds min_ready_seconds",
     _PROVIDER_HINT: "cloud infra backend backends fleets auth",
     "an ec2 provider has region; a plug-in gets what is in [groups.NAME.shape.options]":
         "regions zone availability_zone availability_zones",

@@ -93,6 +93,15 @@ class GroupKeys(TypedDict, total=False):
             replaces=False,
         ),
     ]
+    min_healthy_time: Annotated[
+        Duration | None,
+        Key(
+            "How long a new node must stay ready before a rolling update goes on, and before "
+            "`apply` succeeds.  Default: 5s.",
+            expected=partial(expected_time, "min_healthy_time"),
+            replaces=False,
+        ),
+    ]
     parallel: Annotated[
         int | None,
         Key(

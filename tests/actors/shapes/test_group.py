@@ -46,6 +46,7 @@ def loaded(text):
     [
         ({}, ""),
         ({"count": 3, "command": "a", "max_unavailable": 1}, 'count = 3\ncommand = "a"\nmax_unavailable = 1'),
+        ({"command": "a", "min_healthy_time": 30}, 'command = "a"\nmin_healthy_time = "30s"'),
         ({"stop_time": "90s"}, "stop_time = 90"),
         ({"stop_time": timedelta(milliseconds=1100)}, 'stop_time = "1100ms"'),
         ({"stop_time": 0, "ready": None}, "stop_time = 0"),

@@ -1,5 +1,7 @@
 """Gangs, sweeps and steps."""
 
+from datetime import timedelta
+
 import pytest
 from msgspec.structs import replace
 
@@ -266,6 +268,7 @@ def test_an_edited_job_stays_queued_while_a_job_it_depends_on_is_running_again()
         ([gang(parallel=2)], "remove parallel or together"),
         ([job(parallel=0)], "at least 1"),
         ([job(max_unavailable=1)], "no rolling update"),
+        ([replace(job(), min_healthy_time=timedelta(0))], "remove min_healthy_time"),
         ([job(command=" ")], "needs a command"),
         ([job(retries=-1)], "retries must be"),
         ([job(outputs=("../x",))], "leads out"),

@@ -1,0 +1,55 @@
+"""Tells the caller of `apply` about variables that have another value in its shell than in the run.
+
+Nodes get `env:NAME` and `plain-env:NAME` from the environment in which the reconciler was started,
+which no request changes.  The texts name variables, and never a value.
+"""
+
+import os
+
+from cluster_reconciler.actors.control.api.variables import Variables
+from cluster_reconciler.actors.control.client.selection import hint
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.system.text import listed, printable
+from cluster_reconciler.executors.redaction.handed_over import is_controller
+from cluster_reconciler.executors.redaction.secret_references import variable_named
+from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+
+
+def other_values(shape: ClusterShape, caller: Variables | None, folder: RunFolder) -> list[str]:
+    """Return a notice and its advice if `shape` passes on variables that differ for the caller."""
+    if caller is None:
+        return []
+    names: set[str] = set()
+    groups = []
+    for group in shape.groups:
+        passed_on = filter(None, map(variable_named, group.boot.env.values()))
+        if different := {name for name in passed_on if caller.differs_here(name)}:
+            names |= different
+            groups.append(group)
+    if not names:
+        return []
+    variables = listed([f"${name}" for name in sorted(names)])
+    return [
+        f"the run has another value of {variables} than this shell; `apply` and `restart` keep it",
+        f"to pass yours: {printable(_way_to_pass(groups, folder))}",
+    ]
+
+
+def _way_to_pass(groups: list[RunNodeGroupSpec], folder: RunFolder) -> str:
+    """Return the steps that give these groups the environment of the caller's shell."""
+    record = folder.record()
+    services = [group.group_id for group in groups if not group.boot.is_job]
+    has_jobs = len(services) < len(groups)
+    # Only a background run's nodes outlive their reconciler.  On a controller or in Slurm, the
+    # reconciler's pid means nothing in the caller's shell.
+    is_local = not (is_controller() or folder.has_passes())
+    if not (record and record.background and not record.is_command and is_local):
+        down = hint(folder, "down", anywhere=True)
+        how = " with `--stale`, which keeps current results" if has_jobs else ""
+        return f"end the run with {down}, and start it again from this shell{how}"
+    steps = (
+        f"`kill {os.getpid()}`, which leaves the nodes running, and repeat `up -d` in this shell"
+    )
+    if services:
+        steps += f"; then {hint(folder, 'restart', *services, anywhere=True)}"
+    return f"{steps}; only jobs that start later get it" if has_jobs else steps

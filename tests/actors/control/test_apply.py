@@ -1,0 +1,78 @@
+"""What `apply` says about a new version that crashes, and about variables that it cannot pass."""
+
+import re
+import signal
+
+import pytest
+
+from cluster_reconciler import NotReady, connect
+from tests.kits.log_kit import logged
+
+pytestmark = pytest.mark.process
+
+CRASHES = "echo up; until test -e {folder}/crash; do sleep 0.05; done; exit 3"
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        'min_healthy_time = "1h"\nmax_unavailable = 1\nrestart_on = "same-machine"',
+        # A busy machine may not see the crash within the default time.
+        pytest.param("", marks=pytest.mark.proof),
+        pytest.param('restart_on = "same-machine"', marks=pytest.mark.proof),
+    ],
+)
+def test_apply_fails_when_the_only_node_crashes_within_min_healthy_time(user, keys):
+    user.write(count=1, more=keys)
+    user("up -d")
+    user.write(count=1, command=CRASHES.format(folder=user.folder), more=keys)
+
+    def crash_once_all_nodes_run(event):
+        if event.text == "waiting for the min_healthy_time of w-0":
+            (user.folder / "crash").touch()
+
+    with pytest.raises(NotReady, match=r"w-0 failed within its min_healthy_time: .*code 3"):
+        connect(progress=crash_once_all_nodes_run).apply("cluster.toml")
+
+
+def test_an_edit_of_min_healthy_time_restarts_nothing_and_ends_the_wait_of_apply(user):
+    user("up -d")
+    before = user.commands(2)
+
+    user.write(more='min_healthy_time = "1h"')
+    assert "the min_healthy_time of w-0, w-1" in user("apply -y --timeout 0", 4)
+    assert "the end of its min_healthy_time" in user("status")
+    user.write(more='min_healthy_time = "10ms"')
+    user("apply -y")
+
+    assert user.commands(2) == before
+
+
+def test_apply_names_variables_with_another_value_and_its_advice_passes_them(user, monkeypatch):
+    variables = 'env.M = "plain-env:MODEL"\nenv.T = "env:TOKEN"\nenv.H = "plain-env:HOME"'
+    user.write(count=1, command="echo up $M; exec sleep 300", more=variables)
+    monkeypatch.setenv("MODEL", "small")
+    monkeypatch.setenv("TOKEN", "first-secret")
+    user("up -d")
+    assert "another value" not in user("apply")
+    monkeypatch.delenv("MODEL")
+    assert "another value" not in user("apply")
+
+    monkeypatch.setenv("MODEL", "large")
+    monkeypatch.setenv("TOKEN", "second-secret")
+    said = user("apply") + user("apply --json")
+    with logged("WARNING") as lines:
+        connect().apply("cluster.toml")
+
+    notice = "the run has another value of $MODEL, $TOKEN than this shell"
+    assert notice in said and notice in "".join(lines)
+    stored = b"".join(file.read_bytes() for file in user.folder.rglob("*") if file.is_file())
+    assert not re.search("(first|second)-secret", said + stored.decode(errors="replace"))
+    assert f"`kill {connect().status().run.pid}`" in said and "`restart -r job w`" in said
+
+    user.kill(signal.SIGTERM)
+    user("up -d")
+    user("restart -r job w")
+
+    assert "up large" in user("logs w-0")
+    assert "another value" not in user("apply --dry-run")
