@@ -37,6 +37,7 @@ from cluster_reconciler.messages.verdicts import (
     Cancelled,
     Change,
     CodeChanged,
+    CodeGaps,
     CommandChanged,
     Difference,
     Done,
@@ -64,6 +65,7 @@ class Wanted(Struct, frozen=True, gc=False):
     is_gang: bool = False
     input_paths: dict[str, str] = {}
     """The paths by which the user knows the group's inputs, by their keys."""
+    code_gaps: CodeGaps = CodeGaps()
 
     @property
     def is_matrix(self) -> bool:
@@ -164,6 +166,7 @@ def assess(
         before = {step: steps[step] for step in group.after}
         now = _Present(current.get(name, Fingerprints()), before, files, group.input_paths, mixed)
         now = now._replace(elsewhere=(elsewhere or {}).get(name, {}), after=wanted[name].after)
+        now = now._replace(code_gaps=group.code_gaps)
         own = dict(_verdicts(group.tasks, records, outputs or {}, now))
         if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
             own = dict.fromkeys(own, cancelled[0])
@@ -252,7 +255,8 @@ def presumptions(assessment: Assessment, mode: Mode) -> dict[str, Presumed]:
 def changes_since_checkpoint(made: MadeFrom) -> list[Change]:
     """Return how a job's code, settings, data and earlier steps differ from its checkpoint's."""
     hashed = {name: data for name, data in (made.inputs or {}).items() if STAMPED not in str(data)}
-    now = replace(made, inputs=hashed)
+    # Without the lists of files, the job's own writes in a `workdir` would pass for edits.
+    now = replace(made, inputs=hashed, workdir=None)
     # The command's digest includes the provider's defaults, so after a move it proves nothing.
     others = {old.provider for old in made.checkpoint} - {made.provider, ""}
     elsewhere = dict.fromkeys(others, replace(now, command=None))
@@ -307,6 +311,7 @@ class _Present(NamedTuple):
     elsewhere: Mapping[str, Fingerprints] = {}
     after: tuple[str, ...] = ()
     """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
+    code_gaps: CodeGaps = CodeGaps()
 
     def _now_for(self, old: Fingerprints) -> Fingerprints:
         """Return what a job would get now on the provider of `old`, so that a move is no change."""
@@ -327,8 +332,23 @@ class _Present(NamedTuple):
             return Stale(tuple(reasons))
         if any(made.after is None or made.after[name].results is None for name in self.steps):
             unknown.append("after")
-        files = self._difference(made.code, self.now.code)
-        return Done(tuple(unknown), files.added if files else (), (*self._rewritten(made),))
+        code_files: tuple[str, ...] = ()
+        if "code" not in unknown:
+            code_files = self._unchecked_files(made)
+            if code_files:
+                unknown.append("code_files")
+            if self.code_gaps.lacks_git:
+                unknown.append("untracked")
+        files = self._difference(made.any_code, self.now.any_code) or Difference()
+        return Done(tuple(unknown), files.added, (*self._rewritten(made),), code_files)
+
+    def _unchecked_files(self, made: MadeFrom) -> tuple[str, ...]:
+        """Return the files of a `workdir` that may have been edited since any try of the job."""
+        paths = {*self.code_gaps.files}
+        for old in (made, *made.checkpoint):
+            if files := self._difference(old.any_code, self.now.any_code):
+                paths.update(files.unchecked)
+        return tuple(sorted(paths))
 
     def changes_since(self, tries: Iterable[Fingerprints]) -> list[Change]:
         """Return what has changed since any of these earlier tries of a job, without duplicates."""
@@ -360,8 +380,8 @@ class _Present(NamedTuple):
 
     def _changes(self, old: Fingerprints) -> Iterator[Change]:
         now = self._now_for(old)
-        files = self._difference(old.code, now.code)
-        if files is not None and (files.changed or files.removed or not files.added):
+        files = self._difference(old.any_code, now.any_code)
+        if files is not None and (files.changed or files.removed or files == Difference()):
             yield CodeChanged(files)
         if _differs(self._command_of(old), now.command):
             yield CommandChanged()
@@ -397,7 +417,7 @@ class _Present(NamedTuple):
 
     def _unknown(self, old: Fingerprints) -> Iterator[Part]:
         now = self._now_for(old)
-        if _is_unknown(old.code, now.code):
+        if _is_unknown(old.any_code, now.any_code):
             yield "code"
         if _is_unknown(self._command_of(old), now.command):
             yield "command"

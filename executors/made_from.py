@@ -18,7 +18,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.executors import code, fingerprints, listings
+from cluster_reconciler.executors import code, fingerprints, listings, workdir_code
 from cluster_reconciler.executors.input_hashes import HashedInput, InputFiles, Scan, stamped
 from cluster_reconciler.executors.listings import Listing
 from cluster_reconciler.executors.node.trees.listing import Tree
@@ -40,7 +40,7 @@ from cluster_reconciler.executors.redaction.secret_words import (
 from cluster_reconciler.messages import BootSpec, LogicalNodeSpec, RunNodeGroupSpec
 from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, MadeFrom, Settings
 from cluster_reconciler.messages.spec_changes import COPY
-from cluster_reconciler.messages.verdicts import Difference
+from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 
 WAIT_S = 2.0
 CACHE = "input-hashes"
@@ -66,6 +66,10 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     left_out_paths: tuple[str, ...] = ()
     """The paths that `relative_to` took out of `left_out`, where they would pass for patterns."""
     has_workdir: bool = False
+    workdir: str = ""
+    """The `workdir`, if its code is to be looked for on this machine."""
+    scripts: tuple[str, ...] = ()
+    """The paths, relative to `workdir`, at which the command may find a script."""
     env_file: tuple[str, ...] = ()
     env_names: tuple[str, ...] = ()
     """The variables that override those of `env_file`."""
@@ -110,6 +114,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return replace(
             self,
             copy=self.copy and convert(self.copy),
+            workdir=self.workdir and convert(self.workdir),
             outputs_to=self.outputs_to and convert(self.outputs_to),
             env_file=tuple(map(convert, self.env_file)),
             inputs={name: convert(path) for name, path in self.inputs.items()},
@@ -124,11 +129,14 @@ def sources_of(
     `command` is the hash of its command, and `left_out` lists what is not copied to nodes.
     """
     boot = spec.boot
+    workdir = os.path.expanduser(spec.shape.options.get("workdir", ""))
     return Sources(
         command=command,
         copy=spec.shape.options.get(COPY, ""),
         left_out=tuple(left_out),
-        has_workdir=bool(spec.shape.options.get("workdir")),
+        has_workdir=bool(workdir),
+        workdir=workdir,
+        scripts=workdir_code.scripts_named(boot) if workdir else (),
         env_file=tuple(boot.env_file),
         env_names=tuple(sorted(boot.env)) if boot.env_file else (),
         inputs=dict(boot.lifecycle.inputs) if boot.lifecycle else {},
@@ -237,10 +245,18 @@ class Fingerprinter:
         }
         return Fingerprints(
             code=self._code(sources, snapshot),
+            workdir=self._code_in_workdir(sources),
             command=sources.command,
             env_file=_env_digest(sources),
             inputs={name: scan.fingerprint if scan else None for name, scan in scans.items()},
         )
+
+    def gaps_of(self, sources: Sources, now: Fingerprints) -> CodeGaps:
+        """Return what `now`, the result of the method of that name, misses of a `workdir`."""
+        if not now.workdir:
+            return CodeGaps()
+        listing = self._listings.get(now.workdir, {})
+        return workdir_code.gaps_of(sources.workdir, listing, sources.left_out)
 
     def scan(
         self, source: InputFiles, wait_s: float | None, *, may_reuse: bool = False
@@ -295,7 +311,7 @@ class Fingerprinter:
         They are used later to tell the user which files have changed.
         """
         inputs = given.inputs if self._stored_files < STORED_FILES_MAX else None
-        for joined in filter(None, (given.code, *(inputs or {}).values())):
+        for joined in filter(None, (given.any_code, *(inputs or {}).values())):
             for name in joined.split(MIXED):
                 listing = self._listings.get(name)
                 if listing is not None and not os.path.exists(listings.path_of(results, name)):
@@ -314,7 +330,7 @@ class Fingerprinter:
         for recorded, current in pairs:
             checkpoint = recorded.checkpoint if isinstance(recorded, MadeFrom) else ()
             for given in (recorded, *checkpoint):
-                compared.add((given.code, current.code))
+                compared.add((given.any_code, current.any_code))
                 for name, fingerprint in (given.inputs or {}).items():
                     compared.add((fingerprint, (current.inputs or {}).get(name)))
         found = {}
@@ -367,6 +383,19 @@ class Fingerprinter:
             self._remember(name, listing)
             self._report_own_output(sources.copy, listing)
             return name
+        return None
+
+    def _code_in_workdir(self, sources: Sources) -> str | None:
+        if not sources.workdir:
+            return None
+        no_code = (*sources.inputs.values(), *sources.env_file, sources.outputs_to)
+        with suppress(OSError, ValueError):
+            started_files.recall()
+            left_out = [*filter(None, no_code)]
+            if listing := workdir_code.listing_of(sources.workdir, sources.scripts, left_out):
+                name = workdir_code.fingerprint_of(listing)
+                self._remember(name, listing)
+                return name
         return None
 
     def _report_own_output(self, folder: str, listing: Listing) -> None:

@@ -90,6 +90,15 @@ class Fingerprints(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """The provider whose defaults for `setup`, `env` and `image` went into these hashes."""
     after: dict[str, EarlierStep] | None = None
     """What the job got from each group of jobs in its `after`, or None if that is unknown."""
+    workdir: str | None = None
+    """The fingerprint of the code in a `workdir` on this machine.  Unlike `code`, it names no
+    snapshot, and only tells whether a result is stale.
+    """
+
+    @property
+    def any_code(self) -> str | None:
+        """Return the fingerprint of the code, whether that was in `copy` or in a `workdir`."""
+        return self.workdir or self.code
 
     @property
     def is_rebuilt(self) -> bool:

@@ -11,12 +11,20 @@ class Difference(Struct, frozen=True, gc=False):
     changed: tuple[str, ...] = ()
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
+    """The files of a `workdir` that differ, but perhaps without an edit by the user."""
+
+
+class CodeGaps(Struct, frozen=True, gc=False):
+    """What may be code in a `workdir`, but is not covered by its fingerprint."""
+
+    files: tuple[str, ...] = ()
+    lacks_git: bool = False
+    """Whether Git lists no files there, so that only the command's scripts are covered."""
 
 
 class CodeChanged(Struct, frozen=True, gc=False, tag=True):
-    """A job's source code (the `copy` setting) has changed.  `files` lists the changed files, if
-    known.
-    """
+    """A job's code in `copy` or `workdir` has changed.  `files` lists the files, if known."""
 
     files: Difference = Difference()
 
@@ -96,6 +104,8 @@ Reason = Change | OldCheckpoint | OutputsGone | OutputsEdited
 
 Part = Literal[
     "code",
+    "code_files",
+    "untracked",
     "command",
     "env",
     "env_file",
@@ -121,6 +131,8 @@ class Done(Struct, frozen=True, gc=False, tag=True):
     """The inputs that it got after they had changed while another job ran.  That job may have
     damaged them, or the user may have meant the edit.
     """
+    code_files: tuple[str, ...] = ()
+    """The files that the part "code_files" of `unknown` stands for."""
 
 
 class Stale(Struct, frozen=True, gc=False, tag=True):

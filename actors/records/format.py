@@ -56,6 +56,8 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How many of the first `tasks`, `rows` and `left_out` are omitted, because the previous line
     has them.  Only the stored form has this.
     """
+    scripts: tuple[str, ...] = ()
+    """The scripts that the command names, relative to `workdir`."""
 
 
 class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -252,6 +254,7 @@ def _checked_start(start: StartRecord) -> StartRecord:
         if summary_path.is_absolute() or ".." in summary_path.parts:
             raise BadLine
         paths += group.summary, group.workdir, *group.left_out, *group.left_out_paths
+        paths += group.scripts
     if not _ID.fullmatch(start.id) or "/" in start.file or "\0" in "".join(paths):
         raise BadLine
     return start

@@ -1,5 +1,6 @@
 """Converts between a group of jobs and its record.  This module is slow to import."""
 
+import os
 from collections.abc import Sequence
 
 from cluster_reconciler.actors.records.format import GroupRecord
@@ -23,6 +24,9 @@ def group_record(
     """
     lifecycle = group.boot.lifecycle or Lifecycle()
     sources = sources_of(group, None, left_out).relative_to(project)
+    # The other words of the command stay out of this record, since they may be secrets.
+    workdir = os.path.join(project, sources.workdir)
+    scripts = (path for path in sources.scripts if os.path.isfile(os.path.join(workdir, path)))
     return GroupRecord(
         name=group.group_id,
         provider=group.provider,
@@ -37,6 +41,7 @@ def group_record(
         command=portable_digest(group),
         copy=sources.copy,
         workdir=relative(group.shape.options.get("workdir", ""), project),
+        scripts=tuple(scripts),
         left_out=sources.left_out,
         left_out_paths=sources.left_out_paths,
         env_file=sources.env_file,
@@ -56,6 +61,8 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         left_out_paths=group.left_out_paths,
         # A group that was taken in has no digest, and its code is as unknown as a `workdir`.
         has_workdir=bool(group.workdir) or not group.command,
+        workdir=os.path.expanduser(group.workdir),
+        scripts=group.scripts,
         env_file=group.env_file,
         env_names=group.env_names,
         inputs=group.inputs,

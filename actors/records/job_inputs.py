@@ -96,6 +96,7 @@ class JobInputs:
         sources = sources_of(spec, portable_digest(spec))
         if spec.provider in self._linking:
             return self._fingerprinter.now(sources, life.code, may_reuse=True)
+        sources = replace(sources, workdir="")  # That folder is on another machine.
         machine = life.place.attempt if life.place else node.attempt
         unknown: Inputs = dict.fromkeys(sources.inputs)
         held = unknown if machine in self._taken_over else self._copies.get(machine)

@@ -109,6 +109,7 @@ class JobRecords:
             return  # The provider's call is being repeated.
         made_from = MadeFrom(
             code=given.code,
+            workdir=given.workdir,
             command=given.command,
             env_file=given.env_file,
             inputs=given.inputs,
@@ -464,6 +465,7 @@ def _continued_from(
     made = before.made_from if before else MadeFrom()
     last = Fingerprints(
         code=made.code,
+        workdir=made.workdir,
         command=made.command,
         env_file=made.env_file,
         inputs=made.inputs,

@@ -5,7 +5,9 @@ driver's thread must not call it.  This module is slow to import.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from itertools import groupby
+from functools import cache
+from itertools import chain, groupby, tee
+from math import inf
 from time import monotonic
 
 from msgspec.structs import replace
@@ -22,9 +24,13 @@ from cluster_reconciler.executors.made_from import (
     sources_of,
 )
 from cluster_reconciler.executors.named_inputs import left_out_of
+from cluster_reconciler.executors.workdir_code import edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.records import Condition, Fingerprints, JobRecord, TaskKey
-from cluster_reconciler.messages.verdicts import Difference
+from cluster_reconciler.messages.verdicts import CodeGaps, Difference
+
+CLOCK_STEP_S = 0.02
+"""How far the times of files may differ from the clock."""
 
 
 def sources_by_group(
@@ -59,6 +65,29 @@ def _without_outputs(files: Difference, sources: Sources) -> Difference:
     return replace(files, removed=tuple(path for path in files.removed if path not in outputs))
 
 
+def _running_times(jobs: Iterable[JobRecord]) -> Callable[[float], bool]:
+    """Return a function that says whether any of the jobs ran at a time.  It reads them late."""
+
+    @cache
+    def spans() -> list[tuple[float, float]]:
+        begun = [(job.began_at.timestamp(), job) for job in jobs if job.began_at]
+        last_start = max((job.start for _, job in begun), default="")
+        found = []
+        for began, job in begun:
+            if job.ended_at:
+                found.append((began, job.ended_at.timestamp()))
+            elif job.outcome == "started" and job.start == last_start:
+                found.append((began, inf))
+        return found
+
+    return lambda at: any(a - CLOCK_STEP_S <= at <= b + CLOCK_STEP_S for a, b in spans())
+
+
+def _without_workdir(sources: Sources) -> Sources:
+    elsewhere = {at: replace(there, workdir="") for at, there in sources.elsewhere.items()}
+    return replace(sources, workdir="", elsewhere=elsewhere)
+
+
 class FreshnessJudge:
     """Compares job records with the present code and data.
 
@@ -84,6 +113,7 @@ class FreshnessJudge:
         self._waits = waits
         self._folders = results_folders(homes)
         self._fingerprints: dict[str, Fingerprints] = {}
+        self._gaps: dict[tuple[str, str | None], CodeGaps] = {}
 
     def assess(
         self,
@@ -101,10 +131,17 @@ class FreshnessJudge:
         groups depend on each other in a cycle.
         """
         jobs = [job for group in wanted.values() for job in map(records.get, group.tasks) if job]
+        past, writers = tee(past)
+        job_ran_at = _running_times(chain(records.values(), writers))
         successes = _successes_of_steps(wanted, past)
         older = [job for of_task in successes.values() for job in of_task]
         jobs = [*(of_task[-1] for of_task in successes.values()), *jobs]
         begun = {job.group for job in jobs}
+        # Without a recorded hash there is nothing to compare, and the folder may be on a host.
+        hashed = {job.group for job in jobs if job.made_from.any_code}
+        sources = {
+            name: own if name in hashed else _without_workdir(own) for name, own in sources.items()
+        }
         deadline = monotonic() + WAIT_S
         current = {name: self._now(sources[name], deadline) for name in sources if name in begun}
         fetched = (job for job in jobs if job.outcome == "succeeded" and job.outputs)
@@ -113,15 +150,29 @@ class FreshnessJudge:
         alike = groupby((job.made_from, current[job.group]) for job in compared)
         differences = self._fingerprinter.differences(self._folders, (pair for pair, _ in alike))
         for name, now in current.items():
-            for pair in (pair for pair in differences if pair[1] == now.code):
-                differences[pair] = _without_outputs(differences[pair], sources[name])
+            own = sources[name]
+            for pair in (pair for pair in differences if pair[1] == now.any_code):
+                files = differences[pair]
+                if now.workdir:
+                    files = edits_among(files, own.workdir, own.scripts, own.left_out, job_ran_at)
+                differences[pair] = _without_outputs(files, own)
         paths = _input_paths(jobs, sources)
         named = {name: replace(wanted[name], input_paths=paths.get(name, {})) for name in wanted}
+        for name in named.keys() & current.keys():
+            named[name] = replace(
+                named[name], code_gaps=self._gaps_of(sources[name], current[name])
+            )
         elsewhere = {
             name: {at: self._now(there, deadline) for at, there in sources[name].elsewhere.items()}
             for name in current
         }
         return assess(named, current, records, outputs, differences, successes, elsewhere=elsewhere)
+
+    def _gaps_of(self, sources: Sources, now: Fingerprints) -> CodeGaps:
+        key = sources.workdir, now.workdir
+        if key not in self._gaps:
+            self._gaps[key] = self._fingerprinter.gaps_of(sources, now)
+        return self._gaps[key]
 
     def _now(self, sources: Sources, deadline: float) -> Fingerprints:
         files = repr(replace(sources, command=None, settings=None, elsewhere={}))

@@ -92,6 +92,16 @@ def reasons_text(reasons: Iterable[Reason | Along]) -> str:
     return some([*dict.fromkeys(map(reason_text, dict.fromkeys(reasons)))], NAMED_MAX, "; ")
 
 
+def unchecked_text(done: Done) -> str:
+    """Say which parts of a result could not be checked for changes."""
+    words = {
+        "after": "earlier steps",
+        "code_files": some(done.code_files, NAMED_MAX),
+        "untracked": "files that Git does not list, other than the command's script",
+    }
+    return f"{UNCHECKED}: {', '.join(words.get(part, part) for part in done.unknown)}"
+
+
 def remarks_on(done: Done) -> list[str]:
     """Return caveats for a result that counts as up to date.
 
@@ -100,8 +110,7 @@ def remarks_on(done: Done) -> list[str]:
     """
     remarks = []
     if done.unknown:
-        parts = ("earlier steps" if part == "after" else part for part in done.unknown)
-        remarks.append(f"{UNCHECKED}: {', '.join(parts)}")
+        remarks.append(unchecked_text(done))
     if done.added:
         remarks.append(f"added to the code since: {some(done.added, NAMED_MAX)}")
     if done.rewritten:

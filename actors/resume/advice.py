@@ -10,7 +10,7 @@ from cluster_reconciler.actors.control.api.costs import spent_text
 from cluster_reconciler.actors.control.api.jobs import short_path
 from cluster_reconciler.actors.control.api.reports import SpendView
 from cluster_reconciler.actors.control.api.wording import Wording
-from cluster_reconciler.actors.reports.staleness import reasons_text
+from cluster_reconciler.actors.reports.staleness import reasons_text, unchecked_text
 from cluster_reconciler.actors.resume.history import standing_in
 from cluster_reconciler.actors.resume.keeping import Keeping, OfferedJob
 from cluster_reconciler.actors.resume.progress import History, Progress, history_of
@@ -67,12 +67,14 @@ def summary_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[
     if running:
         yield count
         yield from repeat_lines(progress, mode, wording)
+        yield from _unchecked_lines(progress, mode)
         return
     # The results follow at once, and they name the stale jobs.
     if stale := len(progress.to_run(Mode.STALE)):
         count += f"; {wording[Mode.STALE]} would run {stale}"
     yield count
     yield from _cancelled_lines(progress)
+    yield from _unchecked_lines(progress, mode)
 
 
 def repeat_lines(progress: Progress, mode: Mode, wording: Wording) -> Iterator[str]:
@@ -182,6 +184,19 @@ def inputs_are_gone(group: str, job: JobRecord, home: str, wording: Wording) -> 
         f"{home}/{job.outputs} is gone; "
         f"put it back, or let {wording[Mode.RESUME]} run that job again"
     )
+
+
+def _unchecked_lines(progress: Progress, mode: Mode) -> Iterator[str]:
+    """Yield what `--stale` could not check of the results that it keeps, which may be stale too."""
+    if mode is not Mode.STALE:
+        return
+    running = progress.to_run(mode)
+    alike: dict[str, list[TaskKey]] = {}
+    for task, verdict in progress.assessment.verdicts.items():
+        if isinstance(verdict, Done) and verdict.unknown and task not in running:
+            alike.setdefault(unchecked_text(verdict), []).append(task)
+    for text, tasks in alike.items():
+        yield f"it keeps {counted(len(tasks), 'job')} ({text}): {_names(progress, tasks)}"
 
 
 def _cancelled_lines(progress: Progress) -> Iterator[str]:

@@ -28,6 +28,7 @@ from cluster_reconciler.messages.verdicts import (
     Along,
     Cancelled,
     CodeChanged,
+    CodeGaps,
     CommandChanged,
     Difference,
     Done,
@@ -261,6 +262,27 @@ def test_dependencies_are_reported_as_unchecked_if_a_job_did_not_record_their_re
     run = Pipeline()
     run.amend(ONE, made_from=made(after=got))
     assert (run.verdict(ONE), run.verdict(TWO)) == (Done(("after",)), Done())
+
+
+@pytest.mark.parametrize(
+    ("recorded", "gaps", "expected"),
+    [
+        ("now", CodeGaps(), Done()),
+        ("edited", CodeGaps(), stale(CodeChanged(EDITED))),
+        ("written", CodeGaps(("new.py",)), Done(("code_files",), code_files=("a.csv", "new.py"))),
+        ("now", CodeGaps(lacks_git=True), Done(("untracked",))),
+        (None, CodeGaps(lacks_git=True), Done(("code",))),
+    ],
+)
+def test_code_in_a_workdir_is_compared_if_it_was_recorded_and_its_gaps_are_named(
+    recorded, gaps, expected
+):
+    now = replace(NOW, code=None, workdir="now")
+    wanted = {"prep": Wanted((PREP,), code_gaps=gaps)}
+    records = {PREP: success(PREP, made(now, workdir=recorded))}
+    files = FILES | {("written", "now"): Difference(unchecked=("a.csv",))}
+
+    assert assess(wanted, {"prep": now}, records, None, files).verdicts[PREP] == expected
 
 
 def test_edited_outputs_are_stale_but_a_resumed_later_step_uses_them():

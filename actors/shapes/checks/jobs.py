@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.shapes.checks.matrix import differs_by_task, why_unfilled
+from cluster_reconciler.actors.shapes.checks.overlap import judge_overlap
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_keys import (
@@ -100,6 +101,8 @@ def judge_jobs(document: Document, checked: Checked, *, is_whole: bool) -> None:
         document.conflict(
             key_path, conflict.cause, conflict.remedy, _meant(conflict, group, checked)
         )
+    for path in checked.groups:
+        judge_overlap(document, checked, path)
 
 
 def judge_output_folders(

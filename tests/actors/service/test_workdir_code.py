@@ -1,0 +1,95 @@
+"""The code in a local `workdir` makes results stale, and the job's own files do not."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster_reconciler import Group, up
+from cluster_reconciler.executors.log import logger
+
+pytestmark = pytest.mark.process
+
+JOB = '[groups.t]\ncommand = "sh train.sh"\nrestart = "never"\nworkdir = "."\n'
+
+
+def track_all():
+    subprocess.run("git init -q . && git add *.*", shell=True, check=True)
+
+
+def test_up_stale_repeats_the_job_of_init_after_an_edit_of_its_script(user):
+    # given the file of `init`, in a folder without Git
+    Path("train.sh").write_text("echo 1 >> losses")
+    Path("cluster.toml").unlink()
+    user("init --job -- sh train.sh")
+    user("up")
+
+    # when nothing was edited, then nothing runs, and the gap in the check is named
+    said = user("up --stale")
+    assert "runs 0 of 1 job" in said
+    assert "it keeps 1 job (not checked for changes: files that Git does not list" in said
+
+    # when the script was edited, then it runs again
+    Path("train.sh").write_text("echo 2 >> losses")
+    assert "1 stale job (train.sh has changed): worker-0" in user("up --stale")
+    assert Path("losses").read_text().split() == ["1", "2"]
+
+
+def test_tracked_files_are_code_unless_a_job_may_have_written_them(user):
+    # given a later step that rewrites a tracked table
+    Path("train.sh").write_text("cat rate.txt > model")
+    Path("rate.txt").write_text("1")
+    Path("table.csv").write_text("old")
+    Path("empty.py").touch()
+    later = JOB.replace("groups.t", "groups.u").replace("sh train.sh", "echo new > table.csv")
+    Path("cluster.toml").write_text(f"{JOB}{later}after = ['t']")
+    track_all()
+    Path("new.py").touch()
+    user("up")
+
+    # when only the jobs have written, or the shape file has a new comment, then nothing is stale
+    Path("cluster.toml").write_text(f"{JOB}{later}after = ['t']  # last")
+    said = user("up --stale")
+    assert "it keeps 2 jobs (not checked for changes: new.py, table.csv): t-0, u-0" in said
+
+    # when the user edits a tracked file, then that is named
+    Path("rate.txt").write_text("2")
+    assert user("results").count("stale: rate.txt has changed") == 2
+
+    # when the same code moves to `copy`, then the result holds
+    Path("rate.txt").write_text("1")
+    Path("table.csv").write_text("old")
+    Path("cluster.toml").write_text(JOB.replace("workdir", "copy"))
+    assert "would run 0 of 1 job" in user("plan --stale")
+
+
+def test_an_edit_while_the_job_runs_makes_it_stale_but_apply_restarts_nothing(user):
+    Path("train.sh").write_text("echo 1 >> ran; echo '# edited' >> train.sh")
+    Path("cluster.toml").write_text(JOB)
+    user("up -d --keep")
+
+    assert "1 stale (train.sh has changed): t-0" in user("wait")
+    assert "no changes" in user("apply --yes")
+    assert Path("ran").read_text() == "1\n"
+
+
+def test_a_run_without_a_shape_file_knows_its_script(user):
+    Path("train.sh").write_text("true")
+    user("run --name a -- sh train.sh")
+
+    Path("train.sh").write_text("true # edited")
+
+    assert "stale: train.sh has changed" in user("results -r a")
+
+
+@pytest.mark.usefixtures("user")
+def test_a_sweep_from_python_is_repeated_after_an_edit_of_its_script(monkeypatch):
+    said = []
+    monkeypatch.setattr(logger, "warning", lambda text, *parts: said.append(text.format(*parts)))
+    group = Group("t", command="sh train.sh", matrix={"x": [1]}, workdir=".")
+    for loss in "1", "1", "2":
+        Path("train.sh").write_text(f"echo {loss} >> losses")
+        up(group, name="mine", resume="stale").wait()
+
+    assert Path("losses").read_text().split() == ["1", "2"]
+    assert "not checked for changes: files that Git does not list" in "".join(said)

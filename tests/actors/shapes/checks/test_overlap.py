@@ -1,0 +1,73 @@
+"""Notices about tasks that run at the same time."""
+
+import pytest
+
+from cluster_reconciler import Group
+from cluster_reconciler.actors.shapes.checks import overlap
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.executors.log import logger
+
+SWEEP = "matrix.lr = [1, 2]\nworkdir = '.'"
+MANY = "count = 200\nrestart = 'never'"
+SHARED = "tasks run at the same time in one folder"
+LOAD = "all 200 tasks start at once on this machine, which has 4 cores"
+
+
+@pytest.fixture(autouse=True)
+def four_cores(monkeypatch):
+    monkeypatch.setattr(overlap, "_cores", lambda: 4)
+
+
+def notices(tmp_path, keys, **options):
+    (file := tmp_path / "cluster.toml").write_text(f"[groups.t]\ncommand = 'train'\n{keys}\n")
+    loading = load(str(file), **options)
+    assert loading.faults == ()
+    return [str(caution) for caution in loading.cautions]
+
+
+@pytest.mark.parametrize(
+    ("keys", "told"),
+    [
+        (SWEEP, SHARED),
+        (f"{SWEEP}\nsummary = '$lr.json'", SHARED),
+        (f"{SWEEP}\noutputs = ['model.pt']", "overwrite each other"),
+        ("count = 2\nrestart = 'never'\nworkdir = '.'", SHARED),
+        ("open_matrix = true\nrestart = 'never'\nworkdir = '.'", SHARED),
+        (MANY, f"{LOAD}; to let them take turns, set parallel = 4"),
+    ],
+)
+def test_tasks_that_get_in_each_others_way_get_one_notice(tmp_path, keys, told):
+    [text] = notices(tmp_path, keys)
+
+    assert "notice: " in text and told in text
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        f"{SWEEP}\nparallel = 1",
+        f"{SWEEP}\noutputs = ['$lr.pt']",
+        "matrix.lr = [1, 2]",
+        "count = 200\nworkdir = '.'",
+        "count = 9\nrestart = 'never'\ntogether = true\nworkdir = '.'",
+        f"{MANY}\nparallel = 200",
+        f"{MANY}\ngpu = 1",
+    ],
+)
+def test_tasks_that_take_turns_or_are_meant_to_run_together_get_none(tmp_path, keys):
+    assert notices(tmp_path, keys) == []
+
+
+def test_the_notices_for_run_name_its_options(tmp_path):
+    assert "`--copy .` or `--parallel 1`" in notices(tmp_path, SWEEP, is_from_options=True)[0]
+    assert "`--parallel 4`" in notices(tmp_path, MANY, is_from_options=True)[0]
+
+
+@pytest.mark.filterwarnings("error")
+def test_python_logs_the_notices_and_raises_no_warning(monkeypatch):
+    said = []
+    monkeypatch.setattr(logger, "warning", lambda text, *parts: said.append(text.format(*parts)))
+
+    Group("t", command="train", matrix={"seed": range(200)}, workdir=".")
+
+    assert SHARED in said[0] and LOAD in said[1]
