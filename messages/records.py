@@ -158,6 +158,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     attempt: int = 0
     life: int = 0
     """The number of the node's life in which the command last started."""
+    is_retry_in_place: bool = False
+    """Whether an earlier try ran on the same machine, so that this one may have found its files."""
     replaces: str = ""
     """The id of the task's result in the same start that `apply` or `restart` has undone."""
 

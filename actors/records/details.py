@@ -60,7 +60,7 @@ def with_folder(
     # From a folder that outlasts the job, the file of an earlier run is fetched too.
     not_before = job.began_at if in_workdir else None
     is_cut = job.outcome != "succeeded"
-    retried_at = job.began_at if job.life or job.made_from.checkpoint else None
+    retried_at = job.began_at if job.is_retry_in_place or job.made_from.checkpoint else None
     found = SummaryReader().read(
         folder, summary, not_before, mask, is_growing=is_cut, retried_at=retried_at
     )

@@ -360,9 +360,23 @@ class JobRecords:
             outcome="started",
             attempt=node.attempt,
             life=life.number,
+            is_retry_in_place=self._is_retry_in_place(node, life, before),
             began_at=life.began_at and self._to_wall_time(life.began_at),
             made_from=made_from,
         )
+
+    def _is_retry_in_place(self, node: ManagedNode, life: Life, before: JobRecord | None) -> bool:
+        """Return whether the command has run on this machine before, given the task's last record.
+
+        The life's number cannot tell, because it also counts setups and earlier machines.
+        """
+        if before is None or before.start != self._start.id:
+            return life.tries > 0  # The records of those tries are lost.
+        if before.attempt != node.attempt:
+            return False
+        if before.life == life.number:
+            return before.is_retry_in_place
+        return bool(before.began_at or before.replaces)
 
     def _earlier_steps(self, node: ManagedNode) -> dict[str, EarlierStep] | None:
         lives = self.desired.lives

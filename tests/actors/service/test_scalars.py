@@ -166,3 +166,30 @@ def test_trials_with_an_older_command_are_marked_and_keep_their_numbers(user):
     assert user("results --all").count("ran with an older command") == 2
     user("up -d --resume")
     assert "ran with an older command" in cells("note")[0]
+
+
+FOLDS = r"""
+[groups.first]
+setup = "true"
+command = 'printf "epoch,loss\n0,0.5\n1,0.2\n0,0.6\n1,0.4\n" > m.csv'
+restart = "on-failure"
+summary = "m.csv"
+
+[groups.retried]
+command = '''
+[ -e m.csv ] || { printf "epoch,loss\n0,0.5\n1,0.2\n" > m.csv; exit 1; }
+printf "0,0.6\n1,0.4\n" >> m.csv'''
+restart = "on-failure"
+summary = "m.csv"
+"""
+
+
+def test_all_folds_of_a_first_try_count_but_the_rows_that_a_retry_finds_do_not(user):
+    write_sweep(FOLDS)
+
+    user("up")
+
+    first, retried = all_results(sort="loss.min").rows
+    assert (first["node"], first["loss.min"], first["note"]) == ("first-0", 0.2, None)
+    assert (retried["loss.min"], "starts over" in retried["note"]) == (0.4, True)
+    assert [row["loss.min"] for row in connect().results(sort="loss.min").rows] == [0.2, 0.4]
