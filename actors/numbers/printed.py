@@ -23,6 +23,14 @@ _NUMBER = r"""(?x:
 )"""
 _FACTORS = {"k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9}
 _ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
+_QUALIFIER = re.compile(
+    r"""(?x) (?<![\w/.-])
+    (?: (?: [A-Za-z]\w*+ [/.-] )++
+      | (?i: train(?:ing)? | val(?:id(?:ation)?)? | eval | test | dev ) \]? :? [ ]++ ) $"""
+)
+"""Matches the end of a text that says which number follows, such as "val/" or "train "."""
+_QUALIFIER_LENGTH_MAX = 60
+_QUALIFIERS_MAX = 4
 _CUT_NUMBER = re.compile(r"[.eEdD+-]{0,2}|,\d{0,2}")
 _RICH_BAR = re.compile(r"[━╸╺] {1,200}\d{1,20}[%/]")
 _WRAPPED = " " * 20
@@ -41,7 +49,7 @@ def _compiled(pattern: str) -> re.Pattern[str]:
     before, _, after = pattern.strip().partition("{}")
     head, tail = (r"\s++".join(map(re.escape, text.split())) for text in (before, after))
     if head[:1].isalnum():  # A search is much faster if the expression begins with plain text.
-        head = rf"{head[0]}(?<![A-Za-z_].){head[1:]}"
+        head = rf"{head[0]}(?<![\wÀ-ɏ].){head[1:]}"
     head += (r"\s++" if before[-1].isspace() else r"\s*+") if head else r"(?<![\w.])"
     return re.compile(head + _NUMBER + (tail and rf"\s*+{tail}"), re.ASCII)
 
@@ -49,6 +57,15 @@ def _compiled(pattern: str) -> re.Pattern[str]:
 def _value(match: re.Match[str]) -> float:
     text = match[1].replace(",", "").lower().replace("d", "e")  # Fortran writes 1.5D-03.
     return float(text) * _FACTORS.get(match[2], 1)
+
+
+def _qualifier_of(match: re.Match[str]) -> str:
+    """Return the "val/" of a match within "val/loss: 1", or "" if the match stands alone."""
+    start = match.start()
+    found = _QUALIFIER.search(match.string, max(0, start - _QUALIFIER_LENGTH_MAX), start)
+    if found is None:
+        return ""
+    return found[0].strip("[]: ") + " " if found[0].endswith(" ") else found[0]
 
 
 def _may_be_cut(match: re.Match[str]) -> bool:
@@ -76,6 +93,8 @@ class _History(Struct):
     held: dict[str, _Held] = {}
     sampled: set[str] = set()
     ambiguous: set[str] = set()
+    qualifiers: dict[str, set[str]] = {}
+    """The first few distinct texts, such as "val/", that stood before each name's matches."""
     unconfirmed: set[str] | None = None
     """The names that have not matched since lines were lost, or None if no line was lost."""
     tries_note: str = ""
@@ -145,6 +164,9 @@ class Scanner(Struct):
             history.ambiguous.add(name)
         if name == STEP:
             return
+        qualifiers = history.qualifiers.setdefault(name, set())
+        if len(qualifiers) < _QUALIFIERS_MAX:
+            qualifiers.add(_qualifier_of(match))
         held = history.held.pop(name, None)
         is_bar = name not in history.points
         if held and not line.startswith(held.line):  # The line was overwritten, not completed.
@@ -206,4 +228,9 @@ class Scanner(Struct):
             notes.append(RICH_NOTE)
         if names := ", ".join(sorted(history.ambiguous)):
             notes.append(f"the first of several matches in a line is taken: {names}")
+        for name, qualifiers in history.qualifiers.items():
+            if len(qualifiers) > 1:
+                pattern = self.patterns[name].strip()
+                kinds = " and ".join(f'"{text}{pattern}"' for text in sorted(qualifiers))
+                notes.append(f"{name} mixes {kinds}; make its pattern longer")
         return [*filter(None, notes)]

@@ -74,6 +74,11 @@ def log(tmp_path):
         ("val loss {}", "step 5: train loss 4.2, val loss 4.3", 4.3),
         ("loss={}", "val_loss=1, loss=-2.5e-3]", -2.5e-3),
         ("loss={}", "val_loss=1", None),
+        ("acc: {}", "top5acc: 0.99", None),
+        ("acc: {}", "top5acc: 0.99 acc: 0.7", 0.7),
+        ("1 acc {}", "top 11 acc 0.99", None),
+        ("rate {}", "Fehlgrößenärate 1", None),
+        ("loss: {}", "train/loss: 2", 2),
         ("loss: {}", "\x1b[1mloss:\x1b[0m \x1b[32m.5\x1b[0m.", 0.5),
         ("| reward | {}", "|    reward     |    22.5 |", 22.5),
         ("step {}/", "step 12,000/50,000", 12000),
@@ -124,6 +129,24 @@ def test_cut_redrawn_and_lost_lines_give_exact_numbers_or_a_note(log, pieces, ex
     log.prints(*pieces)
 
     assert log.last_min_and_notes() == expected
+
+
+@pytest.mark.parametrize(
+    ("lines", "kinds"),
+    [
+        (["train/loss: 1", "val/loss: 2"], '"train/loss: {}" and "val/loss: {}"'),
+        (["step 1 loss: 1", "step 1 val-loss: 2"], '"loss: {}" and "val-loss: {}"'),
+        (["[train] loss: 1", "INFO val  loss: 2"], '"train loss: {}" and "val loss: {}"'),
+        (["1 train/loss: 1", "2 train/loss: 2"], None),
+        (["Mon warmup loss: 1", "Tue 0.5s - loss: 2", "done...loss: 3"], None),
+    ],
+)
+def test_a_pattern_that_matches_numbers_of_several_kinds_names_the_mix(log, lines, kinds):
+    log.prints(*(f"{line}\n" for line in lines))
+
+    notes = log.read({"loss": "loss: {}"}).doubts
+
+    assert notes == ((f"loss mixes {kinds}; make its pattern longer",) if kinds else ())
 
 
 def test_a_job_that_uses_rich_is_told_why_it_has_no_numbers_yet():
