@@ -59,11 +59,13 @@ class FileReader:
         if log:
             log.read(file, size, most, is_growing=is_growing)
             self._sample = _sample_of(file, log.offset)
-            self.numbers, self.faults = log.numbers, (log.fault, log.numbers.doubt())
+            self.numbers = log.numbers
+            self.faults = log.fault, log.numbers.doubt(), log.numbers.stopped_columns()
         elif size > min(most, DOCUMENT_MAX):
             raise Unusable(f"is larger than {min(most, DOCUMENT_MAX) / 1e6:.3g} MB")
         else:
-            self.numbers, self.faults = read_document(os.pread(file.fileno(), size, 0)), ()
+            self.numbers = read_document(os.pread(file.fileno(), size, 0))
+            self.faults = (self.numbers.stopped_columns(),)
 
 
 def _sample_of(file: BinaryIO, end: int) -> bytes:

@@ -138,7 +138,8 @@ class Csv(_Lines):
             return False
         if len(fields) < len(self._names) or any(fields[len(self._names) :]):
             return not any(fields)
-        self.numbers.add_row(row)
+        if row or len(self._names) == 1:  # Spreadsheets save blank rows as bare separators.
+            self.numbers.add_row(row)
         return True
 
     def _take_header(self, line: str) -> bool:

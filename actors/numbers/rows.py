@@ -7,6 +7,7 @@ from math import nan
 from typing import Any, TypeVar
 
 from cluster_reconciler.actors.numbers.series import NAMES_MAX, Collector
+from cluster_reconciler.executors.text import some
 
 Cell = str | bool | int | float | None
 DEPTH_MAX = 10
@@ -19,12 +20,38 @@ STEP_NAMES = tuple(
 )
 """The first of these names that a row has gives the row's step."""
 
+_MISSING = frozenset(("NA", "N/A", "n/a", "#N/A", "<NA>", "None", "none", "null", "NULL", "-"))
+"""What programs and spreadsheets write in place of a number that they do not have."""
 _Value = TypeVar("_Value")
 _TOO_DEEP = f"has more than {DEPTH_MAX} levels"
 
 
 class Unusable(Exception):
     """A summary file cannot be used.  The message is shown after the file's name."""
+
+
+class _StoppedColumns:
+    """Finds the columns that had a value in every row up to some row, and in none after it.
+
+    pandas writes NaN as an empty cell, so the last number of such a column may hide a divergence.
+    """
+
+    def __init__(self, first_row: dict[str, Cell]) -> None:
+        numeric = {name for name, cell in first_row.items() if type(cell) in {int, float}}
+        self._filled = numeric.difference(STEP_NAMES)
+        self.names: set[str] = set()
+
+    def follow(self, row: dict[str, Cell], earlier: dict[str, Cell]) -> None:
+        """Take the next row.  `earlier` has the names of all rows before it."""
+        if self.names:
+            self.names.difference_update(row)  # A column that goes on is only sparse.
+        if row.keys() >= self._filled:
+            return
+        lacking = self._filled.difference(row)
+        self._filled -= lacking
+        # A row with new names is of another kind, such as the test that follows the training.
+        if row.keys() <= earlier.keys():
+            self.names |= lacking
 
 
 class Numbers:
@@ -46,6 +73,7 @@ class Numbers:
         self.collector = Collector()
         self.has_steps = False
         self._note = note
+        self._stopped: _StoppedColumns | None = None
         self._first: dict[str, float] = {}
         self._previous: dict[str, tuple[float, float, float]] = {}
         """Maps each step column to the previous row's (step, epoch, offset).
@@ -65,6 +93,13 @@ class Numbers:
             return "has no steps, so min and max include any rows of earlier runs"
         return self._note
 
+    def stopped_columns(self) -> str:
+        """Return a note on the columns that were filled in every row until they stopped, or ""."""
+        if not (self._stopped and self._stopped.names):
+            return ""
+        names = some(sorted(self._stopped.names), 3)
+        return f"ends without {names}, which may mean NaN; the last number is shown"
+
     def add(self, name: str, step: float | None, cell: Cell) -> None:
         """Make `cell` the last value of `name`, and add it to the series if it is a number."""
         if len(self.cells) <= NAMES_MAX or name in self.cells:
@@ -74,12 +109,25 @@ class Numbers:
 
     def add_row(self, row: dict[str, Cell], prefix: str = "") -> None:
         """Add a row's values, with `prefix` before their names.  Pass no empty cells."""
+        if not _MISSING.isdisjoint(row.values()):
+            # In a column without numbers, such a word may be a setting.
+            row = {
+                name: cell
+                for name, cell in row.items()
+                if cell not in _MISSING or prefix + name not in self.collector
+            }
+        had_steps = self.has_steps
         axis = step = None
         for name in STEP_NAMES:
             if name in row and (written := _amount(row[name])) is not None:
                 axis = name
                 step = self._step(prefix + name, written, row)
                 break
+        # The rows before the first step hold settings, and the lists of a document are no log.
+        if self._stopped and had_steps == self.has_steps:
+            self._stopped.follow(row, self.cells)
+        elif not prefix:
+            self._stopped = _StoppedColumns(row)
         for name, cell in row.items():
             if name == axis:
                 self.cells[prefix + name] = cell

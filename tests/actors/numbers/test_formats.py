@@ -42,11 +42,11 @@ def points(summary, name="loss"):
         ("m.csv", "A title\nstep;loss\n0;0,5\n1;0,25\n"),
         ("m.csv", '#{"t_start": 1}\n,loss\n7,none\n8,0.5\n9,0.25\n'),
         ("m.csv", "step,loss\n0,0.5\n1,9\n2,9\nacc,loss,step\n1,0.25,1\n"),
-        ("m.csv", "epoch,step,loss\n0,0,0.5\n1,1,0.25\n1,2,\n"),
+        ("m.csv", "epoch,step,loss,test\n0,0,0.5,\n1,1,0.25,\n1,2,,7\n,,,\n"),
         ("m.csv", 'step,text,loss\n0,"a\r\n\n#""b""\n7,x,9\n",0.5\n1,5" disk,0.25\n'),
         ("progress.txt", "Epoch\tloss\n0\t0.5\n1\t0.25\n"),
         ("m.jsonl", '{"lr": 1}\n{"iter": 0, "loss": 0.5}\n{"iter": 1, "loss": "0.25"}'),
-        ("log.txt", '{"loss": 0.5}\n{"loss": 0.25}\n{"loss": null}\n'),
+        ("log.txt", '{"loss": 0.5}\n{"loss": 0.25}\n{"loss": null, "test": 7}\n'),
         ("m.json", '[\n{"loss": 0.5},\n{"loss": 0.25}\n]'),
     ],
 )
@@ -60,6 +60,38 @@ def test_each_format_gives_the_same_series(name, text):
         0.25,
         "",
     )
+
+
+@pytest.mark.parametrize("word", ["NA", "N/A", "#N/A", "None", "null"])
+def test_a_word_for_a_missing_number_is_skipped_but_stays_in_a_column_of_texts(word):
+    write("m.csv", "epoch,val,decay\n0,?,?\n1,0.5,?\n2,?,?\n".replace("?", word))
+
+    summary = read_summary(".", "m.csv")
+
+    assert (summary.numbers, summary.fault) == ({"epoch": 2, "val": 0.5, "decay": word}, "")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "has_note"),
+    [
+        ("m.csv", "epoch,loss\n0,0.5\n1,0.25\n2,\n3,\n", True),
+        ("m.csv", "epoch,loss\n0,0.25\n1,NA\n", True),
+        ("m.csv", ",loss,lr\n0,0.25,1\n1,,1\n", True),
+        ("m.csv", 'loss\n0.25\n""\n', True),
+        ("m.jsonl", '{"lr": 1}\n{"step": 0, "loss": 0.25}\n{"step": 1, "loss": null}\n', True),
+        ("m.json", '[{"loss": 0.25}, {"loss": null}]', True),
+        ("m.csv", "epoch,loss\n0,0.5\n1,\n2,0.25\n3,\n", False),
+        ("m.csv", "epoch,loss\n0,0.25\n,\n", False),
+        ("m.csv", "step,loss,test\n0,0.25,\n1,,7\n2,,8\n", False),
+    ],
+)
+def test_a_column_that_was_filled_in_every_row_until_it_stopped_gets_a_note(name, text, has_note):
+    write(name, text)
+
+    summary = read_summary(".", name)
+
+    note = f"{name} ends without loss, which may mean NaN; the last number is shown"
+    assert (summary.numbers["loss"], summary.fault) == (0.25, note if has_note else "")
 
 
 def test_lists_in_a_json_object_are_series():
