@@ -1,6 +1,6 @@
 """Formats nodes, events and errors as text for people."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
 from cluster_reconciler.actors.cli.output import aligned
@@ -17,6 +17,8 @@ COLUMNS = ("NODE", "STATE", "RESTARTS", "AGE", "WAITS FOR")
 STYLES = {"running": "green", "succeeded": "green", "failed": "red"}
 STYLES |= dict.fromkeys(("stopped", "queued", "skipped", "cancelled"), "dim")
 """Colours of the states.  All other states are yellow."""
+_QUEUED = 3
+_FINISHED = 4
 
 
 def event_line(event: events.ClusterEvent, *, verbose: bool = False) -> str:
@@ -56,8 +58,36 @@ def node_lines(
     Nodes with errors come first, each with the cause below it.  There are at most `height` lines;
     the last one counts the nodes that do not fit.
     """
-    shown = sorted(nodes, key=_display_order)[:height]
-    heading, *rows = aligned(COLUMNS, [_cells(node, now) for node in shown]).splitlines()
+    shown = in_display_order(nodes)[:height]
+    cells = [node_cells(node, now) for node in shown]
+    return styled_lines(aligned(COLUMNS, cells), shown, len(nodes), height)
+
+
+def in_display_order(nodes: Iterable[NodeStatus], *, has_numbers: bool = False) -> list[NodeStatus]:
+    """Sort failing nodes first, then starting and running ones, then queued and finished ones.
+
+    If the jobs have numbers, the finished ones precede the queue, with the latest first.
+    """
+    if not has_numbers:
+        return sorted(nodes, key=_display_order)
+
+    def order(node: NodeStatus) -> tuple[int, float]:
+        rank = _display_order(node)
+        if rank == _FINISHED and node.started_at:
+            return _QUEUED, -node.started_at.timestamp()
+        return rank, 0
+
+    return sorted(nodes, key=order)
+
+
+def styled_lines(
+    table: str, shown: Sequence[NodeStatus], total: int, height: int | None
+) -> list[tuple[str, str]]:
+    """Add styles and causes to a `table` with a row for each node in `shown`, as in `node_lines`.
+
+    `total` also counts the nodes that have no row.
+    """
+    heading, *rows = table.splitlines()
     lines, shown_count = [(heading, "dim")], 0
     for node, row in zip(shown, rows, strict=True):
         if height is not None and len(lines) + 3 > height:
@@ -67,8 +97,8 @@ def node_lines(
         cause = node.verdict or node.last_error
         if cause is not None and node.desired:
             lines.append((f"    {joined_lines(events.cause_of(cause))}", "red"))
-    if shown_count < len(nodes):
-        lines.append((f"and {counted(len(nodes) - shown_count, 'more node')}", "dim"))
+    if shown_count < total:
+        lines.append((f"and {counted(total - shown_count, 'more node')}", "dim"))
     return lines
 
 
@@ -81,11 +111,12 @@ def _display_order(node: NodeStatus) -> int:
     if (node.last_error is not None or node.result == "failed") and node.desired:
         return 0
     if node.result or node.phase == "queued":
-        return 4 if node.result else 3
+        return _FINISHED if node.result else _QUEUED
     return 2 if events.state_word(node) == "running" else 1
 
 
-def _cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
+def node_cells(node: NodeStatus, now: datetime) -> tuple[str, ...]:
+    """Return the node's cell for each of `COLUMNS`."""
     age = "-" if node.started_at is None else _seconds(now - node.started_at)
     if node.result or node.phase == "queued":
         age = _seconds(node.duration) if node.duration else "-"

@@ -52,10 +52,10 @@ def result_lines(
     rows = _alike(jobs) if condensed and len(jobs) > ROWS_MAX else [[node] for node in jobs]
     cells = [[*map(printable, _cells(row))] for row in rows]
     columns = [*_COLUMNS]
-    for name, values in islice(_by_metric(numbers or {}).items(), NUMBERS_MAX):
+    for name, values in islice(by_metric(numbers or {}).items(), NUMBERS_MAX):
         columns.insert(-1, printable(name))
         for row, row_cells in zip(rows, cells, strict=True):
-            row_cells.insert(-1, _range_text(values[n.node] for n in row if n.node in values))
+            row_cells.insert(-1, range_text(values[n.node] for n in row if n.node in values))
     if any(len(row) == 1 and row[0].values for row in rows):
         columns.insert(1, "VALUES")
         for row, row_cells in zip(rows, cells, strict=True):
@@ -92,7 +92,8 @@ def _numbers_of(status: RunStatus) -> dict[str, JobRow]:
     return {row.node: row for row in rows if row.age is None}
 
 
-def _by_metric(numbers: Mapping[str, JobRow]) -> dict[str, dict[str, float]]:
+def by_metric(numbers: Mapping[str, JobRow]) -> dict[str, dict[str, float]]:
+    """Return each metric's value by node name, without texts and repeated settings."""
     metrics: dict[str, dict[str, float]] = {}
     for row in numbers.values():
         for name, cell in row.numbers.items():
@@ -102,7 +103,8 @@ def _by_metric(numbers: Mapping[str, JobRow]) -> dict[str, dict[str, float]]:
     return metrics
 
 
-def _range_text(values: Iterable[float]) -> str:
+def range_text(values: Iterable[float]) -> str:
+    """Format the lowest and the highest value, such as "0.2 to 0.5", or "-" if there is none."""
     ordered = sorted(values, key=lambda value: (isnan(value), value))
     return " to ".join(dict.fromkeys(f"{n:.6g}" for n in ordered[:1] + ordered[-1:])) or "-"
 

@@ -145,6 +145,11 @@ class Recorder:
                 self._note_shutdown(self._driver.state.nodes, self._until())
             self.flush(syncs=stored is not None)
 
+    @property
+    def start_id(self) -> str:
+        """Return the id of this start, which the records of kept results do not have."""
+        return self._start.id
+
     def latest(self) -> dict[TaskKey, JobRecord]:
         """Return each task's latest job record.  Call `flush` first to include recent changes."""
         return self._jobs.latest.copy()

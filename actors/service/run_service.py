@@ -156,6 +156,11 @@ class RunService:
         assert self._run is not None, "the run is stored"
         return self._run
 
+    @property
+    def folder(self) -> RunFolder | None:
+        """Return the run's folder, or None if the run is not stored."""
+        return self._run.folder if self._run else None
+
     def retire(self) -> bool:
         """Stop serving subcommands and return True, or return False if a subcommand is being
         served.
@@ -343,8 +348,7 @@ class RunService:
         if self._notifier is not None:
             self._notifier.outbox.use(desired.file)
         elif desired.file.notify:
-            folder = self._run.folder if self._run else None
-            self._notifier = Notifier(desired, partial(self._info, desired), folder, self.warn)
+            self._notifier = Notifier(desired, partial(self._info, desired), self.folder, self.warn)
             self._notifier.begin(watches=not self._is_sealed)
 
     def _note_change(self, desired: DesiredShape) -> None:

@@ -53,30 +53,7 @@ def view_of_run(
     file = file if desired.file.file else shape
     nodes = tuple(map(_view, status.nodes))
     running = Counter(node.group for node in nodes if node.state == "running" and not node.is_pool)
-    stopped = Counter(map(group_of, shape.stopped))
-    written = counts_of(file)
-    open_until = {name: status.at + time for name, time in status.open_for.items()}
-    groups = tuple(
-        GroupView(
-            g.group_id,
-            g.provider,
-            g.count,
-            written.get(g.group_id, 0),
-            running[g.group_id],
-            stopped[g.group_id],
-            lifecycle.is_job,
-            lifecycle.together,
-            lifecycle.outputs_to if lifecycle.outputs else None,
-            lifecycle.outputs,
-            lifecycle.restart_on,
-            g.shape.options.get("workdir", "").removesuffix(SAME_FOLDER) or None,
-            summary=lifecycle.summary or None,
-            scalars=lifecycle.scalars,
-            open_until=open_until.get(g.group_id),
-        )
-        for g in shape.groups
-        for lifecycle in [g.boot.lifecycle or Lifecycle(restart_on="new-machine")]
-    )
+    groups = _group_views(shape, file, status, running)
     differences = [*scales(file, shape), *(f"{node} is stopped" for node in shape.paused())]
     if desired.file.file and run.state == "running":
         differences += edits(file, shape)
@@ -108,6 +85,43 @@ def view_of_run(
         is_warm=may_stay and all(node.state == node.result for node in nodes if node.is_job),
         results_wait=desired.file.where_results_wait() if desired.finishes_jobs else (),
         on_trial=tuple(n.node for n in nodes if n.node in status.on_trial),
+    )
+
+
+def view_of_nodes(
+    run: RunInfo, shape: ClusterShape, status: ClusterStatus, nodes: Sequence[NodeStatus]
+) -> RunStatus:
+    """Return a status with only these nodes and the groups' settings, which is quick to build."""
+    groups = _group_views(shape, shape, status, Counter())
+    return RunStatus(run, status.at, groups=groups, nodes=tuple(map(_view, nodes)))
+
+
+def _group_views(
+    shape: ClusterShape, file: ClusterShape, status: ClusterStatus, running: Counter[str]
+) -> tuple[GroupView, ...]:
+    stopped = Counter(map(group_of, shape.stopped))
+    written = counts_of(file)
+    open_until = {name: status.at + time for name, time in status.open_for.items()}
+    return tuple(
+        GroupView(
+            g.group_id,
+            g.provider,
+            g.count,
+            written.get(g.group_id, 0),
+            running[g.group_id],
+            stopped[g.group_id],
+            lifecycle.is_job,
+            lifecycle.together,
+            lifecycle.outputs_to if lifecycle.outputs else None,
+            lifecycle.outputs,
+            lifecycle.restart_on,
+            g.shape.options.get("workdir", "").removesuffix(SAME_FOLDER) or None,
+            summary=lifecycle.summary or None,
+            scalars=lifecycle.scalars,
+            open_until=open_until.get(g.group_id),
+        )
+        for g in shape.groups
+        for lifecycle in [g.boot.lifecycle or Lifecycle(restart_on="new-machine")]
     )
 
 

@@ -173,6 +173,7 @@ PROOFS = {
     ),
     "row-costs": Proof("what one more row of an open matrix costs", "tests.proofs.row_costs"),
     "scalars-costs": Proof("what the numbers of 100 trials cost", "tests.proofs.scalars_costs"),
+    "table-costs": Proof("what the live table of a large sweep costs", "tests.proofs.table_costs"),
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),

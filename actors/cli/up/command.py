@@ -213,7 +213,7 @@ class UpSession:
             name = printable(desired.file.name) or None
             self._metrics._add(desired.cluster, name, desired.provisioning.why_stalled)
         self._start_report.send(STARTED)
-        self._screen.follow(desired.cluster.status, self._service.hint)
+        self._screen.follow(desired.cluster, self._service.folder, self._service.hint)
 
     def stopped(self) -> None:
         """Close the metrics server once the cluster has stopped, so that a later `up` can use the

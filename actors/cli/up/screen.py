@@ -21,6 +21,7 @@ from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, no
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless
 from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
 from cluster_reconciler.actors.cli.results import comparison_hints, rerun_hint, result_text
+from cluster_reconciler.actors.cli.up.live_numbers import LiveNumbers
 from cluster_reconciler.actors.control.api.costs import (
     budget_advice,
     cost_line,
@@ -30,8 +31,10 @@ from cluster_reconciler.actors.control.api.costs import (
 from cluster_reconciler.actors.control.api.jobs import FetchProgress, jobs_of, why_unsuccessful
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.waiting import kept_lines
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus
+from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.runtime.event_log import Echoes
 from cluster_reconciler.actors.runtime.subscriptions import is_about_output
@@ -138,14 +141,16 @@ class UpScreen(RunListener):
         before, self._prose = self._prose, self._new_prose()
         before.end(1.0)
 
-    def follow(self, status: Callable[..., ClusterStatus], hint: Callable[[str], str]) -> None:
+    def follow(
+        self, cluster: RunningCluster, folder: RunFolder | None, hint: Callable[[str], str]
+    ) -> None:
         """Begin to show a continuously updated table of the nodes, if stdout is a terminal and the
         options allow it.
 
-        `status()` supplies the table's data.  `hint(subcommand)` returns the command line to
-        suggest in messages.  Call this once, on the main thread, before the first cluster event.
+        Without the run's `folder`, it has no numbers.  `hint(subcommand)` returns the command line
+        to suggest in messages.  Call this once, on the main thread, before the first cluster event.
         """
-        self._status, self._hint = status, hint
+        self._status, self._hint = cluster.status, hint
         options, output = self._options, self._output
         if options.json or options.quiet or self._is_command or not output.stdout_is_terminal:
             return
@@ -155,7 +160,8 @@ class UpScreen(RunListener):
             before.end(1.0)
         from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415 - slow
 
-        self._view = LiveView(output, partial(status, details=False))
+        numbers = LiveNumbers(cluster, folder) if folder else None
+        self._view = LiveView(output, partial(cluster.status, details=False), numbers)
 
     def shows(self, kind: EventKind) -> bool:
         """Return whether events of this kind are printed."""

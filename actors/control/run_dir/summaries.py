@@ -65,6 +65,8 @@ class Judged(Struct, frozen=True):
     """The folders of the logs that are no longer in the run's folder, by node name."""
     printed: dict[str, Printed] = {}
     """The recorded `scalars`, by node name.  They count if the log is gone."""
+    is_complete: bool = False
+    """Whether `summaries` stands for all ended jobs, whose files and records then stay unread."""
 
 
 class JobRow(Struct, frozen=True, gc=False):
@@ -220,7 +222,7 @@ class Summaries:
         gangs_with_lines = {
             job.group for job in members if job.node in logs and logs[job.node].series
         }
-        durations = _interrupted_durations(jobs, files)
+        durations = {} if judged.is_complete else _interrupted_durations(jobs, files)
 
         def row(job: NodeView) -> JobRow:
             summary, printed = summaries.get(job.node, _NONE), logs.get(job.node, Printed())
@@ -250,6 +252,8 @@ class Summaries:
 
         A job that is being rerun is left out, because its outputs are out of date.
         """
+        if judged.is_complete:
+            return dict(judged.summaries)
         ended = [(job, group) for job, group in writers if job.state in _ENDED]
         unread = {} if with_points else _from_records(ended, files)
         listed = cache(origins.names_in)
