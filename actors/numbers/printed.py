@@ -25,7 +25,7 @@ _FACTORS = {"k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9}
 _ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 _QUALIFIER = re.compile(
     r"""(?x) (?<![\w/.-])
-    (?: (?: [A-Za-z]\w*+ [/.-] )++
+    (?: (?: [A-Za-z]\w*+ [/.-] )+
       | (?i: train(?:ing)? | val(?:id(?:ation)?)? | eval | test | dev ) \]? :? [ ]++ ) $"""
 )
 """Matches the end of a text that says which number follows, such as "val/" or "train "."""
