@@ -19,6 +19,7 @@ from cluster_reconciler.messages.lives import Presumed
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
     MIXED,
+    OWN_FILES,
     STAMPED,
     Condition,
     EarlierStep,
@@ -57,6 +58,14 @@ from cluster_reconciler.messages.verdicts import (
 )
 
 
+class OwnFiles(Struct, frozen=True, gc=False):
+    """The files that `files` in a `matrix` would give to one task now."""
+
+    fingerprint: str | None
+    name: str = OWN_FILES
+    """The file's path, unless the task has a shard."""
+
+
 class Wanted(Struct, frozen=True, gc=False):
     """The tasks that a group of jobs should have, and how they depend on other tasks."""
 
@@ -66,6 +75,7 @@ class Wanted(Struct, frozen=True, gc=False):
     input_paths: dict[str, str] = {}
     """The paths by which the user knows the group's inputs, by their keys."""
     code_gaps: CodeGaps = CodeGaps()
+    own_files: tuple[tuple[TaskKey, OwnFiles], ...] = ()
 
     @property
     def is_matrix(self) -> bool:
@@ -167,7 +177,7 @@ def assess(
         now = _Present(current.get(name, Fingerprints()), before, files, group.input_paths, mixed)
         now = now._replace(elsewhere=(elsewhere or {}).get(name, {}), after=wanted[name].after)
         now = now._replace(code_gaps=group.code_gaps)
-        own = dict(_verdicts(group.tasks, records, outputs or {}, now))
+        own = dict(_verdicts(group, records, outputs or {}, now))
         if group.is_gang and (cancelled := [v for v in own.values() if type(v) is Cancelled]):
             own = dict.fromkeys(own, cancelled[0])
         verdicts |= own
@@ -312,6 +322,18 @@ class _Present(NamedTuple):
     after: tuple[str, ...] = ()
     """All groups in `after`.  Unlike `steps`, this includes those that are not being assessed."""
     code_gaps: CodeGaps = CodeGaps()
+
+    def with_own_files(self, own: OwnFiles) -> "_Present":
+        """Return what one task would use, which has its own files among its inputs."""
+
+        def extended(now: Fingerprints) -> Fingerprints:
+            return replace(now, inputs=(now.inputs or {}) | {OWN_FILES: own.fingerprint})
+
+        return self._replace(
+            now=extended(self.now),
+            elsewhere={provider: extended(now) for provider, now in self.elsewhere.items()},
+            input_paths=self.input_paths | {OWN_FILES: own.name},
+        )
 
     def _now_for(self, old: Fingerprints) -> Fingerprints:
         """Return what a job would get now on the provider of `old`, so that a move is no change."""
@@ -476,19 +498,22 @@ def _is_reproducible(
 
 
 def _verdicts(
-    tasks: Iterable[TaskKey],
+    group: Wanted,
     records: Mapping[TaskKey, JobRecord],
     outputs: Mapping[str, Condition],
     now: _Present,
 ) -> Iterator[tuple[TaskKey, Verdict]]:
+    own_files = dict(group.own_files)
     compared: MadeFrom | None = None
     verdict: Done | Stale = Done()
-    for task in tasks:
+    for task in group.tasks:
         record = records.get(task)
         if record is None or record.outcome == "skipped":
             yield task, _NEVER_RUN
             continue
-        if record.made_from != compared:  # Neighbours in a sweep are mostly made from the same.
+        if own := own_files.get(task):
+            verdict = now.with_own_files(own).compare(record.made_from)
+        elif record.made_from != compared:  # Neighbours in a sweep are mostly made from the same.
             compared, verdict = record.made_from, now.compare(record.made_from)
         reasons = verdict.reasons if isinstance(verdict, Stale) else ()
         if record.outcome == "cancelled":

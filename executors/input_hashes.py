@@ -14,11 +14,12 @@ from pathlib import Path
 
 import msgspec
 
-from cluster_reconciler.executors import fingerprints
+from cluster_reconciler.executors import fingerprints, matrix_files
 from cluster_reconciler.executors.copied_files import raise_if_set
 from cluster_reconciler.executors.listings import Listing
 from cluster_reconciler.executors.node.trees.listing import version_of
 from cluster_reconciler.executors.synced import write_whole
+from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import STAMPED
 
 SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins", ".live"})
@@ -41,6 +42,16 @@ class InputFiles(msgspec.Struct, frozen=True):
     path: str
     skipped: str = ""
     """A folder below the real `path` that does not count, since outputs are fetched there."""
+    matched: MatrixFiles | None = None
+    """If this is set, only the files that it matches count."""
+    value: str = ""
+    """Narrows `matched` to the files of the task that has this value."""
+
+    @property
+    def location(self) -> str:
+        """Return the path of the only file of a task, or else `path`."""
+        is_one = self.matched and self.value and not self.matched.shards
+        return os.path.join(self.path, self.value) if is_one else self.path
 
 
 class Scan(msgspec.Struct, frozen=True):
@@ -58,22 +69,75 @@ class Scan(msgspec.Struct, frozen=True):
     """The Unix time of the latest change to any of its files or folders."""
 
 
+class KnownHashes:
+    """Remembers the hashes of an input's files, in memory and on disk.  It is thread-safe.
+
+    The tasks that divide the matches of one pattern share one of these.
+    """
+
+    def __init__(self, source: InputFiles, cache: Path | None, stop: threading.Event) -> None:
+        """Prepare to save the hashes in the folder `cache`, for other processes to reuse."""
+        pattern = source.matched.pattern if source.matched else ""
+        key = os.fsencode(source.path + source.skipped + pattern)
+        self._file = cache and cache / hashlib.sha256(key).hexdigest()[:32]
+        self._stop, self._lock = stop, threading.Lock()
+        self._hashes: _Hashes = {}
+        self._unsaved_bytes, self._saved_at = 0, time.monotonic()
+
+    def load(self) -> None:
+        """Read the saved hashes, unless some are known already."""
+        with self._lock, suppress(OSError, msgspec.DecodeError):
+            if self._file is not None and not self._hashes:
+                os.utime(self._file)
+                self._hashes = msgspec.msgpack.decode(self._file.read_bytes(), type=_Hashes)
+
+    def get(self, key: bytes, info: os.stat_result) -> str | None:
+        """Return the hash that is known under `key`, if `info` shows that the file is unchanged."""
+        version, digest = self._hashes.get(key, ((), ""))
+        return digest if version == version_of(info) else None
+
+    def read(self, key: bytes, path: str, info: os.stat_result) -> str:
+        """Hash the file at `path`, and remember that under `key`.  Raises OSError."""
+        is_settled = abs(time.time_ns() - info.st_ctime_ns) > fingerprints.SETTLED_NS
+        digest = fingerprints.digest_of(path, self._stop).hex()[:32]
+        if is_settled:
+            self._hashes[key] = version_of(info), digest
+            self._unsaved_bytes += info.st_size + OPENING_BYTES
+        if time.monotonic() > self._saved_at + SAVE_S:
+            self.save()
+        return digest
+
+    def keep_only(self, listing: Listing) -> None:
+        """Forget the files that are not in `listing`."""
+        for gone in [key for key in [*self._hashes] if os.fsdecode(key) not in listing]:
+            self._hashes.pop(gone, None)
+
+    def save(self) -> None:
+        """Write the file hashes to the disk cache, once enough new data has been hashed.
+
+        Also delete the cache files that have long been unused.
+        """
+        if self._file is None or self._unsaved_bytes < SAVED_BYTES_MIN:
+            return
+        self._unsaved_bytes, self._saved_at = 0, time.monotonic()
+        with self._lock, suppress(OSError, OverflowError):
+            self._file.parent.parent.mkdir(0o700, parents=True, exist_ok=True)
+            self._file.parent.mkdir(0o700, exist_ok=True)
+            write_whole(self._file, msgspec.msgpack.encode(self._hashes))
+            for other in self._file.parent.iterdir():
+                if other.stat().st_mtime < time.time() - UNUSED_S:
+                    other.unlink()
+
+
 class HashedInput:
     """Hashes a job's input file or folder in a background thread.
 
     It is thread-safe, and concurrent callers share that thread.
     """
 
-    def __init__(self, source: InputFiles, cache: Path | None, stop: threading.Event) -> None:
-        """Prepare to hash the file or folder `source`.
-
-        The hashes are saved in the folder `cache`, for other processes to reuse.
-        """
-        self._source, self._stop = source, stop
-        key = os.fsencode(source.path + source.skipped)
-        self._file = cache and cache / hashlib.sha256(key).hexdigest()[:32]
-        self._hashes: _Hashes = {}
-        self._unsaved_bytes, self._reading_s, self._saved_at = 0, 0.0, time.monotonic()
+    def __init__(self, source: InputFiles, known: KnownHashes, stop: threading.Event) -> None:
+        self._source, self._known, self._stop = source, known, stop
+        self._reading_s = 0.0
         self._changed = threading.Condition()
         self._began: float | None = None
         """When the scan that is in progress began."""
@@ -113,15 +177,16 @@ class HashedInput:
         scan, reusable_until, self._reading_s = None, began, 0.0
         try:
             with suppress(OSError, ValueError):  # The start of a job reports unreadable data.
-                self._hashes = self._hashes or self._load()
+                self._known.load()
                 scan = _scan(self._source, self._hash, self._stop)
                 listing = scan.listing or {}
-                for gone in self._hashes.keys() - map(os.fsencode, listing):
-                    del self._hashes[gone]
+                if not self._source.value:
+                    self._known.keep_only(listing)
                 if len(listing) > MANY_FILES:
                     now = time.monotonic()
                     reusable_until = now + REUSE_FACTOR * (now - began - self._reading_s)
-            self._save()
+            if not self._source.value:  # Each task would write the hashes of all.
+                self._known.save()
         finally:
             with self._changed:
                 self._latest, self._latest_began = scan, began
@@ -133,42 +198,12 @@ class HashedInput:
 
         The hash cached under `key` is reused if `info` shows that the file is unchanged.
         """
-        version, digest = self._hashes.get(key, ((), ""))
-        if version == version_of(info):
+        if digest := self._known.get(key, info):
             return digest, info
         began = time.monotonic()
-        is_settled = abs(time.time_ns() - info.st_ctime_ns) > fingerprints.SETTLED_NS
-        digest = fingerprints.digest_of(path, self._stop).hex()[:32]
-        if is_settled:
-            self._hashes[key] = version_of(info), digest
-            self._unsaved_bytes += info.st_size + OPENING_BYTES
-        if time.monotonic() > self._saved_at + SAVE_S:
-            self._save()
+        digest = self._known.read(key, path, info)
         self._reading_s += time.monotonic() - began
         return digest, os.stat(path)
-
-    def _load(self) -> _Hashes:
-        if self._file is not None:
-            with suppress(OSError, msgspec.DecodeError):
-                os.utime(self._file)
-                return msgspec.msgpack.decode(self._file.read_bytes(), type=_Hashes)
-        return {}
-
-    def _save(self) -> None:
-        """Write the file hashes to the disk cache, once enough new data has been hashed.
-
-        Also delete the cache files that have long been unused.
-        """
-        if self._file is None or self._unsaved_bytes < SAVED_BYTES_MIN:
-            return
-        self._unsaved_bytes, self._saved_at = 0, time.monotonic()
-        with suppress(OSError, OverflowError):
-            self._file.parent.parent.mkdir(0o700, parents=True, exist_ok=True)
-            self._file.parent.mkdir(0o700, exist_ok=True)
-            write_whole(self._file, msgspec.msgpack.encode(self._hashes))
-            for other in self._file.parent.iterdir():
-                if other.stat().st_mtime < time.time() - UNUSED_S:
-                    other.unlink()
 
 
 def stamped(source: InputFiles, stop: threading.Event) -> Scan:
@@ -183,8 +218,13 @@ def _scan(
     stop: threading.Event,
 ) -> Scan:
     began, sizes, times = time.monotonic(), hashlib.sha256(), hashlib.sha256()
-    listing, changed_at = {}, os.lstat(source.path).st_ctime
-    for path, full_path in _walk(os.path.realpath(source.path, strict=True), source.skipped):
+    listing: Listing = {}
+    if source.matched:
+        changed_at, paths = 0.0, _matches(source.matched, source.value)
+    else:
+        changed_at = os.lstat(source.path).st_ctime
+        paths = _walk(os.path.realpath(source.path, strict=True), source.skipped)
+    for path, full_path in paths:
         raise_if_set(stop)
         with suppress(FileNotFoundError):
             info = os.lstat(full_path)
@@ -199,11 +239,29 @@ def _scan(
                 sizes.update(os.fsencode(f"{path}\0{info.st_size}\0"))
                 times.update(repr(version_of(info)).encode())
             changed_at = max(changed_at, info.st_ctime)
+    stamp = f"{STAMPED}{sizes.hexdigest()[:16]}.{times.hexdigest()[:16]}"
+    return Scan(fingerprint_of(listing), stamp, listing, began, changed_at)
+
+
+def fingerprint_of(listing: Listing) -> str:
+    """Return the fingerprint of an input that has these files."""
     total = hashlib.sha256(b"input\0")
     for path in sorted(listing):
         total.update(os.fsencode(f"{path}\0{listing[path]}\0"))
-    stamp = f"{STAMPED}{sizes.hexdigest()[:16]}.{times.hexdigest()[:16]}"
-    return Scan(total.hexdigest()[:16], stamp, listing, began, changed_at)
+    return total.hexdigest()[:16]
+
+
+def _matches(files: MatrixFiles, value: str) -> Iterator[tuple[str, str]]:
+    """Yield the relative and full path of each file of the task with this value, or of all tasks.
+
+    The searched folders come along, because only their times show when a file was removed.
+    """
+    paths = [value]
+    if files.shards or not value:
+        found = matrix_files.matches_of(files)
+        tasks = [found.by_value.get(value, [])] if value else found.by_value.values()
+        paths = [*found.folders, *(path for own in tasks for path in own)]
+    return ((path, f"{files.folder}/{path}") for path in paths)
 
 
 def _walk(source: str, skipped: str) -> Iterator[tuple[str, str]]:

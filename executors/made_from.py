@@ -19,7 +19,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors import code, fingerprints, listings, workdir_code
-from cluster_reconciler.executors.input_hashes import HashedInput, InputFiles, Scan, stamped
+from cluster_reconciler.executors.input_hashes import (
+    HashedInput,
+    InputFiles,
+    KnownHashes,
+    Scan,
+    fingerprint_of,
+    stamped,
+)
 from cluster_reconciler.executors.listings import Listing
 from cluster_reconciler.executors.node.trees.listing import Tree
 from cluster_reconciler.executors.provider import ProviderError
@@ -38,6 +45,7 @@ from cluster_reconciler.executors.redaction.secret_words import (
     without_secrets,
 )
 from cluster_reconciler.messages import BootSpec, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, MadeFrom, Settings
 from cluster_reconciler.messages.spec_changes import COPY
 from cluster_reconciler.messages.verdicts import CodeGaps, Difference
@@ -75,6 +83,7 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The variables that override those of `env_file`."""
     inputs: dict[str, str] = {}
     outputs_to: str = ""
+    matrix_files: MatrixFiles | None = None
     elsewhere: "dict[str, Sources]" = {}
     """The group's sources under each other provider's defaults, by the provider's name."""
 
@@ -111,8 +120,10 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
         return replace(self._with_paths(absolute), left_out=left_out, left_out_paths=())
 
     def _with_paths(self, convert: Callable[[str], str]) -> "Sources":
+        files = self.matrix_files
         return replace(
             self,
+            matrix_files=files and replace(files, folder=convert(files.folder)),
             copy=self.copy and convert(self.copy),
             workdir=self.workdir and convert(self.workdir),
             outputs_to=self.outputs_to and convert(self.outputs_to),
@@ -138,10 +149,19 @@ def sources_of(
         workdir=workdir,
         scripts=workdir_code.scripts_named(boot) if workdir else (),
         env_file=tuple(boot.env_file),
+        matrix_files=boot.matrix_files,
         env_names=tuple(sorted(boot.env)) if boot.env_file else (),
         inputs=dict(boot.lifecycle.inputs) if boot.lifecycle else {},
         outputs_to=boot.lifecycle.outputs_to if boot.lifecycle and boot.lifecycle.outputs else "",
     )
+
+
+def own_files_of(spec: LogicalNodeSpec) -> InputFiles | None:
+    """Return the files that `files` in a `matrix` gives to this task alone, if any."""
+    files = spec.boot.matrix_files
+    if files is None or files.variable not in spec.values:
+        return None
+    return InputFiles(files.folder, matched=files, value=spec.values[files.variable])
 
 
 def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
@@ -212,6 +232,7 @@ class Fingerprinter:
         self._report, self._warn = report, warn or report
         self._stop, self._lock = threading.Event(), threading.Lock()
         self._inputs: dict[InputFiles, HashedInput] = {}
+        self._known: dict[InputFiles, KnownHashes] = {}
         self._reported: set[str] = set()
         self._listings: dict[str, Listing] = {}
         """The listings by fingerprint, the least recently computed first."""
@@ -266,19 +287,40 @@ class Fingerprinter:
         The timeout works even if the disk hangs.  With `may_reuse`, a folder with many files is not
         hashed again if that was done recently.
         """
-        hashed = self._inputs.setdefault(source, HashedInput(source, self._cache, self._stop))
+        whole = replace(source, value="")
+        known = self._known.setdefault(whole, KnownHashes(whole, self._cache, self._stop))
+        hashed = self._inputs.setdefault(source, HashedInput(source, known, self._stop))
         wait = partial(hashed.scan, time.monotonic(), may_reuse=may_reuse)
         with suppress(TimeoutError, RuntimeError):  # The latter if no thread can be started.
             try:
                 scan = wait(WAIT_S if wait_s is None else wait_s)
             except TimeoutError:
-                self._report_once(f"still reading the input {source.path}, to know when it changes")
+                name = source.matched.pattern if source.matched else source.path
+                self._report_once(f"still reading the input {name}, to know when it changes")
                 scan = wait(wait_s)
             if scan:
-                self._remember(scan.fingerprint, scan.listing or {})
+                # A listing serves to name changed files, which a task's only file does not need.
+                if not source.matched or (source.value and source.matched.shards):
+                    self._remember(scan.fingerprint, scan.listing or {})
                 self._by_stamp[scan.stamp] = scan.fingerprint
             return scan
         return None
+
+    def of_tasks(self, files: MatrixFiles, wait_s: float | None) -> dict[str, str] | None:
+        """Return the fingerprint of each task's own files by the task's value, as `scan` would.
+
+        Return None if the files cannot be read within `wait_s` seconds.
+        """
+        scan = self.scan(InputFiles(files.folder, matched=files), wait_s)
+        if scan is None:
+            return None
+        by_value: dict[str, Listing] = {}
+        for path, content in (scan.listing or {}).items():
+            by_value.setdefault(files.value_of(path), {})[path] = content
+        found = {value: fingerprint_of(listing) for value, listing in by_value.items()}
+        for value in found if files.shards else ():
+            self._remember(found[value], by_value[value])
+        return found
 
     def last_scan(self, source: InputFiles) -> Scan | None:
         """Hash the input `source` as a run ends, or only its files' metadata if reading is slow."""
@@ -353,6 +395,9 @@ class Fingerprinter:
         self._stop.set()
         for hashed in [*self._inputs.values()]:
             hashed.join(WAIT_S)
+        for source, known in [*self._known.items()]:
+            if source.matched:  # The scans of single tasks leave that for later.
+                known.save()
 
     def _rewritten(self, source: str, before: str | None, scan: Scan) -> str:
         """Describe which files in `source` were changed or removed since its hash was `before`.

@@ -7,10 +7,10 @@ import glob
 import os
 import stat
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
-from pathlib import PurePosixPath
 from threading import Event
 
+from cluster_reconciler.executors.matrix_files import left_out_for
+from cluster_reconciler.executors.node.files import parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister
 from cluster_reconciler.executors.origins import LIVE, RESULTS
 from cluster_reconciler.messages import BootSpec, ClusterShape, RunNodeGroupSpec
@@ -32,7 +32,8 @@ def excluded_from_copy(boot: BootSpec) -> list[str]:
 
 def above(name: str) -> list[str]:
     """Return the parent folders of a relative path, the outermost first."""
-    return [str(folder) for folder in PurePosixPath(name).parents][-2::-1]
+    parts = parts_of(name)
+    return ["/".join(parts[:length]) for length in range(1, len(parts))]
 
 
 def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None) -> None:
@@ -112,14 +113,19 @@ def link_in(workdir: str, inputs: Mapping[str, str]) -> None:
     Raises OSError if something else is already at that path.  It is never overwritten, because it
     could be the user's original data, reached through a linked parent folder.
     """
+    folders: set[str] = set()
     for name, source in inputs.items():
         _stat_of_input(source)
         destination = os.path.join(workdir, name)
-        os.makedirs(os.path.dirname(destination), exist_ok=True)
-        with suppress(FileExistsError):
+        if (folder := os.path.dirname(destination)) not in folders:
+            os.makedirs(folder, exist_ok=True)
+            folders.add(folder)
+        try:
             os.symlink(source, destination)
-        if taken := in_the_way(workdir, name, source):
-            raise OSError(f"the input {name} cannot replace {taken}; remove that, or rename it")
+        except FileExistsError:
+            if taken := in_the_way(workdir, name, source):
+                cause = f"the input {name} cannot replace {taken}"
+                raise OSError(f"{cause}; remove that, or rename it") from None
 
 
 def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
@@ -136,7 +142,23 @@ def left_out_of(group: RunNodeGroupSpec, shape: ClusterShape) -> list[str]:
         *_copies_in(group.shape.options.get(COPY), shape),
         *(file for other in shape.groups for file in other.boot.env_file),
         *fetched_folders(shape),
+        *_sources_of_rows(group, shape),
     ]
+
+
+def _sources_of_rows(group: RunNodeGroupSpec, shape: ClusterShape) -> Iterator[str]:
+    """Yield what a job's copy leaves out because the rows of some `matrix` are made from it.
+
+    As code of any job, one edit there would repeat that job, and all tasks that come after it.
+    """
+    copy = group.shape.options.get(COPY)
+    for other in shape.groups if group.boot.is_job else ():
+        # In a `workdir`, another step can still read these files, so there they count.
+        is_left_out = copy or other.group_id == group.group_id
+        if is_left_out and other.boot.lifecycle and other.boot.lifecycle.matrix_table:
+            yield other.boot.lifecycle.matrix_table
+        if copy and other.boot.matrix_files:
+            yield from left_out_for(copy, other.boot.matrix_files)
 
 
 def fetched_folders(shape: ClusterShape) -> tuple[str, ...]:

@@ -8,6 +8,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, astuple, replace
 
 from cluster_reconciler.messages.lifecycle import Lifecycle, faults_of_lifecycle
+from cluster_reconciler.messages.matrix import MatrixFiles
 
 LITERAL = "literal:"
 """The prefix that marks the rest of an `env` value as plain text, whatever it looks like."""
@@ -159,6 +160,11 @@ class BootSpec(Struct, frozen=True, gc=False):  # noqa: PLW1641  `env` has no ha
     env_file: tuple[str, ...] = ()
     """Absolute paths of `.env` files on the reconciler's machine, which are read at each start.  A
     later one overrides an earlier one, and `env` overrides all."""
+
+    @property
+    def matrix_files(self) -> MatrixFiles | None:
+        """Return which files each task gets for itself, if the `matrix` was made from `files`."""
+        return self.lifecycle.matrix_files if self.lifecycle else None
 
     @property
     def is_job(self) -> bool:

@@ -9,7 +9,7 @@ from cluster_reconciler.messages.addresses import group_of, references_in
 from cluster_reconciler.messages.group import RunNodeGroupSpec
 from cluster_reconciler.messages.ids import POOL, NodeGroupId, pool_of
 from cluster_reconciler.messages.lifecycle import GANG_MAX, Lifecycle
-from cluster_reconciler.messages.matrix import why_no_matrix
+from cluster_reconciler.messages.matrix import why_no_files, why_no_matrix
 
 _MAKE_A_JOB = 'restart = "on-failure" or "never"'
 
@@ -34,7 +34,7 @@ def conflicts_in(groups: Sequence[RunNodeGroupSpec]) -> Iterator[Conflict]:
         return
     named = {group.group_id: group for group in groups}
     for group in groups:
-        internal = *_within(group), *_of_matrix(group), *_of_reuse(group, named)
+        internal = *_within(group), *_of_matrix(group), *_of_files(group), *_of_reuse(group, named)
         for key, cause, remedy in (*internal, *_between(group, named)):
             yield Conflict(group.group_id, key, cause, remedy)
     yield from _circle(groups)
@@ -87,6 +87,16 @@ def _of_matrix(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
         yield key, f"{key} makes tasks, and a service never ends", f"add {_MAKE_A_JOB}"
     if why := why_no_matrix(group.matrix, group.boot.env):
         yield "matrix", *why
+
+
+def _of_files(group: RunNodeGroupSpec) -> Iterator[tuple[str, str, str]]:
+    if (files := group.boot.matrix_files) is None:
+        return
+    if group.open_matrix:
+        remedy = "remove open_matrix; `apply` adds the tasks of new files"
+        yield "open_matrix", "the rows of this matrix come from files", remedy
+    elif why := why_no_files(files, group.matrix):
+        yield "matrix", why, 'write it as in matrix = { text = { files = "texts/*.txt" } }'
 
 
 def _of_reuse(

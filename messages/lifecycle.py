@@ -11,7 +11,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.messages.matrix import Row, Rows, filled
+from cluster_reconciler.messages.matrix import MatrixFiles, Row, Rows, filled
 
 SETUP_TIME = timedelta(hours=1)
 """The default time limit of `setup`."""
@@ -92,6 +92,10 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """Like `inputs`, but for each task alone.  In the local paths, `$name` is the task's value."""
     final_exit_codes: tuple[int, ...] = ()
     """The exit codes with which a job's command says that another try would fail too."""
+    matrix_files: MatrixFiles | None = None
+    """The files that each task gets for itself, if the `matrix` was made from `files`."""
+    matrix_table: str = ""
+    """The absolute local path of the table that the `matrix` was read from.  It is no code."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
@@ -200,6 +204,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             summary="",
             scalars={},
             final_exit_codes=(),
+            matrix_files=self.matrix_files and self.matrix_files.of_one_task(),
+            matrix_table="",
         )
 
 

@@ -7,15 +7,60 @@ checkpoint of another.
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from zlib import crc32
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 Row = dict[str, str]
 """The parameters of one task in a `matrix`, as environment variable names and values."""
 Rows = tuple[Row, ...]
 
+SHARDS_MAX = 10_000
+
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _WORD = re.compile(r"""[^\s'"]+""")
 _VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})", re.ASCII)
 _RESERVED = "CLUSTER_RECONCILER_"
+
+
+class MatrixFiles(Struct, frozen=True, gc=False, omit_defaults=True):
+    """Says which files each task of a `matrix` gets for itself alone."""
+
+    variable: str
+    """The variable whose value is the path of the task's file, or the number of its shard."""
+    folder: str
+    """The absolute local path at which `pattern` and the files' paths begin."""
+    pattern: str
+    shards: int = 0
+    """How many tasks share the files.  With 0, each file has a task."""
+
+    def value_of(self, path: str) -> str:
+        """Return the variable's value in the tasks that get this file.
+
+        A shard depends on nothing but the path, so that a new file moves no other.
+        """
+        if not self.shards:
+            return path
+        return str(crc32(path.encode(errors="surrogateescape")) % self.shards)
+
+    def of_one_task(self) -> "MatrixFiles":
+        """Return a copy without what does not affect a task.  Only a shard needs the pattern."""
+        return self if self.shards else replace(self, pattern="")
+
+
+def why_no_files(files: MatrixFiles, rows: Rows) -> str | None:
+    """Return why these rows cannot get their files as `files` says, or None if they can."""
+    if not files.folder.startswith("/") or "\0" in files.folder:
+        return "matrix_files needs an absolute folder"
+    if not 0 <= files.shards <= SHARDS_MAX:
+        return f"there can be at most {SHARDS_MAX} shards"
+    if not rows or any(files.variable not in row for row in rows):
+        return f"matrix_files needs a value of {files.variable} in each row of matrix"
+    for path in (files.pattern, *(row[files.variable] for row in rows)):
+        if "\0" in path or not {"", ".", ".."}.isdisjoint(path.split("/")):
+            return f"{path!r} is no plain path inside the folder of matrix_files"
+    return None
 
 
 def identity_of(row: Mapping[str, str]) -> frozenset[tuple[str, str]]:

@@ -31,6 +31,10 @@ STAMPED = "~"
 """Begins an input's fingerprint if it covers only file metadata, because the run ended before the
 data was read.  Equal data can have different such fingerprints.
 """
+OWN_FILES = "/files"
+"""The name among a job's inputs for the files that `files` in a `matrix` has given to it alone.  No
+entry of `inputs` can have this name.
+"""
 
 
 def task_key(group: str, node: str, values: Mapping[str, str]) -> TaskKey:

@@ -139,6 +139,8 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     lifecycle = Lifecycle(restart_on=boot.lifecycle.restart_on, inputs=boot.lifecycle.inputs)
     if boot.lifecycle.task_inputs:
         lifecycle = replace(lifecycle, task_inputs=boot.lifecycle.task_inputs)
+    if files := boot.matrix_files:
+        lifecycle = replace(lifecycle, matrix_files=files.of_one_task())
     if boot.lifecycle.reuse:  # A task cannot run another setup on a reused machine.
         setup = boot.lifecycle.setup if is_pooled(spec) else ""
         lifecycle = replace(lifecycle, reuse=True, setup=setup)
@@ -158,6 +160,10 @@ def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
         inputs={name: move.path(p) for name, p in boot.lifecycle.inputs.items()},
         task_inputs={name: move.path(p) for name, p in boot.lifecycle.task_inputs.items()},
     )
+    if lifecycle and (files := lifecycle.matrix_files):
+        lifecycle = replace(lifecycle, matrix_files=replace(files, folder=move.path(files.folder)))
+    if lifecycle and lifecycle.matrix_table:
+        lifecycle = replace(lifecycle, matrix_table=move.path(lifecycle.matrix_table))
     env_file = tuple(map(move.path, boot.env_file))
     return replace(boot, lifecycle=lifecycle, env=boot.env | env, env_file=env_file)
 

@@ -19,10 +19,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.origins import as_text
-from cluster_reconciler.messages.matrix import Row
-from cluster_reconciler.messages.records import JobRecord
+from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles, Row
+from cluster_reconciler.messages.records import OWN_FILES, JobRecord
 
-VERSION = 1
+VERSION = 2
+"""The latest format version.  A line gets the lowest that can express it."""
 SUFFIX = ".jsonl"
 LINE_START = b'{"version":'
 _ID = re.compile(r"\w[\w-]{0,99}", re.ASCII)
@@ -52,6 +53,7 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     env_file: tuple[str, ...] = ()
     env_names: tuple[str, ...] = ()
     inputs: dict[str, str] = {}
+    matrix_files: MatrixFiles | None = None
     repeats: tuple[int, int, int] | None = None
     """How many of the first `tasks`, `rows` and `left_out` are omitted, because the previous line
     has them.  Only the stored form has this.
@@ -206,7 +208,15 @@ def encoded(record: StartRecord | JobRecord) -> bytes:
     except UnicodeError:  # A path has bytes that are not UTF-8.
         body = msgspec.json.encode(as_text(msgspec.to_builtins(record)))
     kind = b"job" if isinstance(record, JobRecord) else b"start"
-    return b'%b%d,"checksum":%d,"%b":%b}\n' % (LINE_START, VERSION, crc32(body), kind, body)
+    version = _version_of(record)
+    return b'%b%d,"checksum":%d,"%b":%b}\n' % (LINE_START, version, crc32(body), kind, body)
+
+
+def _version_of(record: StartRecord | JobRecord) -> int:
+    """Return 2 if tasks have files of their own, whose changes an older release would miss."""
+    if isinstance(record, JobRecord):
+        return 2 if OWN_FILES in (record.made_from.inputs or ()) else 1
+    return 2 if any(group.matrix_files for group in record.groups) else 1
 
 
 def decoded(content: bytes) -> StartRecord | JobRecord:
@@ -250,6 +260,10 @@ def _checked_start(start: StartRecord) -> StartRecord:
     paths = [start.project, start.file]
     for group in start.groups:
         paths += group.outputs_to, group.copy, *group.env_file, *group.inputs.values()
+        if files := group.matrix_files:
+            paths.append(files.folder)
+            if not (files.pattern and is_inside(files.pattern) and 0 <= files.shards <= SHARDS_MAX):
+                raise BadLine
         summary_path = PurePosixPath(group.summary)
         if summary_path.is_absolute() or ".." in summary_path.parts:
             raise BadLine

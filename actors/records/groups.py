@@ -47,6 +47,7 @@ def group_record(
         env_file=sources.env_file,
         env_names=sources.env_names,
         inputs=sources.inputs,
+        matrix_files=sources.matrix_files,
     )
 
 
@@ -66,5 +67,6 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         env_file=group.env_file,
         env_names=group.env_names,
         inputs=group.inputs,
+        matrix_files=group.matrix_files,
         outputs_to=group.outputs_to,
     ).under(project)

@@ -21,13 +21,16 @@ from cluster_reconciler.executors.made_from import (
     WAIT_S,
     Fingerprinter,
     InputUse,
+    own_files_of,
     sources_of,
 )
 from cluster_reconciler.messages import NodeAttemptId
-from cluster_reconciler.messages.records import MIXED, STAMPED, Fingerprints, JobRecord
+from cluster_reconciler.messages.records import MIXED, OWN_FILES, STAMPED, Fingerprints, JobRecord
 
 Inputs = dict[str, str | None]
 POLL_S = 0.2
+OWN_WAIT_S = 20.0
+"""How long a task waits for the hashes of its own files.  Slower ones are added after its end."""
 
 
 class _Check(Struct, frozen=True):
@@ -65,6 +68,8 @@ class JobInputs:
         self._correct = correct
         self._copies: dict[NodeAttemptId, Inputs | None] = {}
         """The inputs that this reconciler has sent to each machine."""
+        self._own: dict[NodeAttemptId, str | None] = {}
+        """The fingerprint of the own files that each task had at its first start, if known."""
         self._taken_over: dict[NodeAttemptId, datetime | None] = {}
         """The machines that may hold inputs from an earlier reconciler, with their start times."""
         self._checked: dict[NodeAttemptId, int] = {}
@@ -84,14 +89,36 @@ class JobInputs:
             # Without a stored start time, the node bears the time of the takeover.
             is_dated = node.started_at != node.retry.ambiguous_since
             self._taken_over[node.attempt] = node.started_at if is_dated else None
+            if node.life and node.life.began_at:
+                self._own[node.attempt] = None
 
     def destroyed(self, node: ManagedNode) -> None:
         """Discard the cached input hashes of a node whose machine has been destroyed."""
         self._copies.pop(node.attempt, None)
+        self._own.pop(node.attempt, None)
         self._checked.pop(node.attempt, None)
 
     def at_start(self, node: ManagedNode, life: Life) -> Fingerprints:
         """Return the fingerprints of the code, variables and data for a command about to start."""
+        given = self._shared_at_start(node, life)
+        if files := own_files_of(node.record.desired):
+            own = self._own_at_start(node, files)
+            return replace(given, inputs=(given.inputs or {}) | {OWN_FILES: own})
+        return given
+
+    def _own_at_start(self, node: ManagedNode, files: InputFiles) -> str | None:
+        """Return the fingerprint of a task's own files.
+
+        A later try may find those of the first, so a change in between makes its result stale.
+        """
+        scan = self._fingerprinter.scan(files, OWN_WAIT_S)
+        now = scan.fingerprint if scan else None
+        first = self._own.setdefault(node.attempt, now)
+        if first is None or now is None:
+            return None
+        return now if now == first else f"{first}{MIXED}{now}"
+
+    def _shared_at_start(self, node: ManagedNode, life: Life) -> Fingerprints:
         spec = node.record.desired
         sources = sources_of(spec, portable_digest(spec))
         if spec.provider in self._linking:
@@ -112,23 +139,27 @@ class JobInputs:
 
         Data that is slow to scan is checked in the background, for many jobs at once.
         """
-        since = self._got_inputs_at(node, life)
-        if since is None or self._checked.get(node.attempt) == life.number:
+        if self._checked.get(node.attempt) == life.number:
             return
         self._checked[node.attempt] = life.number
-        since = self._to_wall_time(since)
         spec = node.record.desired
         is_linked = spec.provider in self._linking
         ended = monotonic()
-        for name, files in sources_of(spec, None).input_files().items():
+        inputs = sources_of(spec, None).input_files()
+        if own := own_files_of(spec):
+            inputs[OWN_FILES] = own
+        for name, files in inputs.items():
+            since = self._got_inputs_at(node, life, name)
+            if since is None:
+                continue
             before = (job.made_from.inputs or {}).get(name)
             if before and (not is_linked or MIXED in before or STAMPED in before):
                 continue  # A copy cannot change, and either mark comes from an earlier check.
             use = InputUse(
                 node=job.node,
-                source=files.path,
+                source=files.location,
                 fingerprint=before,
-                since=since,
+                since=self._to_wall_time(since),
                 is_linked=is_linked,
             )
             scan = self._fingerprinter.scan(files, WAIT_S, may_reuse=True)
@@ -159,8 +190,12 @@ class JobInputs:
             for check in self._pending[files]:
                 self._settle(check, scans.get(files))
 
-    def _got_inputs_at(self, node: ManagedNode, life: Life) -> datetime | None:
-        """Return the earliest time at which the job can have got its inputs, if that is known."""
+    def _got_inputs_at(self, node: ManagedNode, life: Life, name: str) -> datetime | None:
+        """Return the earliest time at which the job can have got this input, if that is known."""
+        if name == OWN_FILES:
+            if self._own.get(node.attempt):
+                return life.began_at
+            return self._taken_over.get(node.attempt, node.started_at)
         if node.record.desired.provider in self._linking:
             return life.began_at
         machine = self._driver.state.nodes.get(life.place.node) if life.place else node
@@ -188,6 +223,8 @@ class JobInputs:
         if scan is None:
             return
         fingerprint = self._fingerprinter.after_job(check.use, scan)
+        if check.name == OWN_FILES and check.use.fingerprint and MIXED not in (fingerprint or ""):
+            return  # A file that has joined its shard since has not reached the task.
         if fingerprint != check.use.fingerprint:
             self._correct(check.job, {check.name: fingerprint})
 

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import results_folders
-from cluster_reconciler.decider.freshness import Assessment, Wanted, assess
+from cluster_reconciler.decider.freshness import Assessment, OwnFiles, Wanted, assess
 from cluster_reconciler.executors.copied_files import matching
+from cluster_reconciler.executors.input_hashes import fingerprint_of
 from cluster_reconciler.executors.made_from import (
     WAIT_S,
     Fingerprinter,
@@ -24,13 +25,22 @@ from cluster_reconciler.executors.made_from import (
     sources_of,
 )
 from cluster_reconciler.executors.named_inputs import left_out_of
+from cluster_reconciler.executors.text import printable
 from cluster_reconciler.executors.workdir_code import edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
-from cluster_reconciler.messages.records import Condition, Fingerprints, JobRecord, TaskKey
+from cluster_reconciler.messages.matrix import MatrixFiles
+from cluster_reconciler.messages.records import (
+    OWN_FILES,
+    Condition,
+    Fingerprints,
+    JobRecord,
+    TaskKey,
+)
 from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 
 CLOCK_STEP_S = 0.02
 """How far the times of files may differ from the clock."""
+NO_FILES = fingerprint_of({})
 
 
 def sources_by_group(
@@ -114,6 +124,7 @@ class FreshnessJudge:
         self._folders = results_folders(homes)
         self._fingerprints: dict[str, Fingerprints] = {}
         self._gaps: dict[tuple[str, str | None], CodeGaps] = {}
+        self._of_tasks: dict[MatrixFiles, dict[str, str] | None] = {}
 
     def assess(
         self,
@@ -143,12 +154,22 @@ class FreshnessJudge:
             name: own if name in hashed else _without_workdir(own) for name, own in sources.items()
         }
         deadline = monotonic() + WAIT_S
+        # These come first, so that their many listings do not push out those of the code.
+        own_files = {
+            name: self._own_files(wanted[name], files, deadline)
+            for name in begun & sources.keys()
+            if (files := sources[name].matrix_files)
+        }
         current = {name: self._now(sources[name], deadline) for name in sources if name in begun}
         fetched = (job for job in jobs if job.outcome == "succeeded" and job.outputs)
         outputs = {job.id: self._condition_of(job) for job in fetched}
         compared = (job for job in (*jobs, *older) if job.group in current)
         alike = groupby((job.made_from, current[job.group]) for job in compared)
-        differences = self._fingerprinter.differences(self._folders, (pair for pair, _ in alike))
+        pairs = [pair for pair, _ in alike]
+        for job in (job for job in jobs if job.task in own_files.get(job.group, ())):
+            now = Fingerprints(inputs={OWN_FILES: own_files[job.group][job.task].fingerprint})
+            pairs.append((job.made_from, now))
+        differences = self._fingerprinter.differences(self._folders, pairs)
         for name, now in current.items():
             own = sources[name]
             for pair in (pair for pair in differences if pair[1] == now.any_code):
@@ -160,7 +181,9 @@ class FreshnessJudge:
         named = {name: replace(wanted[name], input_paths=paths.get(name, {})) for name in wanted}
         for name in named.keys() & current.keys():
             named[name] = replace(
-                named[name], code_gaps=self._gaps_of(sources[name], current[name])
+                named[name],
+                code_gaps=self._gaps_of(sources[name], current[name]),
+                own_files=(*own_files.get(name, {}).items(),),
             )
         elsewhere = {
             name: {at: self._now(there, deadline) for at, there in sources[name].elsewhere.items()}
@@ -174,11 +197,27 @@ class FreshnessJudge:
             self._gaps[key] = self._fingerprinter.gaps_of(sources, now)
         return self._gaps[key]
 
+    def _own_files(
+        self, group: Wanted, files: MatrixFiles, deadline: float
+    ) -> dict[TaskKey, OwnFiles]:
+        """Return the files that each of the group's tasks would get now."""
+        if files not in self._of_tasks:
+            self._of_tasks[files] = self._fingerprinter.of_tasks(files, self._time_until(deadline))
+        found, own = self._of_tasks[files], {}
+        for task in group.tasks:
+            value = "" if isinstance(task[1], str) else dict(task[1]).get(files.variable, "")
+            fingerprint = None if found is None else found.get(value, NO_FILES)
+            own[task] = OwnFiles(fingerprint, OWN_FILES if files.shards else printable(value))
+        return own
+
+    def _time_until(self, deadline: float) -> float | None:
+        # Huge data must not cost the whole wait again for each group that uses it.
+        return None if self._waits else max(WAIT_S / 10, deadline - monotonic())
+
     def _now(self, sources: Sources, deadline: float) -> Fingerprints:
         files = repr(replace(sources, command=None, settings=None, elsewhere={}))
         if files not in self._fingerprints:
-            # Huge data must not cost the whole wait again for each group that uses it.
-            wait_s = None if self._waits else max(WAIT_S / 10, deadline - monotonic())
+            wait_s = self._time_until(deadline)
             self._fingerprints[files] = self._fingerprinter.now(sources, wait_s=wait_s)
         return replace(
             self._fingerprints[files], command=sources.command, settings=sources.settings

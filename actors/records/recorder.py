@@ -282,7 +282,11 @@ class Recorder:
                 self.first_scalars[name] = lifecycle_of(node).scalars
                 self._work.put(partial(self._started, node, life, given))
                 self.flush()
-        elif is_command and life.end and lifecycle_of(node).inputs:
+        elif (
+            is_command
+            and life.end
+            and (lifecycle_of(node).inputs or lifecycle_of(node).matrix_files)
+        ):
             self.flush()
             if job := self._jobs.record_of(node):
                 self._inputs.at_end(node, life, job)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import assert_never
 
 from cluster_reconciler.executors.text import some
-from cluster_reconciler.messages.records import Outcome
+from cluster_reconciler.messages.records import OWN_FILES, Outcome
 from cluster_reconciler.messages.verdicts import (
     AfterStep,
     Along,
@@ -60,6 +60,8 @@ def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for e
             return "the command or env has changed"
         case EnvFileChanged():
             return "env_file has changed"
+        case InputChanged(name, files) if name == OWN_FILES:
+            return _have_changed(_paths(files) or ["one of its files"])
         case InputChanged(name, files):
             # An input that is a single file has no path below its name.
             paths = [f"{name}/{path}" for path in _paths(files) if path not in {"", "."}]

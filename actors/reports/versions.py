@@ -59,7 +59,10 @@ def command_digest(boot: BootSpec, image: str) -> str:
     lifecycle = boot.lifecycle or Lifecycle()
     named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
     parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
-    return sha256(ascii(parts).encode()).hexdigest()[:16]
+    text = ascii(parts)
+    if files := boot.matrix_files:  # The same values mean other work with `files` than without.
+        text += ascii((files.variable, bool(files.shards)))
+    return sha256(text.encode()).hexdigest()[:16]
 
 
 def _fingerprint(snapshot: str) -> str:

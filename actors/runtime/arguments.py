@@ -128,7 +128,8 @@ def boot_options_of(boot: BootSpec) -> list[str]:
         "ready.http": boot.ready and boot.ready.http,
         "stop_signal": boot.stop_signal,
         "before_stop": boot.before_stop,
-        "inputs": boot.lifecycle and (boot.lifecycle.inputs or boot.lifecycle.task_inputs),
+        "inputs": boot.lifecycle
+        and (boot.lifecycle.inputs or boot.lifecycle.task_inputs or boot.matrix_files),
     }
     return [name for name, value in options.items() if value]
 

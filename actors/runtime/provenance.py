@@ -25,7 +25,7 @@ from cluster_reconciler.actors.store.file import RunStore, StoreRefused
 from cluster_reconciler.decider import ClusterState, JobResult, Life, ManagedNode
 from cluster_reconciler.decider.lives.presumed import presumed_jobs
 from cluster_reconciler.decider.state import copies_folder, life_of, lifecycle_of
-from cluster_reconciler.executors import code, origins
+from cluster_reconciler.executors import code, matrix_files, origins
 from cluster_reconciler.executors.checkpoints import COPY_NAME
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.operations.checked_provider import CallFailed
@@ -100,12 +100,9 @@ class Provenance:
             self._kills.pop(node.attempt, None)
             self._clear_copies(node, life)
         if type(command) is StartBootstrap and not command.adopt_only:
-            asked = command.session.life
             if life.number == 1 and not life.goes_on_from and self._is_ours(life):
                 self._set_aside(node)
-            if asked is not None and (asked.inputs or asked.resumes or asked.shared):
-                session = replace(command.session, life=self._with_own_folders(node, life, asked))
-                command = replace(command, session=session)
+            command = self._with_files(node, life, command)
         if type(command) is not FetchOutputs and type(command) is not DestroyLease:
             outcome = provisioner.carry_out(command)
             if type(outcome) is CommandStopped and life.was_killed:
@@ -260,6 +257,16 @@ class Provenance:
         return [folder for folder in folders if self._own_fetch_in(folder, node, is_named=False)]
 
     # -- what a start gets ------------------------------------------------------------------------
+
+    def _with_files(self, node: ManagedNode, life: Life, start: StartBootstrap) -> StartBootstrap:
+        """Complete the request to start a command with what only this machine's disk can tell."""
+        if (asked := start.session.life) is None:
+            return start
+        if asked.inputs or asked.resumes or asked.shared:
+            asked = self._with_own_folders(node, life, asked)
+        if node.record.desired.boot.matrix_files:
+            asked = _with_own_files(node, asked)
+        return replace(start, session=replace(start.session, life=asked))
 
     def _with_own_folders(self, node: ManagedNode, life: Life, asked: LifeSpec) -> LifeSpec:
         """Correct the input and checkpoint paths in `asked`, a request to start the node's command,
@@ -453,6 +460,16 @@ class Provenance:
         if written.startswith(references.PLAIN_ENV) and self._is_ours(life):
             return environment().get(written.removeprefix(references.PLAIN_ENV), written)
         return written.removeprefix(references.LITERAL)
+
+
+def _with_own_files(node: ManagedNode, asked: LifeSpec) -> LifeSpec:
+    """Add a task's own files to its inputs.  A shard's list is too long for the run's state."""
+    try:
+        own = matrix_files.own_inputs(node.record.desired)
+    except OSError as error:
+        reason = f"its files cannot be listed: {error}; put them back, or use `apply`"
+        raise CallFailed(EffectError(reason)) from error
+    return replace(asked, named_inputs=asked.named_inputs | own)
 
 
 def _put_back(node: ManagedNode) -> list[str]:

@@ -1,6 +1,7 @@
 """Turns a shape that was made in Python into the content of a shape file."""
 
 import json
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, cast
@@ -9,7 +10,9 @@ from cluster_reconciler.actors.service.project_provider import from_project
 from cluster_reconciler.actors.shapes.group import as_written
 from cluster_reconciler.executors.durations import FINISH
 from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.executors.matrix_files import located
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages.matrix import MatrixFiles
 
 PythonShape = ClusterShape | RunNodeGroupSpec | Sequence[RunNodeGroupSpec] | Mapping[str, object]
 Tables = Mapping[str, Mapping[str, object]]
@@ -67,7 +70,30 @@ def _group_keys(group: object, provider: str | None) -> object:
             f"write Group(..., provider={provider!r})"
         )
     derived = {"run_id", "count"} if group.matrix else {"run_id"}
-    return {key: value for key, value in _plain(group).items() if key not in derived}
+    keys = {key: value for key, value in _plain(group).items() if key not in derived}
+    lifecycle = _table(_table(keys.get("boot")).get("lifecycle"))
+    if table := lifecycle.pop("matrix_table", ""):
+        keys["matrix"] = table
+    if files := group.boot.matrix_files:
+        del lifecycle["matrix_files"]
+        keys["matrix"] = _grid_with(files, group)
+    return keys
+
+
+def _grid_with(files: MatrixFiles, group: RunNodeGroupSpec) -> dict[str, object]:
+    """Return the group's `matrix` as it was written, so that each start lists the files anew."""
+    pattern = os.path.join(files.folder, files.pattern)
+    if located(files.variable, pattern, os.getcwd(), files.shards) != files:
+        raise ValueError(
+            f"the files of group {group.group_id} would get other paths from this folder; "
+            "start the run in the folder in which the group was made"
+        )
+    names = dict.fromkeys(name for row in group.matrix for name in row)
+    grid: dict[str, object] = {
+        name: [*dict.fromkeys(row[name] for row in group.matrix)] for name in names
+    }
+    shards = {"shards": files.shards} if files.shards else {}
+    return grid | {files.variable: {"files": pattern, **shards}}
 
 
 def _is_job(group: dict[str, Any]) -> bool:

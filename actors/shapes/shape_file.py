@@ -222,6 +222,7 @@ def load(
                 if not (isinstance(caution, Unresolved) and caution.path.startswith(unused))
             ]
         files += (path for entry in checked.providers.values() for path in entry.watched_files())
+        files += document.matrix_tables.values()
         for group in checked.groups.values():
             nodes += group.count
             files += files_of(file, group, checked.providers[group.provider])

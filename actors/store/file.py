@@ -46,7 +46,7 @@ from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.matrix import Row, Rows
 from cluster_reconciler.messages.money import MARGIN, UNTIL_SPENT
 
-VERSION = 6
+VERSION = 7
 """The newest format version of the state file that this release can read.  Each file is written
 with the lowest version that can express its content.
 """
@@ -288,10 +288,12 @@ def version_of(stored: Stored) -> int:
     instead of silently ignoring the fields that they do not know.
     """
     shape = stored.shape
-    if shape.pinned or shape.cancelled or shape.extra_machines or shape.added_rows():
-        return 6
     boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
+    if any(lifecycle.matrix_files or lifecycle.matrix_table for lifecycle in lifecycles):
+        return 7
+    if shape.pinned or shape.cancelled or shape.extra_machines or shape.added_rows():
+        return 6
     if any(lifecycle.task_inputs or lifecycle.final_exit_codes for lifecycle in lifecycles):
         return 6
     if stored.shape.rows or any(

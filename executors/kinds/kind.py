@@ -13,6 +13,7 @@ from cluster_reconciler.executors.text import quoted
 from cluster_reconciler.messages import Lifecycle, RunNodeGroupSpec
 from cluster_reconciler.messages.addresses import is_host
 from cluster_reconciler.messages.lifecycle import RestartOn
+from cluster_reconciler.messages.matrix import MatrixFiles
 
 if TYPE_CHECKING:
     from cluster_reconciler.executors.provider import Provider
@@ -39,6 +40,9 @@ class GroupTable(RunNodeGroupSpec, frozen=True):
     """
     is_sampled: bool = False
     """Whether `matrix` holds only a sample of the group's `count` rows, for `validate`."""
+    matrix_files: MatrixFiles | None = None
+    matrix_table: str = ""
+    """What the `matrix` was made from, if it was not written out.  See `Lifecycle`."""
 
     def of_lifecycle(self, key: str) -> Any:  # noqa: ANN401
         """Return the group's value for a `Lifecycle` setting such as `restart`, whether it is

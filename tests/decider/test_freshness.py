@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.decider.freshness import (
+    OwnFiles,
     Wanted,
     assess,
     assess_reads,
@@ -14,6 +15,7 @@ from cluster_reconciler.decider.freshness import (
 )
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.records import (
+    OWN_FILES,
     EarlierStep,
     Fingerprints,
     JobRecord,
@@ -488,3 +490,19 @@ def test_a_call_is_stale_by_each_thing_that_it_has_read_and_that_differs_now():
         SettingChanged("$LR"),
         LibraryChanged("numpy"),
     )
+
+
+@pytest.mark.parametrize("provider", ["here", "lab"])
+def test_a_task_is_stale_only_by_its_own_files(provider):
+    own = {ONE: OwnFiles("old"), TWO: OwnFiles("new", "b.txt"), NEW: OwnFiles(None)}
+    made_from = made(inputs={"data": "now", OWN_FILES: "old"}, provider=provider)
+    records = {task: success(task, made_from) for task in own}
+    wanted = {"trial": Wanted((*own,), own_files=(*own.items(),))}
+
+    found = assess(wanted, {"trial": NOW}, records, elsewhere={"trial": {"lab": NOW}})
+
+    assert found.verdicts == {
+        ONE: Done(),
+        TWO: stale(InputChanged("b.txt")),
+        NEW: Done(("inputs",)),
+    }

@@ -111,6 +111,9 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
                 for source in group.get("inputs", {}).values():
                     (tmp_path / source).mkdir(parents=True, exist_ok=True)
                 (tmp_path / group.get("env_file", ".env")).touch()
+            for pattern in re.findall(r'files = "(.+?)"', text):
+                (tmp_path / pattern).parent.mkdir(exist_ok=True)
+                (tmp_path / pattern.replace("*", "a")).touch()
             assert len(load_shape(tmp_path / "cluster.toml").shape.groups) == len(groups)
 
 

@@ -181,6 +181,10 @@ PROOFS = {
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",
     ),
+    "folder-costs": Proof(
+        "a task for each file, and shards, in turns with Snakemake and GNU parallel",
+        "tests.proofs.folder_costs",
+    ),
     "transfer-speed": Proof("trees over SSH, compared with rsync", "tests.proofs.transfer_speed"),
     "transfer-breaks": Proof(
         "cuts of the link and kills of the reconciler during transfers",

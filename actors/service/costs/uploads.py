@@ -9,11 +9,12 @@ from contextlib import suppress
 from functools import partial
 
 from cluster_reconciler.actors.system.text import counted, size_text
-from cluster_reconciler.executors import copied_files, named_inputs
+from cluster_reconciler.executors import copied_files, matrix_files, named_inputs
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.conflicts import lifecycle_of
+from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.spec_changes import COPY
 
 COUNT_S = 1.0
@@ -71,6 +72,13 @@ def _sources(
         yield folder, partial(_of_copy, folder, left_out_of(group, shape))
     for name, source in lifecycle_of(group).inputs.items():
         yield f"{source} as {name}", partial(_of_input, source)
+    if files := group.boot.matrix_files:
+        yield f"{files.pattern}, divided among the tasks", partial(_of_tasks, files)
+
+
+def _of_tasks(files: MatrixFiles) -> Iterator[str]:
+    for own in matrix_files.matches_of(files).by_value.values():
+        yield from (os.path.realpath(os.path.join(files.folder, path)) for path in own)
 
 
 def _of_copy(folder: str, left_out: Sequence[str]) -> Iterator[str]:

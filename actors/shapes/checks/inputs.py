@@ -5,6 +5,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from cluster_reconciler.actors.shapes.checks.jobs import (
     SEARCH_S,
     folder_of,
@@ -12,6 +14,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     output_entries,
 )
 from cluster_reconciler.actors.shapes.checks.values import Checked
+from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
@@ -41,6 +44,8 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
     sent: dict[str, Path] = {}
     for path, group in checked.groups.items():
         _judge_task_inputs(document, checked, path)
+        if group.matrix_files:
+            _judge_matrix_files(document, checked, path)
         problems = [*_env_file_problems(document, checked, path)]
         for key_path, name, source in _usable(document, checked, path):
             source_problems = [*_source_problems(document, key_path, source)]
@@ -92,6 +97,33 @@ def _judge_task_inputs(document: Document, checked: Checked, path: Path) -> None
         document.fault(key_path, "a name in the node's working folder", quoted(FILE), hint=why)
     else:
         _judge_outputs(document, checked, path, FILE, is_file=True)
+
+
+def _judge_matrix_files(document: Document, checked: Checked, path: Path) -> None:
+    """Refuse the settings with which a task would not get just its own files, or a later step
+    would get the result of a removed file.
+    """
+    from cluster_reconciler.actors.shapes.checks.matrix_files import clashes_of
+
+    key_path = (*path, "matrix")
+    if document.faults:
+        return
+    if checked.file.controller:
+        remedy = "remove controller, or keep the project on that host and use `up -d` there"
+        document.conflict(key_path, "the files of a matrix are not sent to a controller", remedy)
+    name, groups = checked.groups[path].group_id, {}
+    for at, group in checked.groups.items():
+        boot = replace(group.boot, lifecycle=lifecycle_of(document.file, group))
+        groups[at] = replace(group, boot=boot)
+        written_at, workdir = folder_of("workdir", checked, at)
+        if workdir and at == path:
+            cause = "with files in its matrix, each task needs a folder of its own"
+            document.conflict(written_at, cause, "write copy in place of workdir")
+        elif workdir and name in group.after:
+            cause = f"in a workdir, this step after {name} would find the results of removed files"
+            document.conflict(written_at, cause, "write copy in place of workdir")
+    for cause, remedy in clashes_of(groups[path], [*groups.values()]):
+        document.conflict(key_path, cause, remedy)
 
 
 def _env_file_problems(document: Document, checked: Checked, path: Path) -> Iterator[_Problem]:

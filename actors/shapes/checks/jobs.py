@@ -517,7 +517,8 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
     for folder, key_path in copy_keys.items():
         output_keys = outputs.get(folder, {})
         limit = None if starts else SEARCH_S
-        links, left_out, of_git = _search(folder, [*output_keys], [*fetched_to], limit)
+        matched = [*_matched_in(folder, document)]
+        links, left_out, of_git = _search(folder, [*output_keys], [*fetched_to], limit, matched)
         for text in of_git:
             document.caution(key_path, text, LoggedNotice)
         if links := [link for link in links if link not in inputs[folder]]:
@@ -532,8 +533,20 @@ def judge_copies(document: Document, checked: Checked, *, starts: bool) -> None:
             document.notice(output_keys[globs], f"{cause}: {named}; {remedy}")
 
 
+def _matched_in(folder: str, document: Document) -> Iterator[str]:
+    """Yield patterns for the files in `folder` that a `matrix` gives to single tasks instead."""
+    for files in document.matrix_files.values():
+        from cluster_reconciler.executors.matrix_files import left_out_for  # noqa: PLC0415  # slow
+
+        yield from left_out_for(folder, files)
+
+
 def _search(
-    folder: str, outputs: Sequence[_Globs], fetched_to: Sequence[str], limit: float | None
+    folder: str,
+    outputs: Sequence[_Globs],
+    fetched_to: Sequence[str],
+    limit: float | None,
+    matched: Sequence[str],
 ) -> tuple[list[str], dict[_Globs, list[str]], list[str]]:
     """Look for surprises in what would be copied from a source folder to the nodes.
 
@@ -543,7 +556,8 @@ def _search(
     - for each set of patterns in `outputs`, the files that match it and so are not copied;
     - warnings about files that the copy includes or skips differently from git.
 
-    `fetched_to` names the folders of fetched outputs, which are not part of the copy.
+    `fetched_to` names the folders of fetched outputs, and `matched` the files of single tasks.
+    Neither are part of the copy.
     """
     from cluster_reconciler.executors import copied_files  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.provider import ProviderError  # noqa: PLC0415
@@ -554,12 +568,13 @@ def _search(
 
     def search() -> None:
         with suppress(ProviderError):  # The copy itself reports what cannot be read.
-            links.extend(copied_files.links_outside(folder))
-            files = copied_files.files_in(folder, fetched_to) if outputs else []
+            links.extend(copied_files.links_outside(folder, matched))
+            skipped = [*fetched_to, *matched]
+            files = copied_files.files_in(folder, skipped) if outputs else []
             for globs in outputs:
                 if matches := copied_files.matching(files, globs):
                     left_out[globs] = matches
-            of_git.extend(_notices_of(copied_files.differences_from_git(folder, fetched_to)))
+            of_git.extend(_notices_of(copied_files.differences_from_git(folder, skipped)))
 
     searching = threading.Thread(target=search, name="search of copy", daemon=True)
     searching.start()

@@ -1,10 +1,11 @@
-"""Turns a `matrix` as it is written, a grid or a list, into rows of text, and checks its use."""
+"""Turns a `matrix` as it is written (a grid, a list or a table) into rows, and checks its use."""
 
 import math
+import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import product
+from itertools import islice, product
 
 from cluster_reconciler.actors.shapes.faults import LoggedNotice, described
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -21,12 +22,15 @@ from cluster_reconciler.executors.redaction.secret_references import (
     resolve_env,
 )
 from cluster_reconciler.executors.redaction.secret_words import HARMLESS_NAME, secrets_among
-from cluster_reconciler.executors.text import printable
+from cluster_reconciler.executors.text import printable, quoted
 from cluster_reconciler.messages import NODES_MAX
 from cluster_reconciler.messages.lifecycle import why_no_output
 from cluster_reconciler.messages.matrix import Row, Rows, filled, row_text, variables_in
 
+# ruff: noqa: PLC0415  # most matrices name no files, and `validate` must be quick
+
 EXPANDED_MAX = 10_000
+GLOBS_TRIED = 10
 _HINT = 'such as matrix = { lr = ["1e-3", "1e-4"], seed = [1, 2, 3] }'
 
 
@@ -36,9 +40,11 @@ def rows_in(document: Document, path: Path, written: object) -> Rows:
         rows = _grid(document, path, written)
     elif isinstance(written, list) and written:
         rows = tuple(_row(document, (*path, n), row) for n, row in enumerate(written))
+    elif isinstance(written, str) and written and "\0" not in written:
+        rows = _table(document, path, written)
     else:
         found = "an empty one" if isinstance(written, dict | list) else described(written)
-        document.fault(path, "a table of lists, or a list of tables", found, hint=_HINT)
+        document.fault(path, "a table of lists, a list of tables, or a CSV file", found, hint=_HINT)
         return ()
     return () if document.has_fault(path) else rows
 
@@ -47,6 +53,7 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
     """Warn about matrix variables in `args`, where they are not expanded, and about secrets."""
     if group.matrix:
         _judge_secrets(document, path, group)
+        _judge_globs(document, path, group)
     names = {name for row in group.matrix for name in row}
     if names:
         _judge_case(document, path, group, names)
@@ -55,6 +62,22 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
         if match and match[1] in names:
             text = f'${match[1]} stays as it is in args; write "${match[1]}" in command instead'
             document.caution((*path, "args", number), text)
+
+
+def _written_values(group: GroupTable) -> dict[tuple[str, str], None]:
+    """Return the distinct names and values of the rows, without those that `files` has made."""
+    made = group.matrix_files.variable if group.matrix_files else None
+    return dict.fromkeys(item for row in group.matrix for item in row.items() if item[0] != made)
+
+
+def _judge_globs(document: Document, path: Path, group: GroupTable) -> None:
+    """Add a notice for the first plain value that looks like a pattern of files."""
+    globs = (item for item in _written_values(group) if "*" in item[1] or "?" in item[1])
+    for name, value in islice(globs, GLOBS_TRIED):
+        from cluster_reconciler.actors.shapes.checks.matrix_files import judge_plain_glob
+
+        if judge_plain_glob(document, (*path, "matrix", name), name, value):
+            return
 
 
 def _judge_case(document: Document, path: Path, group: GroupTable, names: set[str]) -> None:
@@ -80,7 +103,7 @@ def _judge_secrets(document: Document, path: Path, group: GroupTable) -> None:
     secrets = parts_to_hide(_secrets_of(document, group))
     names = {
         name
-        for name, value in {item for row in group.matrix for item in row.items()}
+        for name, value in _written_values(group)
         if any(secret in value for secret in secrets)
         or looks_like_secret(LITERAL + value, HARMLESS_NAME.sub("", name))
     }
@@ -123,6 +146,21 @@ def differs_by_task(output: str, rows: Rows) -> bool:
     return bool(rows) and len({filled(output, row) for row in rows}) == len(rows)
 
 
+def _table(document: Document, path: Path, written: str) -> Rows:
+    """Read the rows of the CSV file that a `matrix` names."""
+    from cluster_reconciler.actors.shapes.syntax.table import BadTable, read_table
+
+    file = document.matrix_tables[path[:-1]] = os.path.normpath(full_path(document.file, written))
+    try:
+        table = read_table(file)
+    except BadTable as bad:
+        document.fault(path, f"a CSV table in {quoted(written)}", bad.found, hint=bad.hint)
+        return ()
+    for remark in table.remarks:
+        document.caution(path, f"{quoted(written)}: {remark}", LoggedNotice)
+    return table.rows
+
+
 def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
     """Expand a `matrix` table, which has a list of values for each variable, into one row for each
     combination.
@@ -149,6 +187,10 @@ def _grid(document: Document, path: Path, table: dict[str, object]) -> Rows:
 
 
 def _axis(document: Document, path: Path, values: object) -> list[str]:
+    if isinstance(values, dict):
+        from cluster_reconciler.actors.shapes.checks.matrix_files import values_in
+
+        return values_in(document, path, values)
     if not isinstance(values, list):
         return [_text(document, path, values)]
     if not values:

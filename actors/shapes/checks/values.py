@@ -258,7 +258,12 @@ class Checked:
             short.setdefault("restart", "on-failure")
         restart_on = kinds.kind_of(kind).restart_on
         group = self.groups[path] = GroupTable(
-            **fields, short=short, kind_restarts_on=restart_on, is_sampled=bool(size)
+            **fields,
+            short=short,
+            kind_restarts_on=restart_on,
+            is_sampled=bool(size),
+            matrix_files=self._document.matrix_files.get(path),
+            matrix_table=self._document.matrix_tables.get(path, ""),
         )
         for name in below:
             self._group(table[name], (*path, name))

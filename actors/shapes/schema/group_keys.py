@@ -54,10 +54,15 @@ class GroupKeys(TypedDict, total=False):
         int, Key("The number of nodes.  Default: 1.", bounds=(0, NODES_MAX), replaces=False)
     ]
     matrix: Annotated[
-        Rows | Mapping[str, Sequence[_Value] | _Value] | Sequence[Mapping[str, _Value]],
+        Rows
+        | Mapping[str, Sequence[_Value] | _Value | Mapping[str, PathText | int]]
+        | Sequence[Mapping[str, _Value]]
+        | PathText,
         Key(
-            "In place of count: one task for each combination of these lists, or for each table "
-            "of a list.  The command gets the values as variables.",
+            "In place of count: one task for each combination of these lists, for each table "
+            "of a list, or for each row of a CSV file.  In place of a list, "
+            '`{ files = "texts/*.txt" }` gives each file a task.  '
+            "The command gets the values as variables.",
             replaces=False,
         ),
     ]

@@ -206,6 +206,8 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
         outputs_to=folder if lifecycle.outputs else "",
         inputs=resolved(lifecycle.inputs),
         task_inputs=resolved(lifecycle.task_inputs),
+        matrix_files=group.matrix_files,
+        matrix_table=group.matrix_table,
     )
 
 

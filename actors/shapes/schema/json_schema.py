@@ -21,6 +21,7 @@ from cluster_reconciler.executors.kinds import plug_in
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.key import Alternatives, Key, Keys, NumbersToo
 from cluster_reconciler.messages import RunNodeGroupSpec
+from cluster_reconciler.messages.matrix import SHARDS_MAX
 
 Schema = dict[str, Any]
 
@@ -133,9 +134,16 @@ def _of_key(key: Key, tables: Schema) -> Schema:
         schema["additionalProperties"]["type"] = ["string", "integer"]
     if key.name == "matrix":
         value = schema["items"]["additionalProperties"] = {"type": ["string", "number", "boolean"]}
-        axis = {"type": [*value["type"], "array"], "items": value}
-        schema.update(type=["object", "array"], additionalProperties=axis)
-    if others and key.types[0] is not timedelta:
+        shards = {"type": "integer", "minimum": 1, "maximum": SHARDS_MAX}
+        axis = {
+            "type": [*value["type"], "array", "object"],
+            "items": value,
+            "properties": {"files": {"type": "string"}, "shards": shards},
+            "required": ["files"],
+            "additionalProperties": False,
+        }
+        schema.update(type=["object", "array", "string"], additionalProperties=axis)
+    elif others and key.types[0] is not timedelta:
         schema["type"] = [schema.get("type", "object"), *others]
     if key.word:
         schema = {"anyOf": [schema, {"const": key.word}]}

@@ -13,6 +13,7 @@ from cluster_reconciler.actors.shapes.schema.notify_targets import without_urls
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.redaction.secret_words import hidden_as_in, line_without_secrets
 from cluster_reconciler.executors.text import printable, quoted
+from cluster_reconciler.messages.matrix import MatrixFiles
 
 _without_secrets = lru_cache(maxsize=64)(line_without_secrets)
 _KEY_ALONE = r"""^(?:- )?["']?([\w-]+)["']?:$"""
@@ -55,6 +56,10 @@ class Document(Struct, dict=True):
     """Whether a large `matrix` is checked by a sample of its rows, which no run may start from."""
     grid_sizes: dict[Path, int] = {}
     """The true number of tasks of each group whose `matrix` was sampled."""
+    matrix_files: dict[Path, MatrixFiles] = {}
+    """The pattern of each group whose `matrix` has `files`."""
+    matrix_tables: dict[Path, str] = {}
+    """The absolute path of the table of each group whose `matrix` names one."""
 
     def fault(
         self, path: Path, expected: str, found: str, than: Sequence[str] = (), **more: str | None

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.code import CHANGES
 from cluster_reconciler.executors.log import logger
+from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.trees.listing import Source, Tree
 from cluster_reconciler.executors.provider import ProviderError
 
@@ -90,9 +91,9 @@ class WithheldKeys:
         """
         if self._account_keys is None:
             return tree
-        tops = tuple(f"{name}/" for name in names)
+        tops = {*names}
         small = [entry for entry in tree.entries if 0 < entry.size <= INPUT_BYTES_MAX]
-        small = [entry for entry in small if f"{entry.path}/".startswith(tops)]
+        small = [entry for entry in small if tops & {entry.path, *above(entry.path)}]
         part = Tree(small, {entry.key: tree.sources[entry.key] for entry in small})
         return Tree(tree.entries, {**tree.sources, **self.without(part, "the inputs").sources})
 

@@ -84,7 +84,7 @@ def test_a_matrix_keeps_a_restart_in_its_long_form(tmp_path, keys, restart):
     [
         (f"{JOB}\nmatrix = {{ {WIDE} }}", "at most 1000000 combinations"),
         (f"{JOB}\nmatrix = []", "found an empty one"),
-        (f"{JOB}\nmatrix = 'lr'", "a table of lists, or a list of tables"),
+        (f"{JOB}\nmatrix = 'lr'", "a CSV table in .*no such file"),
         (f"{JOB}\nmatrix = [1]", "a table of values"),
         (f"{JOB}\nmatrix = [{{}}]", "has no values"),
         (f"{JOB}\nmatrix = {{ a = [] }}", "at least one value"),

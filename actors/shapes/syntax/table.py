@@ -1,0 +1,139 @@
+"""Reads the rows of a `matrix` from a CSV file, as spreadsheets save it.
+
+Cells stay text.  Whatever could be read in two ways is refused, or gets a remark.
+"""
+
+import codecs
+import csv
+import io
+import os
+import re
+from collections.abc import Iterator
+
+from msgspec import Struct
+
+from cluster_reconciler.executors.text import quoted
+from cluster_reconciler.messages.matrix import Row, Rows, identity_of
+
+BYTES_MAX, ROWS_MAX, COLUMNS_MAX = 16 * 2**20, 100_000, 1000
+SEPARATORS = ",;\t|"
+_NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_DECIMAL_COMMA = re.compile(r"[-+]?[\d.]*\d,\d+(?:[eE][-+]?\d+)?")
+_SAVE = 'save it as "CSV UTF-8"'
+_HEADER = "the first line must name every column; remove any title above it"
+
+
+class BadTable(Exception):
+    """Says what is wrong with a table, and what to do about it."""
+
+    def __init__(self, found: str, hint: str) -> None:
+        super().__init__(found)
+        self.found = found
+        self.hint = hint
+
+
+class Table(Struct, frozen=True):
+    """The rows of a table, with remarks on what may not have been read as it was meant."""
+
+    rows: Rows
+    remarks: list[str]
+
+
+def read_table(path: str) -> Table:
+    """Read the table in the file `path`, whose first line names the variables.  Raises BadTable."""
+    remarks: list[str] = []
+    lines = _lines_in(_text_of(path, remarks))
+    first, header = next(lines, (0, []))
+    names = [name for name in header if name]
+    rows: dict[frozenset[tuple[str, str]], tuple[int, Row]] = {}
+    for number, cells in lines:
+        _check_cells(number, cells, first, header)
+        if not rows:
+            _check_names(first, names)
+        row = {name: cell for name, cell in zip(header, cells, strict=False) if name}
+        earlier, _ = rows.setdefault(identity_of(row), (number, row))
+        if earlier != number:
+            hint = "remove one, or add a column such as a seed"
+            raise BadTable(f"that line {number} repeats line {earlier}", hint)
+        if len(rows) > ROWS_MAX:
+            raise BadTable(f"more than {ROWS_MAX} rows", "split the table")
+    if not rows:
+        raise BadTable(
+            "no rows", "write the names in the first line, and a task in each further one"
+        )
+    commas = (
+        f"line {number} has {quoted(cell)}, which the task gets with its comma; "
+        "if that is a number, write it with a decimal point and without groups of digits"
+        for number, row in rows.values()
+        for cell in row.values()
+        if _DECIMAL_COMMA.fullmatch(cell)
+    )
+    remarks += filter(None, [next(commas, None)])
+    return Table(tuple(row for _, row in rows.values()), remarks)
+
+
+def _text_of(path: str, remarks: list[str]) -> str:
+    if not os.path.isfile(path):  # Opening a pipe would wait for ever.
+        raise BadTable(
+            "no such file", 'for a task for each file, write { name = { files = "..." } }'
+        )
+    try:
+        with open(path, "rb") as file:
+            content = file.read(BYTES_MAX + 1)
+    except OSError as error:
+        raise BadTable(f"the error {error.strerror}", "check its permissions") from error
+    if len(content) > BYTES_MAX:
+        raise BadTable(f"more than {BYTES_MAX // 2**20} MiB", "split the table")
+    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    if content.startswith((b"PK\3\4", b"\xd0\xcf\x11\xe0")):
+        raise BadTable("a workbook", _SAVE)
+    try:
+        text = content.decode("utf-16" if is_wide else "utf-8-sig")
+    except UnicodeDecodeError:
+        text = content.decode("cp1252", errors="replace")
+        remarks.append(f"it is not in UTF-8, and is read as Windows-1252; to be sure, {_SAVE}")
+    if "\0" in text or "\ufffd" in text:
+        raise BadTable("characters that cannot be read", _SAVE)
+    return text.removesuffix("\x1a")  # DOS ends a file with that.
+
+
+def _lines_in(text: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the number and the cells of each line that is not empty."""
+    # Names have no separator in them, so the first one in the first line that has text is it.
+    stated = re.match(r'"?sep=(.)"?[,;]*[\r\n]', text)
+    header = re.search(rf"[^\r\n]*[^\s\"{SEPARATORS}][^\r\n]*", text.lstrip()[:100_000])
+    used = [mark for mark in SEPARATORS if header and mark in header[0].strip(" ")]
+    separator = stated[1] if stated else next(iter(used), ",")
+    source = io.StringIO(text, newline=None)
+    reader = csv.reader(source, delimiter=separator, skipinitialspace=True, strict=True)
+    number = 1
+    try:
+        for cells in reader:
+            if any(map(str.strip, cells)) and not (stated and number == 1):
+                yield number, [cell.strip() for cell in cells]
+            number = reader.line_num + 1
+    except (csv.Error, ValueError) as error:
+        raise BadTable(f"in line {number}: {error}", "check its quotes") from error
+
+
+def _check_names(number: int, names: list[str]) -> None:
+    if len(names) > COLUMNS_MAX:
+        raise BadTable(f"more than {COLUMNS_MAX} columns", "remove some")
+    for name in names:
+        if not _NAME.fullmatch(name):
+            hint = "the first line names the variables: use letters, digits and _, no digit first"
+            raise BadTable(f"the name {quoted(name)} in line {number}", hint)
+        if names.count(name) > 1:
+            raise BadTable(f"the name {quoted(name)} twice in line {number}", "rename one")
+
+
+def _check_cells(number: int, cells: list[str], first: int, header: list[str]) -> None:
+    if cells == header:
+        raise BadTable(f"that line {number} repeats the names of line {first}", "remove it")
+    for column, cell in enumerate(cells):
+        if cell and not (column < len(header) and header[column]):
+            found = f"{quoted(cell)} in line {number}, in a column that line {first} does not name"
+            raise BadTable(found, f"{_HEADER}, and put a value with a separator in quotes")
+    if any(header[len(cells) :]):
+        found = f"fewer values in line {number} than names in line {first}"
+        raise BadTable(found, "complete that line, or remove it")

@@ -1,0 +1,205 @@
+"""Rows that come from files or from a table, and which of those are refused."""
+
+import json
+import os
+
+import jsonschema
+import pytest
+
+from cluster_reconciler import Group, load_shape
+from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
+from cluster_reconciler.actors.shapes.shape_file import load
+from cluster_reconciler.actors.shapes.syntax import table
+from cluster_reconciler.executors import copied_files, matrix_files
+from cluster_reconciler.executors.named_inputs import left_out_of
+
+JOB = 'command = "train"\nrestart = "never"'
+FILES = (
+    "a.txt",
+    "texts/a.txt",
+    "texts/b.md",
+    "texts/.c.txt",
+    "texts/deep/d.txt",
+    "outputs/t-0/e.txt",
+)
+TEXTS = "matrix = { f = { files = 'texts/*.txt' } }"
+
+
+@pytest.fixture
+def project(tmp_path):
+    folder = tmp_path / "my [project]"
+    for path in (*(folder / name for name in FILES), tmp_path / "sets/wav/f.wav"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("text")
+    return folder
+
+
+def write(project, keys, top=""):
+    (file := project / "cluster.toml").write_text(f"{top}\n[groups.t]\n{JOB}\n{keys}\n")
+    return str(file)
+
+
+def rows(project, keys):
+    return [*load_shape(write(project, keys)).shape.groups[0].matrix]
+
+
+def faults(project, keys, top=""):
+    return "\n".join(map(str, load(write(project, keys, top)).faults))
+
+
+def notices(project, keys):
+    return "\n".join(caution.text for caution in load(write(project, keys)).cautions)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("./texts/*.txt", ["texts/a.txt"]),
+        ("texts/*", ["texts/a.txt", "texts/b.md"]),
+        ("**/*.txt", ["a.txt", "texts/a.txt", "texts/deep/d.txt"]),
+        ("texts/**", ["texts/a.txt", "texts/b.md", "texts/deep/d.txt"]),
+        ("../sets/*/*.wav", ["sets/wav/f.wav"]),
+        ("../sets/wav/f.wav", ["wav/f.wav"]),
+    ],
+)
+def test_each_matching_file_gives_a_row(project, pattern, expected):
+    found = rows(project, f"matrix = {{ f = {{ files = '{pattern}' }} }}")
+
+    assert [row["f"] for row in found] == expected
+
+
+def test_files_combine_with_other_variables_and_empty_shards_get_no_row(project):
+    found = rows(project, "matrix = { f = { files = 'texts/*.txt', shards = 64 }, m = [1, 2] }")
+
+    assert found == [{"f": "60", "m": "1"}, {"f": "60", "m": "2"}]
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("matrix = { f = { files = 'txts/*.txt' } }", "a pattern that matches a file"),
+        ("matrix = { f = { files = 'texts' } }", "add /* for the files in it"),
+        ("matrix = { f = { files = 'outputs/*/*.txt' } }", "is never searched"),
+        ("matrix = { f = { files = '*' } }", "matches your scripts too"),
+        ("matrix = { f = { file = 'texts/*' } }", "files or shards"),
+        ("matrix = { f = { files = ['a.txt'] } }", "one pattern of files"),
+        ("matrix = { f = { files = 'a.txt', shards = 0 } }", "from 1 to 10000"),
+        ("matrix = { f = { files = 'a.txt' }, g = { files = 'a.txt' } }", "only one variable"),
+        (f"{TEXTS}\nworkdir = '.'", "write copy in place of workdir"),
+        (f"{TEXTS}\n[groups.m]\n{JOB}\nafter = 't'\nworkdir = '.'", "results of removed files"),
+        (f"{TEXTS}\nopen_matrix = true", "remove open_matrix"),
+        (f"{TEXTS}\ntogether = true", "the members of a gang run one task"),
+        (f"{TEXTS}\ninputs = {{ texts = 'texts' }}", "would take the place of"),
+        (f"{TEXTS}\noutputs = ['$f']", "would also fetch"),
+        ("matrix = { f = { files = '**/*.txt' } }\noutputs = 'x'\noutputs_to = 'r'", "could match the fetched"),
+    ],
+)  # fmt: skip
+def test_files_that_cannot_work_are_refused(project, keys, expected):
+    assert expected in faults(project, keys)
+
+
+def test_files_are_refused_with_a_controller(project):
+    found = faults(project, f"{TEXTS}\nprovider = 'process'", "name = 'n'\ncontroller = 'lab'")
+
+    assert "not sent to a controller" in found
+
+
+def test_a_name_that_is_not_utf_8_is_refused(project):
+    (project / "texts" / os.fsdecode(b"caf\xe9.txt")).touch()
+
+    assert "names in UTF-8" in faults(project, TEXTS)
+
+
+def test_too_many_files_are_refused_with_a_hint_at_shards(project, monkeypatch):
+    monkeypatch.setattr(matrix_files, "TASKS_MAX", 1)
+
+    assert "shards = 16" in faults(project, "matrix = { f = { files = 'texts/*' } }")
+
+
+def test_a_remembered_search_notices_a_new_file(project, monkeypatch):
+    monkeypatch.setattr(matrix_files, "SETTLED_NS", 0)
+    assert len(rows(project, TEXTS)) == 1
+    before = (project / "texts").stat().st_ctime_ns
+
+    (project / "texts/new.txt").touch()
+    while (project / "texts").stat().st_ctime_ns == before:
+        os.utime(project / "texts")
+
+    assert len(rows(project, TEXTS)) == 2
+
+
+@pytest.mark.parametrize(
+    ("copy", "pattern", "expected"),
+    [
+        (".", "texts/*.txt", "a.txt cluster.toml texts/.c.txt texts/b.md texts/deep/d.txt"),
+        ("texts", "**/*.txt", ".c.txt b.md"),
+    ],
+)
+def test_matched_files_are_left_out_of_the_copy(project, copy, pattern, expected):
+    keys = f"matrix = {{ f = {{ files = '{pattern}' }} }}\ncopy = '{copy}'\noutputs = 'x'"
+    shape = load_shape(write(project, keys)).shape
+
+    copied = copied_files.files_in(project / copy, left_out_of(shape.groups[0], shape))
+
+    assert copied == expected.split()
+
+
+def test_only_a_plain_value_that_matches_files_gets_a_notice(project):
+    assert 'f = { files = "texts/*.txt" }' in notices(project, "matrix = { f = 'texts/*.txt' }")
+    assert "is one value" not in notices(project, "matrix = { f = ['layers.*.weight', '.*', '*'] }")
+
+
+def test_python_and_the_json_schema_take_files_and_tables(project, monkeypatch):
+    monkeypatch.chdir(project)
+    (project / "rows.csv").write_text("f\ntexts/a.txt\n")
+    for matrix in {"f": {"files": "texts/*.txt"}}, "rows.csv":
+        keys = {"matrix": matrix, "command": "train", "restart": "never"}
+
+        assert Group("t", **keys).matrix == ({"f": "texts/a.txt"},)
+        jsonschema.validate({"groups": {"t": keys}}, json.loads(json.dumps(json_schema())))
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        'lr,note\n1e-3,"é, b"\n0.10,\n'.encode(),
+        "\ufefflr;note;\r\n1e-3;é, b;\r\n;;\r\n0.10;;\r\n".encode(),
+        "lr\tnote\r\n1e-3\té, b\r\n0.10\t".encode("utf-16"),
+        'sep=;\rlr;note\r"1e-3";"é, b"\r0.10;\r'.encode("cp1252"),
+        '\n,,\n,lr , note\n,1e-3, "é, b"\n\n,0.10,\n'.encode(),
+    ],
+)
+def test_a_table_is_read_as_spreadsheets_save_it(project, content):
+    (project / "rows.csv").write_bytes(content)
+
+    found = rows(project, "matrix = 'rows.csv'")
+
+    assert found == [{"lr": "1e-3", "note": "é, b"}, {"lr": "0.10", "note": ""}]
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ("lr\n", "no rows"),
+        ("Trials,\nlr,seed\n1,2\n", "remove any title"),
+        ("lr,seed\n1,2\nTotal\n", "fewer values in line 3"),
+        ("learning rate\n1\n", 'the name "learning rate" in line 1'),
+        ("a,a\n1,2\n", "twice in line 1"),
+        ("a\n1\n1\n", "line 3 repeats line 2"),
+        ("a\n1\na\n", "repeats the names"),
+        ('a\n"1\n2\n', "check its quotes"),
+        ("PK\3\4", "a workbook"),
+        ("a\n1\n2\n3\n", "more than 2 rows"),
+    ],
+)
+def test_an_unclear_table_is_refused_with_its_line(project, monkeypatch, content, expected):
+    monkeypatch.setattr(table, "ROWS_MAX", 2)
+    (project / "rows.csv").write_text(content)
+
+    assert expected in faults(project, "matrix = 'rows.csv'")
+
+
+def test_a_decimal_comma_gets_a_notice(project):
+    (project / "rows.csv").write_text("lr;seed\n0,001;1\n")
+
+    assert 'line 2 has "0,001"' in notices(project, "matrix = 'rows.csv'")
