@@ -293,7 +293,7 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     stopped = {node_id: nodes.pop(node_id) for node_id in shape.stopped}
     most = {g.group_id: g.max_unavailable for g in shape.groups if g.max_unavailable}
     paced = {n: spec.group_id for n, spec in nodes.items() if spec.group_id in most} if most else {}
-    paced |= {n: nodes[n].group_id for n in shape.restarts if restarts_in_turn(nodes[n])}
+    paced |= {n: nodes[n].group_id for n in shape.restarts if _restarts_in_turn(nodes[n])}
     named_by: dict[LogicalNodeId, list[LogicalNodeId]] = {}
     if references := shape.references():
         references |= {pool: references[name] for name, pool in pools.items() if name in references}
@@ -330,7 +330,7 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     )
 
 
-def restarts_in_turn(spec: LogicalNodeSpec) -> bool:
+def _restarts_in_turn(spec: LogicalNodeSpec) -> bool:
     """Return whether the node can have a rolling update, which jobs and gangs cannot."""
     lifecycle = spec.boot.lifecycle
     return lifecycle is None or not (lifecycle.is_job or lifecycle.together)

@@ -1,6 +1,6 @@
 """Reports on stopped nodes and on rolling updates, for the status and the events."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from datetime import datetime
 
 from msgspec import Struct
@@ -24,10 +24,8 @@ from cluster_reconciler.decider.changes import (
     trial_end,
     unavailable,
 )
-from cluster_reconciler.decider.plan import restarts_in_turn
-from cluster_reconciler.decider.state import TRIAL_TIME
 from cluster_reconciler.decider.steps import holds_nothing
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, RetryPolicy
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 TRIES = 3
 """The number of consecutive failed provider calls for a node after which its group's rolling update
@@ -80,24 +78,18 @@ class Changes:
 
 
 def on_trial(
-    state: ClusterState,
-    desired: ExpandedShape,
-    now: datetime,
-    restarts: Mapping[LogicalNodeId, int],
-    retry: RetryPolicy,
+    state: ClusterState, desired: ExpandedShape, now: datetime
 ) -> dict[LogicalNodeId, datetime]:
-    """Return when each service node that has just become ready reaches its `min_healthy_time`.
+    """Return when each node that has just become ready reaches its group's `min_healthy_time`.
 
-    The default time holds only for nodes that have `restarts`, since a first start is no update.
+    Only a written time counts, so that `apply` returns as soon as ever for other groups.
     """
-    default = min(TRIAL_TIME, retry.stable_after)
-    times = {node_id: default for node_id, count in restarts.items() if count}
-    for group, time in desired.min_healthy_time.items():
-        times |= dict.fromkeys(desired.members[group], time)
+    groups = desired.min_healthy_time.items()
+    times = {node_id: time for group, time in groups for node_id in desired.members[group]}
     ends = {}
     for node_id, time in times.items():
         node, spec = state.nodes.get(node_id), desired.nodes.get(node_id)
-        if node is None or spec is None or not restarts_in_turn(spec):
+        if node is None or spec is None:
             continue
         if end := healthy_at(node, time, state, desired, now):
             ends[node_id] = end

@@ -325,9 +325,9 @@ def cluster_status(
         count, code = restarted.get(node_id, 0), codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    trials = on_trial(state, desired, now, restarted, retry)
+    trials = on_trial(state, desired, now)
     nodes = tuple(map(status_of, _shown(state, desired, now)))
-    nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials, desired)
+    nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials)
     return ClusterStatus(
         at=now,
         run_id=desired.shape.run_id,
@@ -347,12 +347,12 @@ def cluster_status(
 
 
 def _with_trials(
-    nodes: tuple[NodeStatus, ...], trials: Mapping[LogicalNodeId, datetime], desired: ExpandedShape
+    nodes: tuple[NodeStatus, ...], trials: Mapping[LogicalNodeId, datetime]
 ) -> tuple[NodeStatus, ...]:
-    """Show a group's own `min_healthy_time` as a wait.  The default is too short to be shown."""
+    """Show a group's own `min_healthy_time` as a wait."""
 
     def with_trial(node: NodeStatus) -> NodeStatus:
-        if node.waits_for or node.node not in trials or node.group not in desired.min_healthy_time:
+        if node.waits_for or node.node not in trials:
             return node
         text = "the end of its min_healthy_time"
         return replace(node, waits_for=text, until=trials[node.node], wait_kind=WaitKind.TRIAL)

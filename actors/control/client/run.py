@@ -231,7 +231,7 @@ class Run:
         file or the run has changed since it was made.  With `keep`, the run stays up after its jobs
         have ended.  With `restart=False`, here or in `plan`, jobs finish as they began.
 
-        The wait lasts until the changed services have run for their `min_healthy_time`, and raises
+        The wait lasts until services that set `min_healthy_time` have run for so long, and raises
         NotReady if one fails before that.
         """
         if isinstance(file, RunPlan):

@@ -101,8 +101,8 @@ class GroupKeys(TypedDict, total=False):
     min_healthy_time: Annotated[
         Duration | None,
         Key(
-            "How long a new node must stay ready before a rolling update goes on, and before "
-            "`apply` succeeds.  Default: 5s.",
+            "How long a new node must stay ready before a rolling update goes on.  If it is "
+            "written, `apply` waits for it too.  Default: 5s.",
             expected=partial(expected_time, "min_healthy_time"),
             replaces=False,
         ),

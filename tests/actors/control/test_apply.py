@@ -13,16 +13,8 @@ pytestmark = pytest.mark.process
 CRASHES = "echo up; until test -e {folder}/crash; do sleep 0.05; done; exit 3"
 
 
-@pytest.mark.parametrize(
-    "keys",
-    [
-        'min_healthy_time = "1h"\nmax_unavailable = 1\nrestart_on = "same-machine"',
-        # A busy machine may not see the crash within the default time.
-        pytest.param("", marks=pytest.mark.proof),
-        pytest.param('restart_on = "same-machine"', marks=pytest.mark.proof),
-    ],
-)
-def test_apply_fails_when_the_only_node_crashes_within_min_healthy_time(user, keys):
+def test_apply_fails_when_the_only_node_crashes_within_min_healthy_time(user):
+    keys = 'min_healthy_time = "1h"\nmax_unavailable = 1\nrestart_on = "same-machine"'
     user.write(count=1, more=keys)
     user("up -d")
     user.write(count=1, command=CRASHES.format(folder=user.folder), more=keys)
