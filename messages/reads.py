@@ -21,8 +21,6 @@ class Reads(Struct, frozen=True, gc=False):
     """The relative paths that the call may have wanted, and that its folder did not have."""
     lacking_variables: tuple[str, ...] = ()
     """The variables that the call has asked for, without getting the script's value."""
-    lacks_command_line: bool = False
-    """Whether the call has looked for the script's arguments in `sys.argv`."""
 
 
 UNSEEN = Reads(unchecked=("files", "env", "libraries"))

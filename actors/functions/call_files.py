@@ -1,7 +1,7 @@
 """Stores calls on the disk, so that a large piece which several calls have is there only once.
 
-Python runs a zip archive and a folder alike.  A small call is an archive.  A large call is a link
-to a folder, whose large files are hard links to those in `.shared`.
+Python runs a zip archive and a folder alike.  A small call is an archive.  A large call is a
+folder, whose large files are hard links to those in `.shared`.
 """
 
 import io
@@ -20,38 +20,32 @@ SHARED = ".shared"
 
 
 def save(path: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
-    """Write a call atomically, so that only this user can read it.
+    """Write a call whole or not at all, so that only this user can read it.
 
     `archive` has the members that all calls have, and `members` the others by their names.
     """
     os.makedirs(path.parent, 0o700, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(dir=path.parent, prefix=f".{path.name}."))
-    draft = folder / "draft"
-    is_large = any(len(content) >= LARGE for content in members.values())
-    try:
-        if is_large:
-            _fill(folder, archive, members)
-            draft.symlink_to(folder.name)
+    with tempfile.TemporaryDirectory(dir=path.parent, prefix=".") as folder:
+        draft = Path(folder, "draft")
+        if any(len(content) >= LARGE for content in members.values()):
+            _write_folder(draft, archive, members, path.with_name(SHARED))
         else:
             _write_archive(draft, archive, members)
+        if draft.is_dir() or path.is_dir():  # Only a file can replace a file in one step.
+            remove(path)
         os.replace(draft, path)
-    except BaseException:
-        shutil.rmtree(folder, ignore_errors=True)
-        raise
-    if not is_large:
-        folder.rmdir()
 
 
 def remove(path: Path) -> None:
     """Delete a call, and the large pieces that no other call has."""
     with suppress(OSError):
-        folder = path.resolve()
-        path.unlink()
-        if folder.is_dir():
-            shutil.rmtree(folder)
-            for piece in path.with_name(SHARED).iterdir():
-                if piece.stat().st_nlink == 1:
-                    piece.unlink()
+        if not path.is_dir():
+            path.unlink()
+            return
+        shutil.rmtree(path)
+        for piece in path.with_name(SHARED).iterdir():
+            if piece.stat().st_nlink == 1:
+                piece.unlink()
 
 
 def _write_archive(path: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
@@ -63,9 +57,9 @@ def _write_archive(path: Path, archive: bytes, members: Mapping[str, bytes]) -> 
     path.write_bytes(content.getvalue())
 
 
-def _fill(folder: Path, archive: bytes, members: Mapping[str, bytes]) -> None:
+def _write_folder(folder: Path, archive: bytes, members: Mapping[str, bytes], shared: Path) -> None:
+    folder.mkdir(0o700)
     zipfile.ZipFile(io.BytesIO(archive)).extractall(folder)
-    shared = folder.with_name(SHARED)
     shared.mkdir(0o700, exist_ok=True)
     for name, content in members.items():
         if len(content) < LARGE:

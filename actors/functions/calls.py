@@ -4,6 +4,7 @@ A call has these members, which `call_files.py` stores:
 
     __main__      `executors/node/call.py`, as bytecode, and as source for another Python
     call_reads    `executors/node/call_reads.py`, as bytecode
+    call_state    `executors/node/call_state.py`, as bytecode
     cloudpickle/  the caller's own version, as bytecode
     helpers       the few functions of cloudpickle that a simple call needs
     about         the call's key, and the caller's version of Python
@@ -29,7 +30,6 @@ import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from importlib.util import MAGIC_NUMBER
-from itertools import islice
 from pathlib import Path, PurePath
 from types import FunctionType
 from typing import Any
@@ -44,21 +44,26 @@ from cluster_reconciler.actors.functions.hydra_whitelist import with_whitelist
 from cluster_reconciler.actors.functions.keys import PATHS_MAX, Hasher, names_in
 from cluster_reconciler.actors.functions.log_settings import log_levels
 from cluster_reconciler.actors.functions.module_settings import values_of
-from cluster_reconciler.actors.functions.modules import Module, OwnModules, may_be_path
-from cluster_reconciler.actors.functions.pickling import LARGE, Pickler, Pieces, pickled_size
-from cluster_reconciler.actors.functions.state.changes import Changes, State
-from cluster_reconciler.actors.functions.state.reach import Place, Reach
+from cluster_reconciler.actors.functions.modules import (
+    Module,
+    OwnModules,
+    is_installed,
+    may_be_path,
+)
+from cluster_reconciler.actors.functions.pickling import Pickler, pickled_in_pieces
+from cluster_reconciler.actors.functions.state.changes import ChangeFinder, ModuleState
+from cluster_reconciler.actors.functions.state.fingerprints import label_of
+from cluster_reconciler.actors.functions.state.reach import Reach, words_in
 from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.executors.node import call as program
-from cluster_reconciler.executors.node import call_reads
+from cluster_reconciler.executors.node import call_reads, call_state
 from cluster_reconciler.executors.node.call import FILE
 
 # `os._exit(0)`, or `exit(0)` in a library, must not count as a success.
 _REQUIRE_OUTCOME = (
     f"{{ test -f {program.OUTCOME} || ! echo Python has exited before the call returned >&2; }}"
 )
-ITEMS_MAX = 50
-"""The most items of a tuple, list or dict in a call that are each tried as a shared part."""
+_COMMAND_LINE = frozenset({"argv", "parse_args", "parse_known_args"})
 _REFUSED = {
     "initializer": "each call has its own process; call it in the function, or use setup",
     "initargs": "each call has its own process; pass them to the function",
@@ -70,6 +75,9 @@ _REFUSED = {
     "together": "each call runs on one node",
     "workdir": "each call needs a folder of its own; use copy or inputs, and python",
 }
+
+
+_Parts = tuple[Callable[..., object], tuple[object, ...], dict[str, object]]
 
 
 class Call(Struct, frozen=True):
@@ -87,6 +95,8 @@ class Call(Struct, frozen=True):
     """The settings of modules that `key` does not cover, as in `config.RATE`."""
     warnings: tuple[str, ...] = ()
     """What the call will see in another way than the script does."""
+    state: tuple[str, ...] = ()
+    """The variables of modules that the script has changed, and that `key` covers."""
 
     def __repr__(self) -> str:
         return f"Call({self.name}, {self.key})"  # `members` has the arguments.
@@ -122,6 +132,21 @@ def group_keys(
     }
 
 
+class _Needs(Struct, frozen=True):
+    """What a call needs of the user's modules."""
+
+    reached: dict[str, Module | None]
+    """The modules that it can import.  Those that are not the user's own are None."""
+    doubt: str
+    state: ModuleState
+    functions: list[FunctionType]
+    """The user's functions that it can call by their names."""
+
+    @property
+    def modules(self) -> list[Module]:
+        return [*filter(None, self.reached.values())]
+
+
 class Packer:
     """Packs the calls of one executor.
 
@@ -134,7 +159,7 @@ class Packer:
         self._surroundings = surroundings
         self._copy = os.path.abspath(os.path.expanduser(copy)) if copy else ""
         self._own = OwnModules()
-        self._changes = Changes()
+        self._changes = ChangeFinder()
         self._generators = SentGenerators()
 
     def pack(
@@ -142,21 +167,16 @@ class Packer:
     ) -> Call:
         """Return the call `function(*args, **kwargs)` with its key.  Raises NotPicklable."""
         name, call = _name_of(function), (function, (*args,), {**kwargs})
+        sent = with_whitelist(function), *call[1:]
         try:
-            pickler, pieces, count = _pickled((with_whitelist(function), *call[1:]))
+            pickler, pieces, pickles = pickled_in_pieces(sent)
         except Exception as error:
             culprit = _culprit(name, args, kwargs)
             remedy = "create such objects inside the function"
             raise NotPicklable(f"{culprit} cannot be pickled: {error}; {remedy}") from error
         hasher = Hasher(pickler)
         digest = _digest(hasher, call)
-        reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
-        variables, state = self._state_of(call, reached, pickler, hasher)
-        pickler.dump(state.values)
-        if state.values:  # It may need further modules.
-            _digest(hasher, [*state.values.values()])
-            pickler.modules.update(place[0] for place in state.values)
-            reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
+        needs = self._add_state(call, pickler, hasher)
         whole = [*pickler.whole.values()]
         classes = _classes_by_name(whole)
         script = vars(sys.modules["__main__"]).copy()
@@ -164,59 +184,82 @@ class Packer:
             (classes, {n: value for n, value in script.items() if id(value) in pickler.whole})
         )
         pieces.cut()
+        pickles += 2  # Those of the state and of the definitions.
 
-        modules = [*filter(None, reached.values())]
-        settings = _settings_of(reached)
-        why_no_key = hasher.doubt or doubt
-        key = secrets.token_hex(10) if why_no_key else self._key(digest, reached, settings, state)
-        scope = None
-        if self._surroundings:
-            named = hasher.paths.union(*(module.paths for module in modules))
-            scope = self._surroundings.scope(_path_arguments(*call), named)
+        settings = _settings_of(needs.reached)
+        why_no_key = hasher.doubt or needs.doubt
+        key = secrets.token_hex(10) if why_no_key else self._key(digest, needs, settings)
         sums = {setting: program.checksum(text) for setting, text in settings.items() if text}
-        files = {module.path: module.content for module in modules if module.path}
+        files = {module.path: module.content for module in needs.modules if module.path}
         members = {
             "about": f"{key}\n{program.PYTHON}".encode(),
-            "modules": marshal.dumps((files, self._data(modules), _lines(whole), sums)),
-            "scope": marshal.dumps(scope),
+            "modules": marshal.dumps((files, self._data(needs.modules), _lines(whole), sums)),
+            "scope": marshal.dumps(self._scope(call, hasher, needs)),
             "logging": marshal.dumps(log_levels()),
-            "counts": marshal.dumps((count + 2, len(pieces.pieces))),
+            "counts": marshal.dumps((pickles, len(pieces.pieces))),
             **{f"piece-{number}": piece for number, piece in enumerate(pieces.pieces)},
         }
-        unchecked = sorted(map(".".join, settings.keys() - sums.keys()))
-        copied = {".".join(place): variables[place] for place in variables.keys() - state.random}
-        same_draws = self._generators.warnings(copied | dict(_variables_of(call, whole)))
-        warnings = *state.warnings, *same_draws
-        return Call(name, key, why_no_key, members, classes, (*unchecked,), warnings)
+        return Call(
+            name,
+            key,
+            why_no_key,
+            members,
+            classes,
+            unchecked=tuple(sorted(map(".".join, settings.keys() - sums.keys()))),
+            warnings=tuple(self._warnings(call, pickler, needs)),
+            state=tuple(needs.state.variables()),
+        )
 
-    def _state_of(
-        self, call: object, reached: Mapping[str, Module | None], pickler: Pickler, hasher: Hasher
-    ) -> tuple[dict[Place, object], State]:
-        """Return the variables of the user's modules that the call reaches, and their state."""
+    def _add_state(self, call: _Parts, pickler: Pickler, hasher: Hasher) -> _Needs:
+        """Pickle the state of the user's modules for a call that was just pickled and hashed."""
+        reached, doubt = self._own.reached_from(hasher.modules | pickler.modules, hasher.texts)
         modules = {name: module for name, module in reached.items() if module}
-        if not modules:
-            return {}, State()
-        variables = Reach(self._own.module, pickler.whole).variables(call, modules, hasher.texts)
+        reach = Reach(self._own.module, pickler.whole)
+        variables = reach.variables(call, modules, hasher.texts) if modules else {}
         for name in {place[0] for place in variables} - modules.keys():
             if module := self._own.module(name):
                 modules[name] = module
-        return variables, self._changes.state_of(variables, pickler.modules, modules)
+        state = self._changes.state_of(variables, pickler.modules, modules)
+        pickler.dump((state.values, state.aliases))
+        if fields := [*state.values, *state.aliases, *state.aliases.values()]:
+            # The state may need further modules, which the hasher notes on its way.
+            _digest(hasher, [*state.values.values()])
+            names = hasher.modules | pickler.modules | {field[0] for field in fields}
+            reached, doubt = self._own.reached_from(names, hasher.texts)
+        return _Needs(reached, doubt, state, reach.functions)
 
     def _key(
-        self,
-        digest: bytes,
-        reached: Mapping[str, Module | None],
-        settings: Mapping[tuple[str, str], str | None],
-        state: State,
+        self, digest: bytes, needs: _Needs, settings: Mapping[tuple[str, str], str | None]
     ) -> str:
-        versions = {name: module.digest for name, module in reached.items() if module}
+        versions = {name: module.digest for name, module in needs.reached.items() if module}
         built = self._own.built
-        versions = {name: built[name] for name in reached.keys() & built} | versions
+        versions = {name: built[name] for name in needs.reached.keys() & built} | versions
         known = sorted(item for item in settings.items() if item[1])
         # A call without state must keep the key that earlier versions gave it.
-        with_state = [state.changes] if state.values else []
+        has_state = needs.state.values or needs.state.aliases
+        with_state = [needs.state.identity] if has_state else []
         parts = program.PYTHON, digest, sorted(versions.items()), known, *with_state
         return sha256(ascii(parts).encode()).hexdigest()[:20]
+
+    def _scope(self, call: _Parts, hasher: Hasher, needs: _Needs) -> dict[str, Any] | None:
+        if self._surroundings is None:
+            return None
+        named = hasher.paths.union(*(module.paths for module in needs.modules))
+        return self._surroundings.scope(_path_arguments(*call), named)
+
+    def _warnings(self, call: _Parts, pickler: Pickler, needs: _Needs) -> Iterator[str]:
+        yield from needs.state.warnings
+        whole = [each for each in pickler.whole.values() if isinstance(each, FunctionType)]
+        names = dict(_variables_of(call, whole)) | needs.state.generators
+        names |= {label_of(field): value for field, value in needs.state.values.items()}
+        generators = *pickler.generators, *needs.state.generators.values()
+        yield from self._generators.warnings(generators, names)
+        has_arguments = self._own.is_script and len(sys.argv) > 1
+        for function in (*whole, *needs.functions) if has_arguments else ():
+            is_own = not is_installed(function.__code__.co_filename)
+            if is_own and words_in(function.__code__) & _COMMAND_LINE:
+                cause = f"{function.__name__} may read sys.argv, which has no arguments in a call"
+                yield f"{cause}; parse them in the script, and pass the values to the function"
 
     def _data(self, modules: list[Module]) -> dict[str, str]:
         """Return, for each folder of modules, where a node may find the data files beside them."""
@@ -230,44 +273,6 @@ class Packer:
                 is_copied = self._copy and own.is_relative_to(self._copy)
                 places[str(sent)] = os.path.relpath(own, self._copy) if is_copied else str(own)
         return places
-
-
-def _pickled(call: object) -> tuple[Pickler, Pieces, int]:
-    """Pickle a call, and return the pickler, the pieces so far and the number of pickles.
-
-    The bytes of a long list depend on all that was pickled before it.  So if the call has such
-    parts, each is pickled first and by itself, and comes out the same in all calls that share it.
-    """
-    pieces = Pieces()
-    pickler = Pickler(pieces.write)
-    pickler.dump(call)
-    pieces.cut()
-    if not pieces.is_bulky:
-        return pickler, pieces, 1
-    parts = sorted(_large_parts(call), key=lambda pair: -pair[0])
-    pieces = Pieces()
-    pickler = Pickler(pieces.write)
-    for part in (*(part for _, part in parts), call):
-        pickler.dump(part)
-        pieces.cut()
-    return pickler, pieces, len(parts) + 1
-
-
-def _large_parts(value: object, depth: int = 4) -> list[tuple[int, object]]:
-    """Return the innermost large objects in small containers, each after the size of its pickle."""
-    items: Iterable[object] = ()
-    if type(value) is functools.partial:
-        items = value.func, *value.args, *value.keywords.values()
-    elif type(value) is tuple or type(value) is list:
-        items = value
-    elif type(value) is dict:
-        items = value.values()
-    items = [*islice(items, ITEMS_MAX + 1)]
-    inner = items if depth and len(items) <= ITEMS_MAX else ()
-    if parts := [part for item in inner for part in _large_parts(item, depth - 1)]:
-        return parts
-    size = pickled_size(value)
-    return [(size, value)] if size >= LARGE else []
 
 
 def _digest(hasher: Hasher, value: object) -> bytes:
@@ -295,17 +300,15 @@ def _classes_by_name(definitions: Iterable[object]) -> dict[str, type]:
     return classes
 
 
-def _variables_of(
-    call: tuple[object, Sequence[object], Mapping[str, object]], definitions: Iterable[object]
-) -> Iterator[tuple[str, object]]:
+def _variables_of(call: _Parts, functions: Iterable[FunctionType]) -> Iterator[tuple[str, object]]:
     """Yield the call's arguments and the globals of its functions, each after a label."""
     function, args, kwargs = call
     while isinstance(function, functools.partial):
-        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        args, kwargs = (*function.args, *args), function.keywords | kwargs
         function = function.func
     for label, value in (*enumerate(args, 1), *kwargs.items()):
         yield f"in the argument {label}", value
-    for definition in (each for each in definitions if isinstance(each, FunctionType)):
+    for definition in functions:
         scope = definition.__globals__
         yield from ((name, scope[name]) for name in names_in(definition.__code__)[0] & scope.keys())
 
@@ -361,6 +364,7 @@ def _common_part() -> bytes:
     content = io.BytesIO()
     sources = {f"cloudpickle/{p.name}": p for p in Path(cloudpickle.__file__).parent.glob("*.py")}
     sources["call_reads.py"] = Path(call_reads.__file__)
+    sources["call_state.py"] = Path(call_state.__file__)
     at_hand = {"sys", "types", "__builtins__", *vars(builtins)}
     helpers = {
         (function.__module__, name): function.__code__

@@ -145,7 +145,7 @@ class ClusterExecutor(Executor):
         def read(folder: str, is_own: bool) -> object:
             return read_outcome(folder, key, classes, trust=trust or is_own, warn=follower.warn)
 
-        follower.add(OpenCall(future, row, read, call.unchecked))
+        follower.add(OpenCall(future, row, read, call.unchecked, call.state))
         return future
 
     def map(

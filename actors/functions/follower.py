@@ -83,6 +83,7 @@ class OpenCall(Struct):
     read: Callable[[str, bool], object]
     """Returns or raises the outcome in a folder, given whether the user's own machine made it."""
     unchecked: tuple[str, ...] = ()
+    state: tuple[str, ...] = ()
     is_sent: bool = False
     is_resumed: bool = False
     """Whether the job has succeeded or begun for an earlier script, and was not restarted."""
@@ -363,6 +364,7 @@ class Follower:
             reuse.repeat(job.node, self._own.why_again(call.row["call"]))
         elif self._own.earlier_calls:
             reuse.new += 1
+            reuse.new_state.update(call.state)
 
     def _restarted(
         self, calls: dict[str, OpenCall], jobs: Sequence[NodeView]

@@ -7,7 +7,7 @@ global generators of Python, NumPy and PyTorch are sent by name.
 
 import pickle
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from types import BuiltinMethodType, MethodType
 
@@ -17,6 +17,7 @@ _GLOBAL_GENERATORS = {
     "torch": "default_generator",
 }
 """The name of the generator in each module."""
+_METHODS = MethodType, BuiltinMethodType
 _CLASS_NAMES = frozenset({"Random", "RandomState", "Generator"})
 
 
@@ -34,8 +35,9 @@ def reduced_by_name(value: object) -> tuple[object, ...] | None:
 def is_generator(value: object) -> bool:
     """Return whether `value` is a random generator of Python, NumPy or PyTorch."""
     kind = type(value)
-    library = str(kind.__module__).partition(".")[0]
-    return kind.__name__ in _CLASS_NAMES and library in {"random", "numpy", "torch"}
+    if kind.__name__ not in _CLASS_NAMES:
+        return False
+    return str(kind.__module__).partition(".")[0] in {"random", "numpy", "torch"}
 
 
 class SentGenerators:
@@ -45,19 +47,21 @@ class SentGenerators:
         self._sent: dict[tuple[int, bytes], object] = {}
         """Each generator by its id and state.  Keeping it keeps the id unique."""
 
-    def warnings(self, variables: Mapping[str, object]) -> Iterator[str]:
-        """Yield a warning for each of a call's variables with a generator that another call has."""
-        sent = {}
-        for name, value in variables.items():
-            is_method = isinstance(value, MethodType | BuiltinMethodType)
-            generator = value.__self__ if is_method else value  # type: ignore[attr-defined]
-            if not is_generator(generator) or reduced_by_name(generator):
-                continue
-            state = id(generator), sha256(pickle.dumps(generator)).digest()
-            sent[state] = generator
-            if state in self._sent:
-                cause = (
-                    f"several calls get a copy of the generator {name}, and draw the same numbers"
-                )
-                yield f"{cause}; to avoid that, pass each a seed and create the generator from it"
+    def warnings(self, generators: Iterable[object], names: Mapping[str, object]) -> list[str]:
+        """Return a warning for each of a call's generators that an earlier call has got alike.
+
+        `names` has the variables and arguments that may hold a generator, or a method of one.
+        """
+        labels = {
+            id(value.__self__ if isinstance(value, _METHODS) else value): name
+            for name, value in names.items()
+        }
+        own = (generator for generator in generators if not reduced_by_name(generator))
+        sent = {(id(each), sha256(pickle.dumps(each)).digest()): each for each in own}
+        repeated = [labels.get(key[0], "inside an object") for key in sent if key in self._sent]
         self._sent |= sent
+        return [
+            f"several calls get a copy of the generator {label}, and draw the same numbers; "
+            "to avoid that, pass each a seed and create the generator from it"
+            for label in repeated
+        ]

@@ -14,11 +14,13 @@ _LAUNCHER = "hydra_plugins.cluster_reconciler_launcher"
 def with_whitelist(function: Callable[..., object]) -> Callable[..., object]:
     """Return `function`, or one that calls it under the present whitelist if there is one."""
     policy = sys.modules.get("hydra._internal.execution_policy")  # Hydra 1.4 has it.
-    whitelist = policy._get_active_execution_whitelist() if policy else None
-    if policy is None or whitelist is None:
+    is_job = getattr(function, "__module__", None) == _LAUNCHER
+    if policy is None or not (is_job or hasattr(policy, "_get_active_execution_whitelist")):
+        return function
+    # Hydra has no public way to ask.  If a release drops this one, a job fails and does not run.
+    if (whitelist := policy._get_active_execution_whitelist()) is None:
         return function
     allowing = policy.execution_whitelist
-    is_job = getattr(function, "__module__", None) == _LAUNCHER
 
     # A nested function is pickled with its code, so the node does not need this package.
     def guarded(*args: object, **kwargs: object) -> object:

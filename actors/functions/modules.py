@@ -115,6 +115,11 @@ class OwnModules:
         self._script = getattr(sys.modules["__main__"], "__file__", None)
         self._script = None if "IPython" in sys.modules and _is_in_ipython() else self._script
 
+    @property
+    def is_script(self) -> bool:
+        """Return whether this program is a script, and not a notebook."""
+        return self._script is not None
+
     def reached_from(
         self, names: Iterable[str], texts: Iterable[str]
     ) -> tuple[dict[str, Module | None], str]:
@@ -215,6 +220,11 @@ class OwnModules:
         return known
 
 
+def is_own_class(kind: type) -> bool:
+    """Return whether a class is defined in one of the user's modules."""
+    return kind.__module__ in sys.modules and _own_spec(kind.__module__) is not None
+
+
 def has_other_content(module: Module) -> bool:
     """Return whether the module's file now differs from what calls get."""
     try:
@@ -258,11 +268,12 @@ def _own_spec(name: str) -> ModuleSpec | None:
     if spec is None:
         return None
     places = [spec.origin] if spec.has_location else spec.submodule_search_locations or []
-    return spec if any(place and not _is_installed(place) for place in places) else None
+    return spec if any(place and not is_installed(place) for place in places) else None
 
 
 @cache
-def _is_installed(path: str) -> bool:
+def is_installed(path: str) -> bool:
+    """Return whether a file belongs to the standard library or to an installed package."""
     is_standard = Path(path).is_relative_to(sysconfig.get_path("stdlib"))
     return is_standard or not _INSTALLED.isdisjoint(Path(path).parts)
 

@@ -3,20 +3,25 @@
 # ruff: noqa: ANN401
 
 import functools
+import gc
 import marshal
 from collections import ChainMap
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
+from itertools import islice
 from pickle import PickleBuffer
-from types import CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import cloudpickle  # type: ignore[import-untyped]
 
-from cluster_reconciler.actors.functions.generators import reduced_by_name
+from cluster_reconciler.actors.functions.generators import is_generator, reduced_by_name
+from cluster_reconciler.actors.functions.keys import names_in
 
 LARGE = 2**20
 """The number of bytes from which a piece of a pickle is worth sharing between calls."""
+ITEMS_MAX = 50
+"""The most items of an object in a call that are each tried as a shared part."""
 
 
 def _reduce_cached(cached: Any) -> Any:
@@ -51,11 +56,15 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.whole: dict[int, Any] = {}
         """The functions and classes that are sent with their code, by id."""
         self.modules: set[str] = set()
+        self.generators: list[object] = []
+        """The random generators that are sent as copies."""
 
     def reducer_override(self, value: Any) -> Any:
         """Note a module or definition, and return how to pickle it."""
         if generator := reduced_by_name(value):
             return generator
+        if is_generator(value):
+            self.generators.append(value)
         reduced = super().reducer_override(value)
         if issubclass(type(value), ModuleType):
             self.modules.add(value.__name__)
@@ -98,8 +107,66 @@ class Pieces:
         self._small.clear()
 
 
-def pickled_size(value: object) -> int:
-    """Return the number of bytes in the value's pickle."""
+def pickled_in_pieces(call: object) -> tuple[Pickler, Pieces, int]:
+    """Pickle a call, and return the pickler, the pieces so far and the number of pickles.
+
+    The bytes of a long list depend on all that was pickled before it.  So if the call has such
+    parts, each is pickled first and by itself, and comes out the same in all calls that share it.
+    """
+    pieces = Pieces()
+    pickler = Pickler(pieces.write)
+    pickler.dump(call)
+    pieces.cut()
+    if not pieces.is_bulky:
+        return pickler, pieces, 1
+    parts = sorted(_large_parts(call, set(pickler.memo.copy()), 6), key=lambda pair: -pair[0])
+    pieces = Pieces()
+    pickler = Pickler(pieces.write)
+    for part in (*(part for _, part in parts), call):
+        pickler.dump(part)
+        pieces.cut()
+    return pickler, pieces, len(parts) + 1
+
+
+def _large_parts(value: object, unseen: set[int], depth: int) -> list[tuple[int, object]]:
+    """Return the innermost large objects in a value, each after the size of its pickle.
+
+    `unseen` has the ids of the objects in the call's pickle that have not been tried yet.
+    """
+    if id(value) not in unseen:
+        return []
+    unseen.remove(id(value))
+    if (size := _pickled_size(value)) < LARGE:
+        return []
+    items = [*islice(_items_of(value), ITEMS_MAX + 1)]
+    inner = items if depth and len(items) <= ITEMS_MAX else ()
+    parts = [part for item in inner for part in _large_parts(item, unseen, depth - 1)]
+    return parts or [(size, value)]
+
+
+def _items_of(value: Any) -> Iterable[object]:
+    kind = type(value)
+    if kind is tuple or kind is list:
+        return iter(value)
+    if kind is dict:
+        return iter(value.values())
+    if kind is functools.partial:
+        return value.func, *value.args, *value.keywords.values()
+    if kind is MethodType:
+        return [value.__self__]
+    if kind is FunctionType:
+        scope, cells = value.__globals__, value.__closure__ or ()
+        used = (scope[name] for name in sorted(names_in(value.__code__)[0]) if name in scope)
+        return *used, *gc.get_referents(*cells), *(value.__defaults__ or ())
+    if issubclass(kind, tuple):
+        return iter(value)
+    try:
+        return iter(vars(value).values())
+    except TypeError:
+        return ()
+
+
+def _pickled_size(value: object) -> int:
     sizes: list[int] = []
     Pickler(lambda part: sizes.append(len(part))).dump(value)
     return sum(sizes)

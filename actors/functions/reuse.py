@@ -24,6 +24,8 @@ class Reuse:
         """Why each of these calls runs again."""
         self.unchecked: set[Part] = set()
         self.new = 0
+        self.new_state: set[str] = set()
+        """The variables of modules that are in the keys of the new calls."""
 
     def __str__(self) -> str:
         return "; ".join(self._parts())
@@ -49,7 +51,9 @@ class Reuse:
             yield f'{len(self.stale)} stale, which resume="stale" runs again: {names} ({why})'
         if self.repeated:
             yield f"{len(self.repeated)} repeated ({_reasons(self.repeated.values())})"
-        if self.new:
+        if self.new_state:
+            yield f"{self.new} with new code, arguments or values of {some(sorted(self.new_state))}"
+        elif self.new:
             yield f"{self.new} with new code or arguments"
         if self.unchecked:
             yield f"{UNCHECKED}: {', '.join(sorted(self.unchecked))}"

@@ -68,7 +68,6 @@ class Surroundings:
                 for name in {*os.environ, *self._at_start}
                 if os.environ.get(name) != self._at_start.get(name)
             ],
-            "has_command_line": len(sys.argv) > 1,
             "own_variables": self._own_variables,
             "has_env_file": self._has_env_file,
         }
@@ -113,9 +112,6 @@ class Surroundings:
             is_secret = _variable_now(names[0]) == SECRET
             value = f'"env:{names[0]}"' if is_secret else f'os.environ["{names[0]}"]'
             yield f'{cause}; pass env={{"{names[0]}": {value}}}'
-        if reads.lacks_command_line:
-            cause = "a call has read sys.argv, which does not have this script's arguments"
-            yield f"{cause}; parse them in the script, and pass the values to the function"
 
 
 def _may_hold_data(root: str) -> bool:

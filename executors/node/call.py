@@ -330,27 +330,14 @@ def _load(read: Callable[[str], bytes]) -> tuple[Any, dict[str, type], dict[str,
     unpickler.helpers = marshal.loads(read("helpers"))
     own = {"__file__": os.path.dirname(os.path.abspath(__file__)), "__spec__": None}
     *_, call, state, (classes, of_script) = [unpickler.load() for _ in range(pickles)]
-    _set_state(state)
+    if any(state):
+        __import__("call_state").apply(*state)
     return call, classes, {**of_script, **own}
-
-
-def _set_state(state: dict[tuple[str, ...], object]) -> None:
-    """Give variables of the user's modules the values that they have in the script."""
-    for module, *_ in state:  # An import must see the other modules as it did in the script.
-        __import__(module)
-    for (module, *owners, name), value in state.items():
-        owner = sys.modules[module]
-        for attribute in owners:
-            owner = getattr(owner, attribute)
-        setattr(owner, name, value)
 
 
 def _reader(loader: Any) -> Callable[[str], bytes]:
     """Return a function that reads a member of the call's archive or folder."""
-    home = os.path.dirname(__file__)
-    if os.path.isdir(home):  # A resumed script may point the link to another folder.
-        home = os.path.realpath(home)
-    return lambda name: loader.get_data(os.path.join(home, name))
+    return lambda name: loader.get_data(os.path.join(os.path.dirname(__file__), name))
 
 
 def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
@@ -359,10 +346,9 @@ def _run(read: Callable[[str], bytes]) -> tuple[dict[str, Any], bytes]:
     _install(files, data)
     scope = marshal.loads(read("scope"))
     if scope is None:
-        return _outcome(read, lines, settings, lambda: None)
+        return _outcome(read, lines, settings)
     watcher = __import__("call_reads").Watcher(scope, os.path.abspath(MODULES))
-    # What a module parses at its import is replaced by the script's state.
-    head, body = _outcome(read, lines, settings, watcher.watch_command_line)
+    head, body = _outcome(read, lines, settings)
     try:
         return {**head, "reads": watcher.notes(has_failed=head["kind"] != "returned")}, body
     except Exception:  # The result matters more.  Without notes it counts as not checked.
@@ -373,7 +359,6 @@ def _outcome(
     read: Callable[[str], bytes],
     lines: dict[str, dict[int, str]],
     settings: dict[tuple[str, str], int],
-    when_loaded: Callable[[], None],
 ) -> tuple[dict[str, Any], bytes]:
     """Load and make the call."""
     script = sys.modules["__main__"] = types.ModuleType("__main__")
@@ -383,7 +368,6 @@ def _outcome(
         kind = "missing" if isinstance(error, ModuleNotFoundError) else "unloadable"
         return _failure(kind, error, lines), b""
     vars(script).update(of_script)
-    when_loaded()
     _set_log_levels(marshal.loads(read("logging")))
     differing = _differing(settings)  # The function may change them.
     try:

@@ -35,7 +35,6 @@ _OTHER = False
 """What a forked worker reports as the state of a path that the caller cannot compare."""
 _READERS_OF_CODE = ("importlib", "_frozen_importlib", "zipimport", "linecache", "tokenize")
 _GO_BETWEENS = ("os", "collections.abc", "genericpath", "pathlib", "pathlib._abc", "pathlib._local")
-_PARSERS = ("argparse", "optparse", "click.core")
 _INSTALLED = ("site-packages", "dist-packages")
 _SYSTEM = ("/proc/", "/sys/", "/dev/", "/etc/", "/usr/", "/lib/", "/run/", f"{sys.base_prefix}/")
 
@@ -112,7 +111,6 @@ class Watcher:
         """The first use of each path that the caller cannot compare."""
         self._lacking_files: set[str] = set()
         self._has_missed_files = False
-        self._has_read_command_line = False
         self._pid = os.getpid()
         self._from_children: BinaryIO | None = None
         self._handlers: dict[str, Callable[..., None]] = {
@@ -172,10 +170,18 @@ class Watcher:
                     self._note(path, _READ)
                 raise
 
-        watched.__module__, watched.__qualname__ = "os", "stat"
+        class Stat:
+            """Stands for `os.stat`.  A plain function in a class would become a method."""
+
+            __call__ = staticmethod(watched)
+            __module__, __name__ = "os", "stat"
+
+            def __reduce__(self) -> str:
+                return "stat"
+
+        os.stat = Stat()
         for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
-            functions.update([watched] if original in functions else [])
-        os.stat = watched
+            functions.update([os.stat] if original in functions else [])
 
     def _opened(self, path: Any, _mode: object, flags: int) -> None:
         if flags & (os.O_WRONLY | os.O_TRUNC):
@@ -370,35 +376,6 @@ class Watcher:
 
         kind.__getitem__, kind.__iter__ = __getitem__, __iter__
 
-    def watch_command_line(self) -> None:
-        """Note from now on whether the user's code or a parser looks for the script's arguments."""
-        watcher = self
-
-        class Arguments(list):  # type: ignore[type-arg]
-            def __getitem__(self, index: Any) -> Any:
-                if index != 0:
-                    self._note()
-                return list.__getitem__(self, index)
-
-            def __len__(self) -> int:
-                self._note()
-                return list.__len__(self)
-
-            def __contains__(self, word: object) -> bool:
-                self._note()
-                return list.__contains__(self, word)
-
-            def __reduce__(self) -> Any:
-                return list, (self.copy(),)
-
-            def _note(self) -> None:
-                frame = sys._getframe(2)
-                if frame.f_globals.get("__name__") in _PARSERS or watcher._is_users(frame):
-                    watcher._has_read_command_line = True
-
-        if self._scope["has_command_line"]:
-            sys.argv = Arguments(sys.argv)
-
     def _is_users(self, frame: FrameType) -> bool:
         while frame.f_back and frame.f_globals.get("__name__") in _GO_BETWEENS:
             frame = frame.f_back
@@ -482,7 +459,6 @@ class Watcher:
             "unchecked": unchecked,
             "lacking_files": lacking_files,
             "lacking_variables": lacking_variables,
-            "lacks_command_line": self._has_read_command_line,
         }
 
     def _in_project(self, by_path: dict[str, str]) -> dict[str, str]:

@@ -155,7 +155,7 @@ COMMAND_LINES = {
     "argparse in the function": Habit(
         f"{PARSER}def f(x): return x * parser.parse_args().rate",
         words="--rate <2|3>",
-        told="has read sys.argv",
+        told="f may read sys.argv",
     ),
     "a variable that is passed on": Habit(
         "import os\ndef f(x): return os.environ['RATE']",
@@ -220,6 +220,11 @@ OTHERS = {
     "a generator of the script": Habit(
         "import random\nrng = random.Random(<2|3>)\ndef f(x): return rng.random()",
         told="a copy of the generator rng",
+    ),
+    "a generator inside an object": Habit(
+        "import random\nclass Walk:\n rng = random.Random(<2|3>)\n"
+        " def step(self, x): return self.rng.random()\nf = Walk().step",
+        told="a copy of the generator inside an object",
     ),
     "a logger and a timestamp in a module": Habit(
         "import logging\nlogging.basicConfig(level='INFO')\nfrom model import f",

@@ -325,6 +325,20 @@ def test_after_an_edit_of_one_data_file_only_its_call_is_stale_and_repeats_on_re
     assert "kept 0 results; 3 repeated (the command or env has" in output_of(COUNTS, True, 2)
 
 
+def test_a_call_that_reads_the_outputs_of_another_executor_is_stale_when_they_change(user):
+    def count(folder):
+        return len(Path(folder, "words").read_text())
+
+    counts = []
+    for words in "old", "newer":
+        with ClusterExecutor("make", outputs=["words"]) as pool:
+            made = pool.submit(lambda text: Path("words").write_text(text), words)
+        with ClusterExecutor("count", resume="stale") as pool:
+            counts.append(pool.submit(count, made.outputs).result(DEADLINE_S))
+
+    assert counts == [3, 5]
+
+
 def test_ctrl_c_in_the_constructor_leaves_no_run(user, monkeypatch):
     monkeypatch.setattr(CallRun, "_outdated", Mock(side_effect=KeyboardInterrupt))
 

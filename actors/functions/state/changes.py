@@ -1,171 +1,174 @@
-"""Decides which variables of the user's modules travel with a call, and which count in its key.
+"""Decides which parts of the user's modules a script has changed, and so must send with a call.
 
-A variable travels if it differs from a fresh import on this machine.  So one that the module
+A part counts as changed if it differs from a fresh import on this machine.  So one that the module
 computes for each machine, such as `DEVICE`, stays the node's own.  So does one that also differs
 between two fresh imports, such as a timestamp, which would give the call a new key at each start.
 """
 
-import os
+import re
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
-from cluster_reconciler.actors.functions.errors import NotPicklable
-from cluster_reconciler.actors.functions.module_settings import CREDENTIAL
 from cluster_reconciler.actors.functions.modules import Module, has_other_content
-from cluster_reconciler.actors.functions.pickling import Pickler, pickled_digest
+from cluster_reconciler.actors.functions.pickling import Pickler
 from cluster_reconciler.actors.functions.state.fingerprints import (
+    ALIAS,
     GENERATOR,
-    UNPICKLABLE,
     Field,
-    Fingerprints,
-    differing,
-    fingerprints_of,
+    Fingerprint,
+    Fingerprinter,
+    label_of,
 )
 from cluster_reconciler.actors.functions.state.fresh_import import (
     NoFreshImport,
     fresh_fingerprints,
 )
 from cluster_reconciler.actors.functions.state.reach import Place
+from cluster_reconciler.executors.node.call_state import ITEM
+from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
 from cluster_reconciler.executors.text import some
 
+_Fingerprints = Mapping[Field, Fingerprint]
+
 _ADVICE = "if a call needs the value that it has here, pass it as an argument"
+_SECRET_NAME = re.compile(r"(\W|_)(secret|password|(api|access|secret)_?key)$", re.IGNORECASE)
+"""The names of credentials.  A `token` may be a tokenizer's, so there its value decides."""
 
 
-class State(Struct):
+class ModuleState(Struct):
     """What a call gets of the state of the script's modules."""
 
-    values: dict[Place, object] = {}
-    """The variables to set on the node."""
-    changes: list[tuple[Place, Field, str]] = []
-    """The fingerprints of the fields that the script has changed, for the call's key."""
-    random: set[Place] = set()
-    """The variables with a generator that each import seeds anew."""
+    values: dict[Field, object] = {}
+    """The fields to set on the node."""
+    aliases: dict[Field, Field] = {}
+    """The fields that the script has set to the object of another field."""
+    identity: list[tuple[Field, Fingerprint]] = []
+    """The fingerprints of those fields, for the call's key."""
+    generators: dict[str, object] = {}
+    """The random generators that each import seeds alike, by their names."""
     warnings: list[str] = []
 
+    def variables(self) -> list[str]:
+        """Return the names of the variables that count in the call's key."""
+        return sorted({label_of(field[:2]) for field, _ in self.identity})
 
-class Changes:
+
+class ChangeFinder:
     """Compares the variables of one script with fresh imports, which it remembers."""
 
     def __init__(self) -> None:
-        self._here: dict[Place, tuple[bytes, Fingerprints]] = {}
-        self._fresh: dict[object, dict[Place, Fingerprints]] = {}
-        self._faults: dict[object, str] = {}
+        self._fingerprinter = Fingerprinter()
+        self._imports: dict[object, _Fingerprints | str] = {}
+        """The result of each fresh import, or why it has failed."""
 
     def state_of(
-        self, variables: Mapping[Place, object], first: Iterable[str], modules: Mapping[str, Module]
-    ) -> State:
-        """Return the state that a call needs.  Raises NotPicklable.
+        self,
+        variables: Mapping[Place, object],
+        needed: Iterable[str],
+        modules: Mapping[str, Module],
+    ) -> ModuleState:
+        """Return the state for a call that reaches these variables and modules.
 
-        The call reaches `variables` and `modules`, and unpickling it imports the modules `first`.
+        `needed` are the modules that a node imports to unpickle the call.
         """
-        here = {place: self._fingerprints(place, value) for place, value in variables.items()}
-        first = sorted(modules.keys() & first)
+        if not variables:
+            return ModuleState()
+        parts = [*self._fingerprinter.parts_of(variables)]
+        here = {field: fingerprint for field, _, fingerprint in parts}
+        values = {field: value for field, value, _ in parts}
+        order = tuple(sorted(modules.keys() & needed)), tuple(variables)
         try:
-            fresh = self._imported(first, here, modules, is_second=False)
-            changed = {place: differing(here[place], fresh[place]) for place in here}
-            changed = {place: fields for place, fields in changed.items() if fields}
-            second = self._imported(first, changed, modules, is_second=True)
+            fresh = self._imported(order, modules, is_second=False)
+            second = fresh if fresh == here else self._imported(order, modules, is_second=True)
         except NoFreshImport as why:
-            cause = f"calls do not get this script's changes to {_names(here)}, if any, as {why}"
-            return State(warnings=[f"{cause}; {_ADVICE}"])
-        state = State()
-        for place, fields in changed.items():
-            varying = differing(fresh[place], second[place])
-            _add(state, place, variables[place], here[place], fields - varying, varying)
-        _add_shared_objects(state, variables)
-        return state
-
-    def _fingerprints(self, place: Place, value: object) -> Fingerprints:
-        """Return a variable's fingerprints, which are slow to compute, anew only if it differs."""
-        try:
-            digest = pickled_digest(value)
-        except Exception:  # noqa: BLE001 - its other fields can still be compared
-            return fingerprints_of(value)
-        if place not in self._here or self._here[place][0] != digest:
-            self._here[place] = digest, fingerprints_of(value)
-        return self._here[place][1]
+            names = some([*map(".".join, variables)])
+            cause = f"calls do not get this script's changes to {names}, if any, because {why}"
+            return ModuleState(warnings=[f"{cause}; {_ADVICE}"])
+        return _state(values, here, fresh, second)
 
     def _imported(
         self,
-        first: list[str],
-        places: Collection[Place],
+        order: tuple[tuple[str, ...], tuple[Place, ...]],
         modules: Mapping[str, Module],
         *,
         is_second: bool,
-    ) -> dict[Place, Fingerprints]:
-        """Return the fingerprints of these variables after a fresh import."""
-        if places and (edited := [m.path for m in modules.values() if m.is_newer_than_import]):
-            raise NoFreshImport(f"{some(edited)} was edited after its import; reload it")
-        version = is_second, *first, *sorted(module.digest for module in modules.values())
-        known = self._fresh.setdefault(version, {})
-        if not (missing := [place for place in places if place not in known]):
-            return known
-        if version in self._faults:
-            raise NoFreshImport(self._faults[version])
-        if edited := [module.path for module in modules.values() if has_other_content(module)]:
-            raise NoFreshImport(f"{some(edited)} was edited after its import")
-        if is_second and any(module.imports & {"time", "datetime"} for module in modules.values()):
-            time.sleep(1 - time.time() % 1)  # A timestamp may count whole seconds.
-        folders = {os.getcwd(), *(m.origin.removesuffix(m.path) for m in modules.values())}
-        try:
-            known |= fresh_fingerprints(first, missing, [*folders], on_other_day=is_second)
-        except NoFreshImport as why:
-            self._faults[version] = str(why)
-            raise
-        return known
+    ) -> _Fingerprints:
+        """Return the fingerprints of the variables after a fresh import."""
+        if edited := [module.path for module in modules.values() if module.is_newer_than_import]:
+            raise NoFreshImport(f"{some(edited)} was edited after its import and not reloaded")
+        question = is_second, order, *sorted(module.digest for module in modules.values())
+        if question not in self._imports:
+            if edited := [module.path for module in modules.values() if has_other_content(module)]:
+                raise NoFreshImport(f"{some(edited)} was edited after its import")
+            if is_second and any(m.imports & {"time", "datetime"} for m in modules.values()):
+                time.sleep(1 - time.time() % 1)  # A timestamp may count whole seconds.
+            try:
+                self._imports[question] = fresh_fingerprints(*order, on_other_day=is_second)
+            except NoFreshImport as why:
+                self._imports[question] = str(why)
+        if isinstance(found := self._imports[question], str):
+            raise NoFreshImport(found)
+        return found
 
 
-def _add(
-    state: State,
-    place: Place,
-    value: object,
-    here: Fingerprints,
-    changed: set[Field],
-    varying: set[Field],
-) -> None:
-    """Add a variable that differs from a fresh import to the state, or a warning about it."""
+def _state(
+    values: Mapping[Field, object], here: _Fingerprints, fresh: _Fingerprints, second: _Fingerprints
+) -> ModuleState:
+    """Sort the script's fields by how they compare with two fresh imports."""
+    state = ModuleState()
+    varying, unpicklable = [], []
+    # Whether a field is sent, if that also decides about its own fields.
+    settled: dict[Field, bool] = {}
+    for field, fingerprint in here.items():
+        kind, detail, _ = fingerprint
+        if field[:-1] in settled:
+            settled[field] = settled[field[:-1]]
+        elif fresh.get(field) != second.get(field):
+            settled[field] = False
+            varying += [] if kind == GENERATOR else [label_of(field)]  # Its draws are to differ.
+        elif _is_kept(fresh.get(field), fingerprint):
+            state.generators |= {label_of(field): values[field]} if kind == GENERATOR else {}
+        elif kind == ALIAS:
+            settled[field], state.aliases[field] = True, tuple(detail)
+        elif _can_be_pickled(values[field]):
+            settled[field], state.values[field] = True, values[field]
+        else:  # Mostly a connection, which the call opens again.
+            settled[field] = False
+            unpicklable.append(label_of(field))
+        if settled.get(field) and not _is_secret(field, values[field]):
+            state.identity.append((field, fingerprint))
+    if varying:
+        cause = (
+            f"calls do not get this script's {some(varying)}, as each import gives another value"
+        )
+        state.warnings.append(f"{cause}; {_ADVICE}")
+    if unpicklable:
+        cause = f"calls do not get this script's {some(unpicklable)}, which cannot be pickled"
+        state.warnings.append(f"{cause}; if a call needs that, create it inside the function")
+    return state
 
-    def are(word: str) -> Callable[[Field], bool]:
-        return lambda field: here.get(field, "").startswith(word)
 
-    def names(fields: Iterable[Field]) -> str:
-        return _names((*place, *field) for field in fields)
+def _is_kept(fresh: Fingerprint | None, here: Fingerprint) -> bool:
+    """Return whether a node can keep its own object, and at most set or add fields in it."""
+    if fresh is None or fresh[:2] != here[:2]:
+        return False
+    # The order of items is state, and that of attributes is not.
+    fresh_items, items = ([s for s in steps if s.startswith(ITEM)] for steps in (fresh[2], here[2]))
+    return {*fresh[2]} <= {*here[2]} and fresh_items == items[: len(fresh_items)]
 
-    random = {*filter(are(GENERATOR), varying)}
-    if not changed:
-        state.random.update([place] if random else [])
-        if unknown := varying - random:
-            cause = f"each import gives {names(unknown)} another value, so each call has its own"
-            state.warnings.append(f"{cause}; {_ADVICE}")
-        return
-    if lost := {*filter(are(UNPICKLABLE), changed)}:  # Mostly a connection, which the call reopens.
-        cause = f"{names(lost)} cannot be pickled, so a call gets {_names([place])} as imported"
-        state.warnings.append(f"{cause}; if it needs more, set that in the function")
-        return
+
+def _can_be_pickled(value: object) -> bool:
     try:
         Pickler().dump(value)
-    except Exception as error:
-        cause = f"this script has changed {names(changed)}, but {_names([place])} cannot be pickled"
-        raise NotPicklable(f"{cause}: {error}; make the change inside the function") from error
-    state.values[place] = value
-    # A renewed credential changes no result.
-    counted = (field for field in changed if not CREDENTIAL.search((*place, *field)[-1]))
-    state.changes += ((place, field, here.get(field, "")) for field in sorted(counted))
+    except Exception:  # noqa: BLE001 - an object may raise anything
+        return False
+    return True
 
 
-def _add_shared_objects(state: State, variables: Mapping[Place, object]) -> None:
-    """Also send the variables whose objects are in the state, so that `mode is FAST` holds."""
-    if not state.values:
-        return
-    pickler = Pickler()
-    pickler.dump(state.values)
-    sent = pickler.memo.copy()
-    for place, value in variables.items():
-        if id(value) in sent and not isinstance(value, str | bytes | tuple | type):
-            state.values[place] = value
-
-
-def _names(places: Iterable[Place]) -> str:
-    return some(sorted(map(".".join, places)))
+def _is_secret(field: Field, value: object) -> bool:
+    """Return whether a field holds a credential, whose renewal changes no result."""
+    if not isinstance(value, str):
+        return False
+    return bool(_SECRET_NAME.search(field[-1])) or looks_like_secret(LITERAL + value)

@@ -14,16 +14,18 @@ from collections.abc import Sequence
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
-from cluster_reconciler.actors.functions.state.fingerprints import Fingerprints, fingerprints_of
+from cluster_reconciler.actors.functions.state.fingerprints import Field, Fingerprint, Fingerprinter
+from cluster_reconciler.actors.functions.state.import_guard import ImportGuard
 from cluster_reconciler.actors.functions.state.reach import Place, value_at
 
 TIMEOUT_S = 120
+_ANSWER = ".answer"
 _START = f"""
 import marshal, sys
 order = marshal.load(sys.stdin.buffer)
-sys.path[:] = order["path"]
+sys.path[:], sys.argv[:] = order["path"], order["program"]
 __import__({__name__!r}, fromlist=["answer"]).answer(order)
 """
 _OTHER_DAY = "XXX-22:37"
@@ -35,36 +37,34 @@ class NoFreshImport(Exception):
 
 
 def fresh_fingerprints(
-    first: Sequence[str], places: Sequence[Place], folders: Sequence[str], *, on_other_day: bool
-) -> dict[Place, Fingerprints]:
+    needed: Sequence[str], places: Sequence[Place], *, on_other_day: bool
+) -> dict[Field, Fingerprint]:
     """Return the fingerprints that these variables have after a fresh import.
 
-    `first` are the modules that a node imports to unpickle the call.  No file in `folders` is
-    deleted or overwritten.  Raises NoFreshImport.
+    `needed` are the modules that a node imports to unpickle the call.  Raises NoFreshImport.
     """
     try:
+        order = {
+            "path": [*map(os.path.abspath, sys.path)],
+            "program": sys.argv[:1],
+            "project": os.getcwd(),
+            "needed": [*needed],
+            "places": [*places],
+        }
         with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-            order = {
-                "path": [*map(os.path.abspath, sys.path)],
-                "first": [*first],
-                "places": [*places],
-                "project": os.getcwd(),
-                "guarded": [os.path.join(os.path.realpath(path), "") for path in folders],
-                "answer": f"{folder}/.answer",
-            }
-            _ask(order, folder, {"TZ": _OTHER_DAY} if on_other_day else {})
-            content = Path(folder, ".answer").read_bytes()
-        found: str | dict[Place, Fingerprints] = marshal.loads(content)  # noqa: S302
+            _run_process(order, folder, {"TZ": _OTHER_DAY} if on_other_day else {})
+            content = Path(folder, _ANSWER).read_bytes()
+        found: str | dict[Field, Fingerprint] = marshal.loads(content)  # noqa: S302
     except subprocess.TimeoutExpired:
         raise NoFreshImport(f"a fresh import takes more than {TIMEOUT_S} s") from None
     except (OSError, EOFError, ValueError):
         raise NoFreshImport("a fresh import gives no answer") from None
     if isinstance(found, str):
-        raise NoFreshImport(f"a fresh import in an empty folder raises {found}")
+        raise NoFreshImport(f"a fresh import {found}")
     return found
 
 
-def _ask(order: dict[str, Any], folder: str, variables: dict[str, str]) -> None:
+def _run_process(order: dict[str, Any], folder: str, variables: dict[str, str]) -> None:
     with subprocess.Popen(
         [sys.executable, "-B", *["-O"] * sys.flags.optimize, "-c", _START],
         stdin=subprocess.PIPE,
@@ -84,53 +84,34 @@ def _ask(order: dict[str, Any], folder: str, variables: dict[str, str]) -> None:
 
 def answer(order: dict[str, Any]) -> None:
     """Carry out an order of `fresh_fingerprints`, and end this process."""
-    sys.addaudithook(_Guard(order["project"], order["guarded"]))
-    found: dict[Place, Fingerprints] = {}
+    file = Path(_ANSWER).absolute()
+
+    def end_with(found: str | dict[Field, Fingerprint]) -> NoReturn:
+        file.write_bytes(marshal.dumps(found))
+        os._exit(0)
+
+    ImportGuard(order["project"], end_with).install()
     try:
-        for name in order["first"]:
+        for name in order["needed"]:
             import_module(name)
         # A module that the node would not import must not fill the registry of another.
-        for place in sorted(order["places"], key=lambda place: place[0] not in sys.modules):
+        is_complete = all(place[0] in sys.modules for place in order["places"])
+        early = {} if is_complete else _fingerprints(order["places"])
+        for place in order["places"]:
             import_module(place[0])
-            found[place] = fingerprints_of(value_at(place))
-        content = marshal.dumps(found)
+        end_with(_as_before(_fingerprints(order["places"]), early))
     except BaseException as error:  # noqa: BLE001 - a module may raise anything
-        content = marshal.dumps(f"{type(error).__name__}: {error}")
-    Path(order["answer"]).write_bytes(content)
-    os._exit(0)
+        end_with(f"in an empty folder raises {type(error).__name__}: {error}")
 
 
-class _Guard:
-    """An audit hook that lets an import read the project's files, but not destroy them."""
+def _fingerprints(places: Sequence[Place]) -> dict[Field, Fingerprint]:
+    variables = {place: value_at(place) for place in places if place[0] in sys.modules}
+    return {field: fingerprint for field, _, fingerprint in Fingerprinter().parts_of(variables)}
 
-    def __init__(self, project: str, guarded: Sequence[str]) -> None:
-        self._project = project
-        self._guarded = tuple(guarded)
-        self._own_folder = os.path.join(os.getcwd(), "")
 
-    def __call__(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open" and not isinstance(arguments[0], int):
-            path, _, flags = arguments
-            if not flags & (os.O_WRONLY | os.O_RDWR):
-                self._lend(os.path.abspath(os.fsdecode(path)))
-            elif not flags & os.O_APPEND:
-                self._protect(path)
-        elif event in {"os.remove", "os.truncate", "shutil.rmtree"}:
-            self._protect(arguments[0])
-        elif event == "os.rename":
-            self._protect(arguments[0])
-            self._protect(arguments[1])
-
-    def _lend(self, path: str) -> None:
-        """Link a file of the project into the empty folder, as a node may get it with `copy`."""
-        if path.startswith(self._own_folder) and not os.path.lexists(path):
-            original = os.path.join(self._project, path.removeprefix(self._own_folder))
-            if os.path.isfile(original):
-                os.makedirs(os.path.dirname(path), exist_ok=True)
-                os.symlink(original, path)
-
-    def _protect(self, given: int | str | bytes) -> None:
-        path = "" if isinstance(given, int) else os.path.realpath(os.fsdecode(given))
-        is_users = f"{path}/".startswith(self._guarded) and not path.startswith(self._own_folder)
-        if is_users and os.path.exists(path):
-            raise PermissionError(f"it would change {path}")
+def _as_before(
+    late: dict[Field, Fingerprint], early: dict[Field, Fingerprint]
+) -> dict[Field, Fingerprint]:
+    """Return the late fingerprints, with the early ones for the modules that were there early."""
+    modules = {field[0] for field in early}
+    return {field: value for field, value in late.items() if field[0] not in modules} | early

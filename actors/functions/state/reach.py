@@ -9,6 +9,7 @@ import logging
 import re
 import sys
 from collections.abc import Callable, Container, Iterable, Mapping
+from enum import Enum
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
 
@@ -44,6 +45,8 @@ class Reach:
         self._words: set[str] = set()
         self._seen: dict[int, object] = {}
         self._waiting: list[object] = []
+        self.functions: list[FunctionType] = []
+        """The user's functions that the walk has met."""
 
     def variables(
         self, call: object, modules: Iterable[str], texts: Iterable[str]
@@ -108,7 +111,8 @@ class Reach:
         is_whole = id(function) in self._whole
         if not (module or is_whole or home == "__main__"):
             return
-        self._words |= _words_in(code)
+        self.functions.append(function)
+        self._words |= words_in(code)
         names, imports = names_in(code)
         for source, imported in imports:
             for name in imported_by(source, imported, scope.get("__package__")):
@@ -148,6 +152,8 @@ class Reach:
         self._waiting.append(value)
         module = self._module_of(place[0])
         assert module
+        if type(value) is value_at(place[:-1]) and issubclass(type(value), Enum):
+            return
         if _is_defined_at(place, value):
             self._read_attributes(place, value, module)
         elif is_special and value.__globals__.get("__name__") != "__main__":  # type: ignore[union-attr]
@@ -212,7 +218,7 @@ def _is_defined_at(place: Place, value: Any) -> bool:
 
 
 @functools.lru_cache(maxsize=4096)
-def _words_in(code: CodeType) -> frozenset[str]:
+def words_in(code: CodeType) -> frozenset[str]:
     """Return the names that the code may look up in another object."""
     words = set(_BY_COMPUTED_NAME.intersection(code.co_names))
     for step in dis.get_instructions(code):
@@ -220,7 +226,7 @@ def _words_in(code: CodeType) -> frozenset[str]:
             words.add(step.argval)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            words |= _words_in(constant)
+            words |= words_in(constant)
         elif isinstance(constant, str) and len(constant) < 200:
             words.update(constant.replace(":", ".").split("."))
     return frozenset(words)

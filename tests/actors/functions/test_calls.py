@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -324,7 +325,7 @@ def bytes_in(folder):
 
 
 @pytest.mark.parametrize("kind", ["buffer", "small objects"])
-@pytest.mark.parametrize("way", ["argument", "item", "closure"])
+@pytest.mark.parametrize("way", ["argument", "item", "attribute", "closure"])
 def test_a_large_argument_is_stored_once_until_its_last_call_is_removed(tmp_path, kind, way):
     data = os.urandom(4 * 2**20) if kind == "buffer" else [os.urandom(999) for _ in range(4200)]
     packer, calls = Packer(), tmp_path / "calls"
@@ -333,7 +334,8 @@ def test_a_large_argument_is_stored_once_until_its_last_call_is_removed(tmp_path
         function, args = {
             "argument": (lambda label, data: (label[0], len(data)), (label, data)),
             "item": (lambda job: (job["label"][0], len(job["in"])), [{"label": label, "in": data}]),
-            "closure": (lambda label: (label[0], len(data)), [label]),
+            "attribute": (lambda job: (job.a[0], len(job.b)), [SimpleNamespace(a=label, b=data)]),
+            "closure": (lambda label=label: (label[0], len(data)), []),
         }[way]
         call = packer.pack(function, args, {})
         call.save(calls / label[0])

@@ -29,6 +29,7 @@ from cluster_reconciler.actors.control.api.reports import (
 )
 from cluster_reconciler.actors.functions import call_run, executor, follower
 from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.reuse import Reuse
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import InputChanged, Stale
 from tests.kits.waiting import DEADLINE_S, until
@@ -487,3 +488,10 @@ def test_an_earlier_scripts_running_call_keeps_the_file_from_which_it_reads(run)
     taken(ClusterExecutor(), 1)
 
     assert (run.path / key).read_text() == "of an earlier version"
+
+
+def test_the_line_on_reuse_names_the_module_variables_that_may_have_made_a_call_new():
+    reuse = Reuse()
+    reuse.new, reuse.new_state = 2, {"conf.CACHE"}
+
+    assert str(reuse) == "kept 0 results; 2 with new code, arguments or values of conf.CACHE"

@@ -372,19 +372,10 @@ def test_a_variable_that_the_script_sets_after_the_runs_start_is_named_and_repea
     assert project.why_stale() == ""
 
 
-@pytest.mark.parametrize(
-    ("body", "is_named"),
-    [
-        ("argparse.ArgumentParser().parse_args()", True),
-        ("'--fast' in sys.argv", True),
-        ("argparse.ArgumentParser().parse_args([]), sys.argv[0]", False),
-    ],
-)
-def test_a_call_that_looks_for_the_scripts_arguments_is_told_that_it_has_none(
-    project, monkeypatch, body, is_named
-):
-    monkeypatch.setattr(sys, "argv", ["train.py", "--fast"])
-
-    project.call(f"import argparse, sys\ndef f(): {body}")
-
-    assert ("sys.argv" in project.lacks()) == is_named
+def test_a_call_can_use_os_stat_like_the_built_in_function(project):
+    assert project.call("""
+import pickle
+def f():
+    class Disk: stat = os.stat
+    return Disk().stat(".") and pickle.loads(pickle.dumps(os.stat)) in os.supports_fd
+""")

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster_reconciler import NotPicklable
 from cluster_reconciler.actors.functions.calls import Packer
 from cluster_reconciler.actors.functions.outcomes import read_outcome
 from cluster_reconciler.actors.functions.state import changes
@@ -60,6 +59,18 @@ def script(tmp_path, monkeypatch):
         ("def f(): return globals().get('N', 1)", "conf.N = ?"),
         ("class C: _n = 1\ndef f(): return C()._n", "conf.C._n = ?"),
         ("C = {'n': 1}\ndef f(c=C): return c['n']", "conf.C['n'] = ?"),
+        (
+            "import threading\nC = {'n': 1, 'lock': threading.RLock()}\ndef f(): return C['n']",
+            "conf.C['n'] = ?",
+        ),
+        (
+            "import threading\nC = threading.local()\ndef f(): return vars(C).get('n')",
+            "conf.C.n = ?",
+        ),
+        ("class C:\n __slots__ = 'n',\nc = C()\ndef f(): return c.n", "conf.c.n = ?"),
+        ("class C(dict): n = 1\nc = C()\ndef f(): return c.n", "conf.c.n = ?"),
+        ("PAD_TOKEN = '1'\ndef f(): return int(PAD_TOKEN)", "conf.PAD_TOKEN = '?'"),
+        ("import os\nD = os.path.abspath('1')\ndef f(): return int(D[-1])", "conf.D = '/?'"),
         ("def f(): return f.n\nf.n = 1", "conf.f.n = ?"),
         (
             "class C:\n def __call__(s): return 1\ndef f(): return C()()",
@@ -120,14 +131,40 @@ def f(): return STAMP and current.rate
     script.run("conf.STAMP = 'now'; conf.current.began += 1")
 
     assert script.call().key == before.key and script.value_of(before) == 5
-    assert ["each import gives conf.STAMP another" in text for text in before.warnings] == [True]
+    assert ["conf.STAMP, conf.current.began, as" in text for text in before.warnings] == [True]
 
 
-def test_an_object_that_two_variables_share_is_one_object_on_the_node(script):
-    script.begin("FAST, SLOW = object(), object()\nmode = []\ndef f(): return mode[0] is FAST")
-    script.run("conf.mode.append(conf.FAST)")
+def test_what_the_script_has_not_changed_in_a_variable_keeps_its_identity(script):
+    script.begin("""
+import enum
+Mode, MISSING, FAST = enum.Enum("Mode", "A B"), object(), object()
+C = {"mode": Mode.A, "limit": MISSING, "speed": None}
+def f(limit=MISSING): return C["mode"] is Mode.B, C["limit"] is limit is MISSING, C["speed"] is FAST
+""")
+    script.run("conf.C.update(mode=conf.Mode.B, speed=conf.FAST)")
 
-    assert script.value_of(script.call()) is True
+    assert script.value_of(script.call()) == (True, True, True)
+
+
+@pytest.mark.parametrize("name", ["A", "z"])
+@pytest.mark.parametrize("chosen", ["conf.SIZES['large']", "{'n': 2}"])
+def test_choosing_another_preset_leaves_the_default_preset_as_it_is(script, name, chosen):
+    script.begin(f"""
+SIZES = dict(small=dict(n=1), large=dict(n=2))
+SMALL = {name} = SIZES["small"]
+def f(): return {name}["n"], SMALL["n"], SIZES
+""")
+    script.run(f"conf.{name} = {chosen}")
+
+    assert script.value_of(script.call()) == (2, 1, {"small": {"n": 1}, "large": {"n": 2}})
+
+
+@pytest.mark.parametrize("change", ["del C['a']", "C['a'] = C.pop('a')", "C['c'] = 3"])
+def test_a_dict_arrives_with_the_keys_and_the_order_that_it_has_in_the_script(script, change):
+    script.begin("C = {'a': 1, 'b': 2}\ndef f(): return [*C]")
+    script.run(f"C = conf.C; {change}")
+
+    assert script.value_of(script.call()) == [*script.scope["C"]]
 
 
 def test_a_connection_that_the_script_has_opened_is_named_and_the_call_opens_its_own(script):
@@ -144,26 +181,24 @@ def f():
     script.run("conf._db.close()")
 
     assert script.value_of(call) == 7
-    assert "conf._db cannot be pickled" in call.warnings[0]
-
-
-def test_a_change_that_cannot_be_sent_is_an_error_that_names_it(script):
-    script.begin("import threading\nC = {'n': 1, 'lock': threading.Lock()}\ndef f(): return C['n']")
-    assert not script.call().warnings
-
-    script.run("conf.C['n'] = 2")
-
-    with pytest.raises(NotPicklable, match=r"has changed conf\.C\.n, but conf\.C cannot"):
-        script.call()
+    assert "conf._db, which cannot be pickled" in call.warnings[0]
 
 
 @pytest.mark.parametrize(
-    "cleaning", ["open(HERE / 'out/a', 'w').close()", "shutil.rmtree(HERE / 'out')"]
+    ("cleaning", "why"),
+    [
+        ("open(HERE / 'out/a', 'w').close()", ""),
+        ("open(os.path.abspath('out/a'), 'a').write('more')", ""),
+        ("shutil.rmtree(HERE / 'out', ignore_errors=True)", "may change"),
+        ("sqlite3.connect(HERE / 'out/a').close()", "may change"),
+        ("os.system(f'rm -r {HERE}/out')", "starts another program"),
+    ],
 )
-def test_a_fresh_import_destroys_no_file_of_the_project(script, cleaning):
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_a_fresh_import_changes_no_file_of_the_user(script, cleaning, why):
     Path("out").mkdir()
     script.begin(f"""
-import pathlib, shutil
+import os, pathlib, shutil, sqlite3
 HERE = pathlib.Path(__file__).parent
 {cleaning}
 def f(): return HERE
@@ -171,10 +206,10 @@ def f(): return HERE
     Path("out").mkdir(exist_ok=True)
     Path("out/a").write_text("a result")
 
-    [warning] = script.call().warnings
+    warnings = script.call().warnings
 
     assert Path("out/a").read_text() == "a result"
-    assert "conf.HERE" in warning and "it would change" in warning
+    assert ["conf.HERE" in text and why in text for text in warnings] == [True] * bool(why)
 
 
 def test_a_module_that_reads_a_file_of_the_project_at_its_import_can_be_compared(script):
@@ -191,7 +226,7 @@ def test_a_notebook_does_not_undo_an_edit_of_a_module_with_the_old_value(script)
     Path("conf.py").write_text("N = 22\ndef f(): return N")
 
     assert script.value_of(script.call()) == 22
-    assert "conf.py was edited after its import; reload it" in script.call().warnings[0]
+    assert "conf.py was edited after its import and not" in script.call().warnings[0]
     importlib.reload(sys.modules["conf"])
     assert not script.call().warnings
 
