@@ -102,7 +102,6 @@ class ClusterExecutor(Executor):
         """The `Run`, with the calls' status, logs and results.  It can be read after its end."""
         self._folder, self._trust, self._resumes = own.files.path, trust, resume
         self._equal_calls: Counter[str] = Counter()
-        self._unfinished = {job.values.get("call") for job in own.found if not job.result}
         try:
             self._packer, self._packing = calls.Packer(own.copy, own.surroundings), threading.Lock()
             self._follower = Follower(own, start_s)
@@ -139,7 +138,7 @@ class ClusterExecutor(Executor):
         follower.warn_once(call.warnings)
         path = self._folder / row["call"]
         # An earlier script's call may be running, and still reads from its archive.
-        if not (row["call"] in self._unfinished and path.exists()):
+        if not (row["call"] in follower.earlier_unfinished and path.exists()):
             call.save(path)
 
         def read(folder: str, is_own: bool) -> object:

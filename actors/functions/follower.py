@@ -113,6 +113,8 @@ class Follower:
         self._found = {job.node: job for job in own.found}
         self._unclaimed = {job.node for job in own.found if not job.result}
         """The unfinished jobs of earlier scripts that this script has not submitted again."""
+        self.earlier_unfinished = {job.values.get("call") for job in own.found if not job.result}
+        """The ids of the calls that were running or waiting at this script's start."""
         self._given_up: set[str] = set()
         self._with_new_calls: set[str] = set()
         self._unedited: set[str] = set()

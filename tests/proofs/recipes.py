@@ -157,6 +157,26 @@ def ask_tell(project):
     return "8 trials, each a job with its own value"
 
 
+DRAWS = """
+from numpy.random import rand
+from torch import default_generator, randn
+from cluster_reconciler import ClusterExecutor
+
+def draw(_):
+    return rand(), randn(1, generator=default_generator).item()
+
+with ClusterExecutor() as pool:
+    print(len({number for pair in pool.map(draw, range(2)) for number in pair}))
+"""
+
+
+def draws(project):
+    (project.folder / "draws.py").write_text(DRAWS)
+
+    assert call(project, "python", "draws.py") == "4\n"
+    return "two calls drew different numbers from the global generators of NumPy and PyTorch"
+
+
 ON_ITS_OWN_GPU = """
     import os, time
     witness = Path(config.witness)
@@ -199,8 +219,8 @@ def multirun(project):
 
 
 CHECKS = {one.__name__: one for one in (trainer, accelerate, lightning, hydra, optuna, uv)}
-CHECKS |= {check.__name__: check for check in (event_loop, ask_tell, multirun)}
-FOLDERS = {"ask_tell": "optuna", "multirun": "hydra"}
+CHECKS |= {check.__name__: check for check in (event_loop, ask_tell, multirun, draws)}
+FOLDERS = {"ask_tell": "optuna", "multirun": "hydra", "draws": "event_loop"}
 ALONE = "the members of the gang have not joined"
 MISTAKES = {
     "trainer": ("train.py", "use_cpu=on_cpu", "", ALONE),

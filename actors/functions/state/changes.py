@@ -26,7 +26,7 @@ from cluster_reconciler.actors.functions.state.fresh_import import (
     fresh_fingerprints,
 )
 from cluster_reconciler.actors.functions.state.reach import Place
-from cluster_reconciler.executors.node.call_state import ITEM
+from cluster_reconciler.executors.node.call_state import ATTRIBUTE, ITEM
 from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
 from cluster_reconciler.executors.text import some
 
@@ -118,7 +118,8 @@ def _state(
 ) -> ModuleState:
     """Sort the script's fields by how they compare with two fresh imports."""
     state = ModuleState()
-    varying, unpicklable = [], []
+    varying: list[str] = []
+    unpicklable: list[Field] = []
     # Whether a field is sent, if that also decides about its own fields.
     settled: dict[Field, bool] = {}
     for field, fingerprint in here.items():
@@ -136,7 +137,7 @@ def _state(
             settled[field], state.values[field] = True, values[field]
         else:  # Mostly a connection, which the call opens again.
             settled[field] = False
-            unpicklable.append(label_of(field))
+            unpicklable.append(field)
         if settled.get(field) and not _is_secret(field, values[field]):
             state.identity.append((field, fingerprint))
     if varying:
@@ -145,9 +146,29 @@ def _state(
         )
         state.warnings.append(f"{cause}; {_ADVICE}")
     if unpicklable:
-        cause = f"calls do not get this script's {some(unpicklable)}, which cannot be pickled"
-        state.warnings.append(f"{cause}; if a call needs that, create it inside the function")
+        _hold_back(state, unpicklable)
     return state
+
+
+def _hold_back(state: ModuleState, unpicklable: list[Field]) -> None:
+    """Take out of the state what may belong to the unpicklable fields, and warn of it.
+
+    Without its threads, a pool's count of idle ones would make a call wait for ever.  A private
+    variable of the same module may be a flag such as `_is_connected`.
+    """
+
+    def is_tied(field: Field) -> bool:
+        is_private = field[1].startswith(f"{ATTRIBUTE}_")
+        length = 1 if is_private else 2
+        return any(field[:length] == other[:length] for other in unpicklable)
+
+    held = {field for field in (*state.values, *state.aliases) if is_tied(field)}
+    state.values = {field: value for field, value in state.values.items() if field not in held}
+    state.aliases = {field: other for field, other in state.aliases.items() if field not in held}
+    state.identity = [(field, value) for field, value in state.identity if not is_tied(field)]
+    names = some(sorted({label_of(field[:2]) for field in (*held, *unpicklable)}))
+    cause = f"{label_of(unpicklable[0])} cannot be pickled, so calls get {names} as imported"
+    state.warnings.append(f"{cause}; if a call needs more, set that inside the function")
 
 
 def _is_kept(fresh: Fingerprint | None, here: Fingerprint) -> bool:

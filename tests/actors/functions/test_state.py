@@ -170,10 +170,11 @@ def test_a_dict_arrives_with_the_keys_and_the_order_that_it_has_in_the_script(sc
 def test_a_connection_that_the_script_has_opened_is_named_and_the_call_opens_its_own(script):
     script.begin("""
 import sqlite3
-_db = None
+_db, _is_open = None, False
 def f():
-    global _db
-    _db = _db or sqlite3.connect(":memory:")
+    global _db, _is_open
+    if not _is_open:
+        _db, _is_open = sqlite3.connect(":memory:"), True
     return _db.execute("select 7").fetchone()[0]
 """)
     script.run("conf.f()")
@@ -181,7 +182,7 @@ def f():
     script.run("conf._db.close()")
 
     assert script.value_of(call) == 7
-    assert "conf._db, which cannot be pickled" in call.warnings[0]
+    assert "conf._db cannot be pickled, so calls get conf._db, conf._is_open as" in call.warnings[0]
 
 
 @pytest.mark.parametrize(
@@ -257,3 +258,16 @@ def test_a_modules_generator_is_named_if_calls_would_draw_the_same(script, seed,
 
     assert (script.value_of(first) == script.value_of(second)) == is_named
     assert not first.warnings and len(second.warnings) == is_named
+
+
+def test_a_pool_of_threads_that_the_script_has_used_still_works_in_the_call(script):
+    script.begin("""
+import concurrent.futures
+POOL = concurrent.futures.ThreadPoolExecutor(2)
+def f(): return POOL.submit(abs, -7).result(30)
+""")
+    script.run("conf.f()")
+    call = script.call()
+    script.run("conf.POOL.shutdown()")
+
+    assert script.value_of(call) == 7
