@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import shlex
 import sys
 import threading
 import time
@@ -113,7 +114,7 @@ class ClusterExecutor(Executor):
         weakref.finalize(self, setattr, self._follower, "is_closed", True)
 
     def __repr__(self) -> str:
-        logs = f"{self.run.hint('logs')} shows their output"
+        logs = f"`cluster-reconciler logs -r {shlex.quote(self.run.name)}` shows their output"
         return f"<ClusterExecutor {self.run.name}: {self._follower.counts()}; {logs}>"
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[T]:
@@ -121,7 +122,7 @@ class ClusterExecutor(Executor):
         follower, trust = self._follower, self._trust
         if follower not in _followers:
             raise RuntimeError("a forked process cannot use its parent's executor; make a new one")
-        follower.refuse_if_over()
+        follower.expect_call()
         future: CallFuture[T] = CallFuture(follower)
         with self._packing:
             try:

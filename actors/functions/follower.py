@@ -24,7 +24,7 @@ from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, Req
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.functions.errors import CallLost, RunEnded
 from cluster_reconciler.actors.functions.outcomes import FAILED, is_foreign, reads_of
-from cluster_reconciler.actors.functions.reuse import Reuse
+from cluster_reconciler.actors.functions.reuse import Reuse, after_each_cell
 from cluster_reconciler.actors.functions.waits import WORKING, Standstill, standstill_of
 from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.decider.freshness import is_due
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 POLL_S, QUICK_POLL_S = 0.1, 0.003
 """The seconds between looks at the run's events, in general and just after a new call."""
+BURST_S = 0.001
+"""Calls that follow each other within this time, as those of `map` do, are sent together."""
 QUIET_S = 10.0
 """The seconds without a result after which the whole status is read."""
 CLAIM_S = 15.0
@@ -106,7 +108,7 @@ class Follower:
         self._open: dict[Future[Any], OpenCall] = {}
         self._unsent: deque[OpenCall] = deque()
         self._has_calls = threading.Event()
-        self._sent_at = -inf
+        self._sent_at = self._burst_until = -inf
         self._by_node: dict[str, OpenCall] = {}
         self._changed: set[str] = set()
         self._deliveries: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
@@ -147,10 +149,15 @@ class Follower:
         if self._unclaimed:
             self.warn(f"calls of an earlier script go on: {some(sorted(self._unclaimed))}")
         self._delivering.start()
+        after_each_cell(self._report_now)
         self._following.start()
 
-    def refuse_if_over(self) -> None:
-        """Raise RuntimeError if no more calls are taken."""
+    def expect_call(self) -> None:
+        """Note that a call is being packed.  Raises RuntimeError if no more calls are taken."""
+        self._refuse_if_over()
+        self._burst_until = time.monotonic() + POLL_S
+
+    def _refuse_if_over(self) -> None:
         if self.is_closed:
             raise RuntimeError("cannot schedule new futures after shutdown")
         if self._why_ended:
@@ -159,7 +166,8 @@ class Follower:
     def add(self, call: OpenCall) -> None:
         """Queue a call, without waiting for the reconciler."""
         with self._adding:
-            self.refuse_if_over()
+            self._refuse_if_over()
+            self._burst_until = time.monotonic() + BURST_S
             self._open[call.future] = call
             self._unsent.append(call)
         if self._silent_since == inf:  # New calls must not hasten the repeats of a failed request.
@@ -255,6 +263,9 @@ class Follower:
         """Wait for a new call, or for a time that is short compared with the last call's age."""
         age = time.monotonic() - self._sent_at if self._by_node else inf
         self._has_calls.wait(min(POLL_S, max(QUICK_POLL_S, age / 20)))
+        latest = time.monotonic() + POLL_S
+        while time.monotonic() < min(self._burst_until, latest):
+            time.sleep(BURST_S)
         self._has_calls.clear()
 
     def _is_over(self) -> bool:
@@ -452,6 +463,11 @@ class Follower:
             self._reported = self._reuse.size()
             self._report_s *= 2
             self.warn(printable(str(self._reuse)))
+
+    def _report_now(self) -> None:
+        with self._asking, suppress(ControlError):
+            if self._report_at < inf and not self._why_ended:
+                self._report_reuse()
 
     def _read_news(self) -> None:
         for event in self._news.read():

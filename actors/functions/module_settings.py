@@ -9,7 +9,7 @@ import io
 import re
 import sys
 from collections.abc import Iterable, Iterator
-from types import ModuleType
+from types import FunctionType, ModuleType
 
 from cluster_reconciler.executors.node.call import setting_text
 
@@ -77,5 +77,14 @@ def values_of(module: str, names: Iterable[str]) -> dict[str, str | None]:
     return {
         name: setting_text(scope[name])
         for name in sorted(names)
-        if name in scope and not isinstance(scope[name], io.IOBase | ModuleType)
+        if name in scope and not _is_no_data(scope[name])
     }
+
+
+def _is_no_data(value: object) -> bool:
+    """Return whether a value is a file, a module, or a table of functions such as loaders."""
+    if type(value) is dict:
+        value = [*value.values()]
+    if isinstance(value, list | tuple):
+        return bool(value) and all(isinstance(item, FunctionType) for item in value)
+    return isinstance(value, io.IOBase | ModuleType)

@@ -144,26 +144,21 @@ def _large_parts(value: object, unseen: set[int], depth: int) -> list[tuple[int,
     return parts or [(size, value)]
 
 
-def _items_of(value: Any) -> Iterable[object]:
-    kind = type(value)
-    if kind is tuple or kind is list:
-        return iter(value)
-    if kind is dict:
-        return iter(value.values())
-    if kind is functools.partial:
+def _items_of(value: object) -> Iterable[object]:
+    if isinstance(value, tuple | list):
+        return value
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, functools.partial):
         return value.func, *value.args, *value.keywords.values()
-    if kind is MethodType:
+    if isinstance(value, MethodType):
         return [value.__self__]
-    if kind is FunctionType:
+    if isinstance(value, FunctionType):
         scope, cells = value.__globals__, value.__closure__ or ()
         used = (scope[name] for name in sorted(names_in(value.__code__)[0]) if name in scope)
         return *used, *gc.get_referents(*cells), *(value.__defaults__ or ())
-    if issubclass(kind, tuple):
-        return iter(value)
-    try:
-        return iter(vars(value).values())
-    except TypeError:
-        return ()
+    attributes: dict[str, object] = getattr(value, "__dict__", {})
+    return attributes.values()
 
 
 def _pickled_size(value: object) -> int:

@@ -1,7 +1,9 @@
 """Counts what a resumed executor does with the calls of earlier starts, and says so in one line."""
 
+import sys
+import weakref
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from cluster_reconciler.actors.reports.staleness import NAMED_MAX, UNCHECKED
 from cluster_reconciler.actors.system.text import counted
@@ -48,7 +50,8 @@ class Reuse:
         if self.stale:
             names = some(sorted(self.stale, key=lambda node: (len(node), node)))
             why = _reasons(self.stale.values())
-            yield f'{len(self.stale)} stale, which resume="stale" runs again: {names} ({why})'
+            count = f"{len(self.stale)} of them stale"
+            yield f'{count}, which resume="stale" runs again: {names} ({why})'
         if self.repeated:
             yield f"{len(self.repeated)} repeated ({_reasons(self.repeated.values())})"
         if self.new_state:
@@ -61,3 +64,20 @@ class Reuse:
 
 def _reasons(texts: Iterable[str]) -> str:
     return some([text for text, _ in Counter(texts).most_common()], NAMED_MAX, "; ")
+
+
+def after_each_cell(method: Callable[[], None]) -> None:
+    """In a notebook, call a method at the end of each cell, for as long as its object lives.
+
+    A line that came a moment later would appear under the next cell, or nowhere.
+    """
+    shell = sys.modules["IPython"].get_ipython() if "IPython" in sys.modules else None
+    if shell is None:
+        return
+    reference = weakref.WeakMethod(method)
+
+    def call() -> None:
+        if alive := reference():
+            alive()
+
+    shell.events.register("post_execute", call)

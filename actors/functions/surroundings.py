@@ -12,6 +12,7 @@ from cluster_reconciler.actors.functions.module_settings import CREDENTIAL
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.decider.freshness import assess_reads
 from cluster_reconciler.executors.node import call_reads
+from cluster_reconciler.executors.node.call import MODULES
 from cluster_reconciler.executors.node.call_reads import ABSENT, MIXED, SECRET
 from cluster_reconciler.executors.providers.process.sessions import DEVICE_LIMITS
 from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
@@ -107,6 +108,10 @@ class Surroundings:
             cause = f"a call runs in a folder of its own, which lacks {some(files)}"
             example = f'inputs={{"{files[0]}": "{files[0]}"}}'
             yield f"{cause}; if it needs that, pass {example} or an absolute path"
+        beside = (path.removeprefix(f"{MODULES}/") for path in {*reads.lacking_files} - {*files})
+        if files := sorted(p for p in beside if any(_is_in(top, p) for top in self._folders)):
+            cause = f"a call has got your modules, but not {some(files)} beside them"
+            yield f'{cause}; if it needs that, pass copy="."'
         if names := [name for name in reads.lacking_variables if name in os.environ]:
             cause = f"a call has not got this script's value of {some(names)}"
             is_secret = _variable_now(names[0]) == SECRET

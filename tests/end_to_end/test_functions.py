@@ -317,7 +317,7 @@ def test_after_an_edit_of_one_data_file_only_its_call_is_stale_and_repeats_on_re
     Path("1.txt").write_text("newer")
 
     kept = output_of(COUNTS, True, 1)
-    assert '1 stale, which resume="stale" runs again: tune-1 (1.txt has changed)' in kept
+    assert '1 of them stale, which resume="stale" runs again: tune-1 (1.txt has changed)' in kept
     assert "[3, 3, 3]" in kept and begun() == [0, 1, 2]
     repeated = output_of(COUNTS, "stale", 1)
     assert "kept 2 results; 1 repeated (1.txt has changed)\n" in repeated

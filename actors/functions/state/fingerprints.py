@@ -32,8 +32,8 @@ WHOLE, OPENED, ALIAS, GENERATOR = "whole", "opened", "alias", "generator"
 """The kinds of parts.  An alias is an object that an earlier field has too."""
 DEPTH_MAX, FIELDS_MAX = 5, 1_000
 """Beyond these limits of one variable, a part is described as a whole."""
-_ATOMS = str | bytes | int | float | NoneType
-_WITHOUT_IDENTITY = _ATOMS | tuple | frozenset | type | FunctionType | ModuleType | Enum
+_ATOMS = str, bytes, int, float, NoneType
+_WITHOUT_IDENTITY = (*_ATOMS, tuple, frozenset, type, FunctionType, ModuleType, Enum)
 
 
 class Fingerprinter:
@@ -95,7 +95,7 @@ def _fields_of(value: Any) -> dict[str, object] | None:
         items = {ITEM + key: dict.__getitem__(value, key) for key in value}
     elif not _is_made_of_attributes(value):
         return None
-    attributes = {}
+    attributes: dict[str, object] = {}
     with suppress(TypeError):
         attributes |= vars(value)
     for name in copyreg._slotnames(kind):  # type: ignore[attr-defined]
@@ -106,7 +106,7 @@ def _fields_of(value: Any) -> dict[str, object] | None:
 
 def _is_made_of_attributes(value: Any) -> bool:
     """Return whether the value is a plain object.  A library's may keep caches beside its state."""
-    kind = type(value)
+    kind: Any = type(value)
     if issubclass(kind, threading.local) or (kind.__new__ is object.__new__ and is_own_class(kind)):
         return True
     try:

@@ -495,3 +495,16 @@ def test_the_line_on_reuse_names_the_module_variables_that_may_have_made_a_call_
     reuse.new, reuse.new_state = 2, {"conf.CACHE"}
 
     assert str(reuse) == "kept 0 results; 2 with new code, arguments or values of conf.CACHE"
+
+
+def test_a_notebook_gets_the_line_on_reuse_before_its_cell_ends(run, monkeypatch):
+    hooks = []
+    shell = SimpleNamespace(events=SimpleNamespace(register=lambda _, hook: hooks.append(hook)))
+    monkeypatch.setitem(sys.modules, "IPython", SimpleNamespace(get_ipython=lambda: shell))
+    run.earlier(1, "succeeded")
+    pool = ClusterExecutor("t", resume=True)
+    pool.submit(abs, 1).result(DEADLINE_S)
+
+    hooks[0]()
+
+    assert run.warnings[-1].startswith("kept 1 result")

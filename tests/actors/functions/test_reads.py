@@ -379,3 +379,10 @@ def f():
     class Disk: stat = os.stat
     return Disk().stat(".") and pickle.loads(pickle.dumps(os.stat)) in os.supports_fd
 """)
+
+
+def test_a_file_beside_a_module_that_another_machine_lacks_is_named_with_copy(project):
+    with pytest.raises(FileNotFoundError):
+        project.call("def f(): open('.call-modules/data/a.csv')")
+
+    assert 'not data/a.csv beside them; if it needs that, pass copy="."' in project.lacks()

@@ -170,11 +170,11 @@ def test_a_dict_arrives_with_the_keys_and_the_order_that_it_has_in_the_script(sc
 def test_a_connection_that_the_script_has_opened_is_named_and_the_call_opens_its_own(script):
     script.begin("""
 import sqlite3
-_db, _is_open = None, False
+_db, _is_ready = None, False
 def f():
-    global _db, _is_open
-    if not _is_open:
-        _db, _is_open = sqlite3.connect(":memory:"), True
+    global _db, _is_ready
+    if not _is_ready:
+        _db, _is_ready = sqlite3.connect(":memory:"), True
     return _db.execute("select 7").fetchone()[0]
 """)
     script.run("conf.f()")
@@ -182,7 +182,9 @@ def f():
     script.run("conf._db.close()")
 
     assert script.value_of(call) == 7
-    assert "conf._db cannot be pickled, so calls get conf._db, conf._is_open as" in call.warnings[0]
+    assert (
+        "conf._db cannot be pickled, so calls get conf._db, conf._is_ready as" in call.warnings[0]
+    )
 
 
 @pytest.mark.parametrize(
@@ -248,6 +250,12 @@ def f(): return log.info(sqrt(Net.make().size[0])), paths.sep
 """)
 
     assert not script.call().warnings
+
+
+def test_a_list_of_loaders_is_not_taken_for_data_that_the_module_has_read(script):
+    script.begin("def load_a(): return 1\nloaders = [load_a]\ndef f(): pass")
+
+    assert not script.call().unchecked
 
 
 @pytest.mark.parametrize(("seed", "is_named"), [("0", True), ("", False)])
