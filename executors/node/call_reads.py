@@ -215,6 +215,8 @@ class Watcher:
         if isinstance(given, int):  # A descriptor, whose path was noted when it was opened.
             return
         path = os.path.abspath(os.fsdecode(given))
+        if path.startswith(f"{self._own_folder}.call.pyz"):  # Libraries search all of `sys.path`.
+            return
         if path.startswith(self._own_folder):
             if use in (_READ, _LISTED) and not os.path.exists(path):
                 self._note_lacking(path[len(self._own_folder) :])
