@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import shlex
 import sys
 import threading
 import time
@@ -102,7 +103,6 @@ class ClusterExecutor(Executor):
         """The `Run`, with the calls' status, logs and results.  It can be read after its end."""
         self._folder, self._trust, self._resumes = own.files.path, trust, resume
         self._equal_calls: Counter[str] = Counter()
-        self._unfinished = {job.values.get("call") for job in own.found if not job.result}
         try:
             self._packer, self._packing = calls.Packer(own.copy, own.surroundings), threading.Lock()
             self._follower = Follower(own, start_s)
@@ -114,7 +114,7 @@ class ClusterExecutor(Executor):
         weakref.finalize(self, setattr, self._follower, "is_closed", True)
 
     def __repr__(self) -> str:
-        logs = f"{self.run.hint('logs')} shows their output"
+        logs = f"`cluster-reconciler logs -r {shlex.quote(self.run.name)}` shows their output"
         return f"<ClusterExecutor {self.run.name}: {self._follower.counts()}; {logs}>"
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> CallFuture[T]:
@@ -122,7 +122,7 @@ class ClusterExecutor(Executor):
         follower, trust = self._follower, self._trust
         if follower not in _followers:
             raise RuntimeError("a forked process cannot use its parent's executor; make a new one")
-        follower.refuse_if_over()
+        follower.expect_call()
         future: CallFuture[T] = CallFuture(follower)
         with self._packing:
             try:
@@ -139,13 +139,13 @@ class ClusterExecutor(Executor):
         follower.warn_once(call.warnings)
         path = self._folder / row["call"]
         # An earlier script's call may be running, and still reads from its archive.
-        if not (row["call"] in self._unfinished and path.exists()):
+        if not (row["call"] in follower.earlier_unfinished and path.exists()):
             call.save(path)
 
         def read(folder: str, is_own: bool) -> object:
             return read_outcome(folder, key, classes, trust=trust or is_own, warn=follower.warn)
 
-        follower.add(OpenCall(future, row, read, call.unchecked))
+        follower.add(OpenCall(future, row, read, call.unchecked, call.state))
         return future
 
     def map(
