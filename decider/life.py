@@ -108,7 +108,7 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     They are copied to the new machine, so that the command finds its checkpoints there.
     """
     set_up: str = ""
-    """The text of the `setup` command that has succeeded on the node's machine, or "" if none has.
+    """The `setup_key` of the setup that has succeeded on the node's machine, or "" if none has.
     """
     has_run: bool = False
     """Whether the command has begun on this machine, so that there may be outputs."""

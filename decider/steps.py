@@ -324,7 +324,7 @@ def _boot_of(life: Life, boot: BootSpec) -> BootSpec:
         return boot
     return replace(
         boot,
-        start_swactor_command=boot.lifecycle.setup,
+        start_swactor_command=boot.lifecycle.setup_line,
         args=(),
         verify_commands=(),
         verify_time=None,

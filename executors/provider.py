@@ -526,7 +526,9 @@ class HasBootOptions(Protocol):
 
     @property
     def boot_options(self) -> Collection[str]:
-        """Return which of "ready.http", "stop_signal", "before_stop" and "inputs" are supported."""
+        """Return which of these are supported: "ready.http", "stop_signal", "before_stop", "inputs"
+        and "requirements".
+        """
 
 
 class RunLock(Protocol):

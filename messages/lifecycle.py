@@ -96,12 +96,29 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
     """The files that each task gets for itself, if the `matrix` was made from `files`."""
     matrix_table: str = ""
     """The absolute local path of the table that the `matrix` was read from.  It is no code."""
+    requirements: str = ""
+    """The absolute local path of the file from which each host builds a Python environment."""
+    requirements_digest: str = ""
+    """A digest of that file and of those that it names.  `Group` and the loader fill it in."""
 
     def __hash__(self) -> int:
         """Hash only `retries`.  The default hash would fail on the dict `inputs`, and existing
         callers may need this class to be hashable.
         """
         return self.retries
+
+    @property
+    def setup_line(self) -> str:
+        """Return the command line of the node's setup, or "" if it has none.
+
+        A node with `requirements` always has a setup, because its environment is built then.
+        """
+        return self.setup or ("true" if self.requirements_digest else "")
+
+    @property
+    def setup_key(self) -> str:
+        """Return a text that changes whenever a machine must repeat its setup, or "" for none."""
+        return "\n".join(filter(None, (self.setup_line, self.requirements_digest)))
 
     @property
     def time_to_set_up(self) -> timedelta:
@@ -206,6 +223,7 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
             final_exit_codes=(),
             matrix_files=self.matrix_files and self.matrix_files.of_one_task(),
             matrix_table="",
+            requirements="",
         )
 
 
@@ -300,6 +318,8 @@ def faults_of_lifecycle(lifecycle: Lifecycle) -> Iterator[str]:
         yield f"retries must be at least 0, found {lifecycle.retries}"
     if "\0" in lifecycle.setup:
         yield "setup has a NUL character; remove it"
+    if bool(lifecycle.requirements) != bool(lifecycle.requirements_digest):
+        yield "requirements needs the digest of its files; give the key to Group, which reads them"
     for path in lifecycle.outputs:
         if why := why_no_output(path):
             yield f"outputs cannot have {path!r}: {why}; give a relative path such as 'model.pt'"

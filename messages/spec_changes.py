@@ -142,7 +142,7 @@ def of_the_machine(spec: LogicalNodeSpec) -> LogicalNodeSpec:
     if files := boot.matrix_files:
         lifecycle = replace(lifecycle, matrix_files=files.of_one_task())
     if boot.lifecycle.reuse:  # A task cannot run another setup on a reused machine.
-        setup = boot.lifecycle.setup if is_pooled(spec) else ""
+        setup = boot.lifecycle.setup_key if is_pooled(spec) else ""
         lifecycle = replace(lifecycle, reuse=True, setup=setup)
     kept = BootSpec(boot.ssh_user, mounts=boot.mounts, lifecycle=lifecycle)
     return replace(_without_options(spec, COPY, *OF_THE_NEXT_MACHINE), boot=kept)
@@ -159,6 +159,7 @@ def with_moved_files(boot: BootSpec, move: Move) -> BootSpec:
         boot.lifecycle,
         inputs={name: move.path(p) for name, p in boot.lifecycle.inputs.items()},
         task_inputs={name: move.path(p) for name, p in boot.lifecycle.task_inputs.items()},
+        requirements=boot.lifecycle.requirements and move.path(boot.lifecycle.requirements),
     )
     if lifecycle and (files := lifecycle.matrix_files):
         lifecycle = replace(lifecycle, matrix_files=replace(files, folder=move.path(files.folder)))

@@ -30,7 +30,7 @@ class CodeChanged(Struct, frozen=True, gc=False, tag=True):
 
 
 class CommandChanged(Struct, frozen=True, gc=False, tag=True):
-    """The command has changed, or its setup, image or variables."""
+    """The command has changed, or its setup, requirements, image or variables."""
 
 
 class EnvFileChanged(Struct, frozen=True, gc=False, tag=True):

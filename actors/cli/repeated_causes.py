@@ -2,6 +2,8 @@
 
 import re
 
+from cluster_reconciler.executors.node.reasons import NOT_BUILT
+
 _EXIT = re.compile(r"(exited with code [1-9]\d*: )(.{30,}?)( \(restart \d+ in [^()]*\))?$")
 """Matches the report of an exit whose quoted line is longer than a reference to it would be."""
 REMEMBERED_MAX = 1000
@@ -27,7 +29,8 @@ class RepeatedCauses:
         if match is None:
             return text
         first, time, left = self._printed.get(match[2], ("", "", 0))
-        if left and first != node:
+        # An installer's error is long, and the same in each try.
+        if left and (first != node or NOT_BUILT in text):
             self._printed[match[2]] = first, time, left - 1
             return f"{text[: match.start(2)]}same as {first}{time}{match[3] or ''}"
         if len(self._printed) >= REMEMBERED_MAX:

@@ -36,7 +36,7 @@ from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_table
 from cluster_reconciler.actors.start.program_run import inform, mode_of
 from cluster_reconciler.actors.start.table import StartStep, Way
-from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.executors.kinds import BUILT_IN, DEFAULT
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -167,6 +167,8 @@ class CallRun:
         elif "parallel" in given and (given.get("setup") or table.get("setup")):
             defaults["reuse"] = True
         python = shlex.quote(sys.executable) if kind == "process" else "python3"
+        if given.get("requirements", table.get("requirements") if kind in BUILT_IN else None):
+            python = "python3"  # The environment's comes first on the PATH.
         keys = group_keys(str(self.files.path), self._settings.python or python, given)
         return defaults | keys | {"open_matrix": True}
 

@@ -40,7 +40,10 @@ __all__ = ["FAILED", "is_foreign", "read_outcome", "reads_of"]
 
 _FAILURES: dict[str, tuple[type[Exception], str]] = {
     "python": (PythonMismatch, "{}; install that version there, and name it with python="),
-    "missing": (MissingModule, "{} on the node; install it with setup=, or choose another python="),
+    "missing": (
+        MissingModule,
+        "{} on the node; add it to requirements=, or choose another python=",
+    ),
     "unloadable": (NotPicklable, "the node cannot unpickle the function or an argument: {}"),
     "unpicklable": (NotPicklable, "the returned value cannot be pickled: {}; return plainer data"),
 }

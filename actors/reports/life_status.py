@@ -31,6 +31,7 @@ from cluster_reconciler.decider.state import (
 )
 from cluster_reconciler.messages import (
     Fetching,
+    Lifecycle,
     LogicalNodeId,
     NodeGroupId,
     RunNodeGroupSpec,
@@ -190,7 +191,8 @@ class Lives:
         if node.intent is DELETING:
             return self._fetch(node, life)
         if life.runs and life.is_setup and life.began_at and node.active_bootstrap is not None:
-            return Wait("its setup", later(life.began_at, lifecycle_of(node).time_to_set_up))
+            lifecycle = lifecycle_of(node)
+            return Wait(_setup_words(lifecycle), later(life.began_at, lifecycle.time_to_set_up))
         is_idle = not life.may_run and node.pending is None and node.missing is None
         if is_idle and is_live(node) and node.record.connection is not None:
             return self._between_lives(node, life)
@@ -330,3 +332,9 @@ def _is_job(group: RunNodeGroupSpec) -> bool:
 def _failed_at(node: ManagedNode) -> datetime | None:
     end = node.life.end if node.life else None
     return end.at if end and end.result is JobResult.FAILED else None
+
+
+def _setup_words(lifecycle: Lifecycle) -> str:
+    if not lifecycle.requirements:
+        return "its setup"
+    return "its Python environment and its setup" if lifecycle.setup else "its Python environment"

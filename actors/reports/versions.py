@@ -53,13 +53,13 @@ class Versions:
 
 
 def command_digest(boot: BootSpec, image: str) -> str:
-    """Return a hash of the settings that affect what a job computes: command, setup, image, env and
-    inputs.
+    """Return a hash of the settings that affect what a job computes: command, setup, image, env,
+    inputs and requirements.
     """
     lifecycle = boot.lifecycle or Lifecycle()
     named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
     parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
-    text = ascii(parts)
+    text = ascii(parts) + lifecycle.requirements_digest
     if files := boot.matrix_files:  # The same values mean other work with `files` than without.
         text += ascii((files.variable, bool(files.shards)))
     return sha256(text.encode()).hexdigest()[:16]

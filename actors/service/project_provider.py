@@ -7,8 +7,9 @@ from typing import Any
 
 from cluster_reconciler.actors.control.client.selection import current_project
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.shapes.schema.group_keys import PROVIDER_DEFAULTS
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
-from cluster_reconciler.executors.kinds import kind_of
+from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
 from cluster_reconciler.executors.kinds.key import Key
 from cluster_reconciler.executors.kinds.paths import (
     full_mount,
@@ -53,6 +54,8 @@ def _portable(file: str, name: str, table: dict[str, Any], has_controller: bool)
     if ":" in kind and PathFinder.find_spec(module, [os.path.dirname(file)]):
         raise RequestRefused(f"--provider: `run` can only use installed plug-ins; {remedy}")
     known, portable = kind_of(kind).provider_keys(), {}
+    if kind in BUILT_IN:
+        known = {**known, "requirements": PROVIDER_DEFAULTS["requirements"]}
     for setting, value in table.items():
         key = known.get(setting, Key())
         if has_controller and (key.is_path or key.reads or setting == "mounts"):

@@ -25,7 +25,7 @@ def once_timeout(shape: ClusterShape) -> timedelta:
     for boot in (group.boot for group in shape.groups if group.count):
         setup = (
             boot.lifecycle.time_to_set_up
-            if boot.lifecycle and boot.lifecycle.setup
+            if boot.lifecycle and boot.lifecycle.setup_line
             else timedelta(0)
         )
         longest = max(longest, time_to_verify(boot) + time_to_get_ready(boot) + setup)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypeVar, Unpack
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
-from cluster_reconciler.actors.shapes.checks.inputs import judge_inputs
+from cluster_reconciler.actors.shapes.checks.inputs import judge_inputs, judge_requirements
 from cluster_reconciler.actors.shapes.checks.jobs import (
     judge_copies,
     judge_jobs,
@@ -75,6 +75,7 @@ def _checked_spec(name: object, keys: Mapping[str, object]) -> RunNodeGroupSpec:
     document, checked = with_chosen_kinds(document, _judge, lambda _: ())
     judge_output_folders(document, checked, refuses=False, is_stored=lambda: False)
     judge_inputs(document, checked, takes_over=lambda: False)
+    judge_requirements(document, checked, is_needed=True)
     judge_copies(document, checked, starts=False)
     cautions = [_in_the_call(finding, name) for finding in document.cautions]
     if document.faults:

@@ -11,7 +11,7 @@ from msgspec import Struct, field
 from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP, judge_on_laptop
-from cluster_reconciler.actors.shapes.checks.inputs import judge_inputs
+from cluster_reconciler.actors.shapes.checks.inputs import judge_inputs, judge_requirements
 from cluster_reconciler.actors.shapes.checks.jobs import (
     judge_copies,
     judge_missing_outputs,
@@ -200,6 +200,7 @@ def load(
         judge_inputs(
             document, checked, takes_over=lambda: not needs_inputs or (starts and bool(stores()))
         )
+        judge_requirements(document, checked, is_needed=needs_inputs)
         judge_copies(document, checked, starts=starts)
         if starts and not document.faults:
             judge_missing_outputs(document, checked)

@@ -292,6 +292,8 @@ def version_of(stored: Stored) -> int:
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
     if any(lifecycle.matrix_files or lifecycle.matrix_table for lifecycle in lifecycles):
         return 7
+    if any(lifecycle.requirements for lifecycle in lifecycles):
+        return 7
     if shape.pinned or shape.cancelled or shape.extra_machines or shape.added_rows():
         return 6
     if any(lifecycle.task_inputs or lifecycle.final_exit_codes for lifecycle in lifecycles):

@@ -472,7 +472,7 @@ def _assumed_life(spec: LogicalNodeSpec, desired: ExpandedShape) -> Life | None:
     if (lifecycle := spec.boot.lifecycle) is None:
         return None
     size = group.count if (group := desired.lives.get(spec.group_id)) else 0
-    return Life(ANY_LIFE, may_run=True, size=size, set_up=lifecycle.setup, has_run=True)
+    return Life(ANY_LIFE, may_run=True, size=size, set_up=lifecycle.setup_key, has_run=True)
 
 
 def _fits(machine: ListedLease, spec: LogicalNodeSpec) -> bool:

@@ -136,7 +136,7 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
         result = JobResult.FAILED
     set_up = "" if end.cause is EndCause.OUTDATED else life.set_up
     if life.is_setup and result is JobResult.SUCCEEDED:
-        set_up = lifecycle.setup
+        set_up = lifecycle.setup_key
     reason = end.reason or f"ended: {end.cause}"
     if life.is_setup:
         reason = f"`setup` {reason}"

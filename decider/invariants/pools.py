@@ -42,7 +42,7 @@ def check_assignments(observed: ClusterState, plan: ReconcilePlan) -> None:
                 assignments[name], machine = assignment, nodes[assignment.node]
                 life = machine.life
                 is_fit = life and not life.may_run and is_live(machine) and not machine.pending
-                is_set_up = life and life.set_up == (lifecycle_of(node).setup or "true")
+                is_set_up = life and life.set_up == (lifecycle_of(node).setup_key or "true")
                 assert is_fit and is_set_up, f"{name}: {assignment.node} is not prepared"  # noqa: PT018
         elif node.record.lease is not None:
             task = in_use.get(node.attempt)

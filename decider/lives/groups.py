@@ -187,7 +187,7 @@ def _success_holds(node: ManagedNode, spec: LogicalNodeSpec) -> bool:
 
 def needs_setup(node: ManagedNode, life: Life) -> bool:
     """Return whether the node must run its `setup` on its machine before its command can start."""
-    is_due = lifecycle_of(node).setup not in {"", life.set_up}
+    is_due = lifecycle_of(node).setup_key not in {"", life.set_up}
     return is_due and not (is_pooled(node.record.desired) or starts_alone(node))
 
 

@@ -17,6 +17,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Collection, Iterator
 
+ENVIRONMENT_FILE = "environment"
+"""The file in a node's folder that holds the path of its Python environment."""
 LEASE_VARIABLE = "CLUSTER_RECONCILER_LEASE"
 """The environment variable that marks all processes of a node.  Its value is the node's folder."""
 WORKDIR_FILE = "workdir"
@@ -57,6 +59,29 @@ def inherited_variables() -> dict[str, str]:
                 name, _, text = definition.partition("=")
                 variables[name] = text
     return variables
+
+
+def environment_of(folder: str) -> str:
+    """Return the path of the Python environment of the node in `folder`, or "" if it has none."""
+    path = os.fsdecode(read_file(os.path.join(folder, ENVIRONMENT_FILE)))
+    return path if path and os.path.exists(f"{path}/bin/python") else ""
+
+
+def activated(env: dict[str, str], environment: str) -> dict[str, str]:
+    """Return the variables `env` with a Python environment, if any, first on the PATH."""
+    if not environment:
+        return env
+    path = os.pathsep.join([f"{environment}/bin", *os.get_exec_path(env)])
+    return {**env, "PATH": path, "VIRTUAL_ENV": environment}
+
+
+def path_prelude(shell: list[str]) -> str:
+    """Return what a command line must begin with to keep its Python environment first on the PATH.
+
+    A login shell, such as `bash -l`, sets the PATH anew.
+    """
+    is_posix = len(shell) > 1 and os.path.basename(shell[0]) in {"sh", "bash", "dash", "ksh", "zsh"}
+    return 'PATH="${VIRTUAL_ENV:+$VIRTUAL_ENV/bin:}$PATH"; ' if is_posix else ""
 
 
 def boot_id() -> str:

@@ -80,6 +80,25 @@ class Setup(TypedDict):
     seconds: float
 
 
+class Environment(TypedDict):
+    """The Python environment of a group's `requirements`.  See `environment.py`."""
+
+    digest: str
+    name: str
+    """The name of the first file, such as "requirements.txt"."""
+    files: str
+    """The packed files, or "" if the reconciler no longer has them."""
+    program: str
+    """The source text of `environment.py`."""
+    python: str
+    state_dir: str
+    """The state directory that keeps it, or "" for the one two levels above the node's folder."""
+    may_borrow: bool
+    """Whether it may use the packages of the machine's Python."""
+    seconds: float
+    """The time limit of the build."""
+
+
 class GiveBack(TypedDict):
     """The settings for releasing an idle Slurm job or pod while no reconciler is connected.
 
@@ -205,6 +224,7 @@ class _SpecOptions(TypedDict, total=False):
     """
     is_setup: bool
     setup: Setup
+    environment: Environment
     fetch_timeout: float
     """How long the machine waits for its outputs to be fetched.  It is set only if there are
     outputs.
@@ -282,6 +302,8 @@ class _StateOptions(TypedDict, total=False):
     """
     sets_up: bool
     """Whether the `setup` command is running."""
+    builds_for: float
+    """The most seconds that the build of the Python environment has left, while it runs."""
     awaits_gang: bool
     """Whether this node is still waiting for the other nodes that must start together with it.  The
     field is absent until the node's own setup is done.

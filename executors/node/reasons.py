@@ -40,6 +40,7 @@ ANOTHER_BOOT = "it was started with another command or environment"
 NO_OUTPUT = "it printed nothing"
 TIME_LIMIT = "did not end within its time_limit"
 SETUP_TIME = "did not end within its setup_time"
+NOT_BUILT = "could not install `requirements`: "
 MAKE_A_JOB = 'if it is meant to end, set restart = "on-failure"'
 RAISE = "if it needs longer, raise"
 """The advice in timeout messages, as in "if it needs longer, raise stop_time"."""
@@ -103,6 +104,12 @@ def left_running(commands: list[str], seconds: float) -> str:
 def time_limit_passed(seconds: float, *, is_setup: bool) -> str:
     """Return the message for a command or setup that exceeded its time limit."""
     return f"{SETUP_TIME if is_setup else TIME_LIMIT} of {seconds:g} s"
+
+
+def not_built(code: int | None, error: str) -> str:
+    """Return the message for a failed build of a Python environment.  `code` is its exit code."""
+    how = "" if code is None else f"the build {how_it_ended(code)}: "
+    return f"{NOT_BUILT}{how}{shortened(error) or NO_OUTPUT}"
 
 
 def keeper_gone(*, has_booted: bool) -> str:

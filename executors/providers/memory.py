@@ -72,7 +72,7 @@ class MemoryProvider:
     """A provider for tests, with in-memory machines.  Its attributes may be changed at any time."""
 
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
+    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
 
     def __init__(
         self,

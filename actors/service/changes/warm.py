@@ -118,9 +118,12 @@ def run_again(desired: DesiredShape, new: LoadedShape, request: Again) -> tuple[
             why = why_set_up(job.setup, group.shape.options.get(COPY, ""), edited)
             if before != after and not edited:
                 why = "it is not known which files were edited"
-            had, has = (node.life.set_up, old.env, old.env_file), (job.setup, now.env, now.env_file)
+            had = node.life.set_up, old.env, old.env_file
+            has = job.setup_key, now.env, now.env_file
             if had != has or any(_newer(now.env_file, node.started_at)):
                 why = "its text or its variables have changed"
+                if lifecycle_of(node).requirements_digest != job.requirements_digest:
+                    why = "the requirements have changed"
             if why:
                 yield name
             if job.setup != "true":

@@ -1,4 +1,4 @@
-"""Checks `inputs` and `env_file` against the files on this machine, and against the other keys."""
+"""Checks `inputs`, `env_file` and `requirements` against this machine's files and other keys."""
 
 import os
 import threading
@@ -14,7 +14,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     output_entries,
 )
 from cluster_reconciler.actors.shapes.checks.values import Checked
-from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of
+from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of, requirements_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
@@ -73,6 +73,34 @@ def judge_inputs(document: Document, checked: Checked, *, takes_over: Callable[[
                 document.fault(key_path, expected, found_text, hint=hint)
     if sent:
         _judge_links(document, sent)
+
+
+def judge_requirements(document: Document, checked: Checked, *, is_needed: bool) -> None:
+    """Check that an environment can be built from each group's `requirements`.
+
+    Unless `is_needed`, unusable files give a notice.  A takeover needs them: without their digest
+    it would restart the running jobs.
+    """
+    for path, group in checked.groups.items():
+        key_path = key_path_of(document, path, "requirements")
+        if key_path not in document.positions:
+            key_path = ("providers", group.provider, "requirements")
+        if document.has_fault(key_path) or not (file := requirements_of(document.file, group)):
+            continue
+        from cluster_reconciler.executors import requirements
+
+        if checked.providers[group.provider].kind == "docker":
+            remedy = "install the packages in the image or in `setup`, and remove requirements"
+            document.conflict(key_path, "on Docker the image is the environment", remedy)
+            continue
+        try:
+            requirements.read(file)
+        except requirements.Unusable as unusable:
+            cause, _, remedy = printable(str(unusable)).rpartition("; ")
+            if is_needed:
+                document.conflict(key_path, cause, remedy)
+            else:
+                document.notice(key_path, f"{cause}; {remedy}")
 
 
 def _judge_task_inputs(document: Document, checked: Checked, path: Path) -> None:

@@ -449,7 +449,8 @@ def _ineffective_keys(
         how = "is never tried again" if restart == "never" else "restarts without a limit"
         cause = f'with restart = "{restart}" the command {how}'
         yield "retries", cause, 'write restart = "on-failure", or remove retries'
-    is_idle = group.of_lifecycle("setup_time") and not group.of_lifecycle("setup")
+    has_setup = group.of_lifecycle("setup") or group.of_lifecycle("requirements")
+    is_idle = group.of_lifecycle("setup_time") and not has_setup
     if is_idle and is_written("setup_time") and not document.was_tried("setup", path):
         yield "setup_time", "this group has no setup", "add one, or remove setup_time"
     is_idle = group.of_lifecycle("checkpoint_every") and not group.of_lifecycle("checkpoints")

@@ -242,8 +242,8 @@ class GroupKeys(TypedDict, total=False):
         Key(
             "Where the command starts again.  On the same machine, its files stay.  Default: "
             '"same-machine" for a job, on a built-in cloud or scheduler, and with `setup`, '
-            '`time_limit`, `together`, `inputs`, `outputs` or `after`; else "new-machine", as also '
-            "for a gang with `checkpoints`.",
+            "`requirements`, `time_limit`, `together`, `inputs`, `outputs` or `after`; else "
+            '"new-machine", as also for a gang with `checkpoints`.',
             choices=get_args(RestartOn),
             to="boot.lifecycle.restart_on",
         ),
@@ -267,6 +267,16 @@ class GroupKeys(TypedDict, total=False):
             replaces=False,
         ),
     ]
+    requirements: Annotated[
+        PathText,
+        Key(
+            "A requirements.txt, or a pyproject.toml with a uv.lock.  Each host builds a Python "
+            "environment from it once, which comes first on the PATH.",
+            to="boot.lifecycle.requirements",
+            is_path=True,
+            hint='such as requirements = "requirements.txt"',
+        ),
+    ]
     setup: Annotated[
         PathText,
         Key(
@@ -277,7 +287,7 @@ class GroupKeys(TypedDict, total=False):
     setup_time: Annotated[
         Duration | None,
         Key(
-            "The time limit of `setup`.  Default: 1h.",
+            "The time limit of `setup` and of building `requirements`.  Default: 1h.",
             to="boot.lifecycle.setup_time",
             replaces=False,
             expected=partial(expected_time, "setup_time"),
@@ -394,7 +404,9 @@ SHORT_FORMS = {name: key for name, key in GROUP_KEYS.items() if key.to}
 """The group keys that are shorthand for a nested setting, such as `env` for `boot.env`."""
 LIFECYCLE_KEYS = {name: key for name, key in SHORT_FORMS.items() if "lifecycle" in key.destination}
 """The group keys that set the field of the same name in `boot.lifecycle`."""
-PROVIDER_DEFAULTS = {name: GROUP_KEYS[name] for name in ("setup", "setup_time", "env")}
+PROVIDER_DEFAULTS = {
+    name: GROUP_KEYS[name] for name in ("requirements", "setup", "setup_time", "env")
+}
 """The common group keys for which the table of any built-in kind can give defaults.  In a plug-in's
 table, these names are arguments of the plug-in.
 """

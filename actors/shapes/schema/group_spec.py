@@ -67,15 +67,17 @@ def set_ignored_aside(group: GroupTable, provider: ProviderEntry) -> GroupTable:
 
 
 def with_defaults(group: GroupTable, provider: ProviderEntry) -> GroupTable:
-    """Return the group with the `setup` and `env` of its provider's table filled in.
+    """Return the group with the defaults of its provider's table filled in.
 
-    The group's own `setup` wins, even if it is empty.  So does each variable of its `env` and
-    `matrix`.
+    The group's own `setup` or `requirements` wins, even if it is empty.  So does each variable of
+    its `env` and `matrix`.
     """
     short, boot, defaults = dict(group.short), group.boot, provider.settings
-    if "setup" in defaults and not group.of_lifecycle("setup"):
-        short.setdefault("setup", defaults["setup"])
-    if "setup_time" in defaults and short.get("setup") and not group.of_lifecycle("setup_time"):
+    for name in ("setup", "requirements"):
+        if name in defaults and not group.of_lifecycle(name):
+            short.setdefault(name, defaults[name])
+    has_setup = short.get("setup") or short.get("requirements")
+    if "setup_time" in defaults and has_setup and not group.of_lifecycle("setup_time"):
         short["setup_time"] = defaults["setup_time"]
     if "env" in defaults:
         swept = {name for row in group.matrix for name in row}
@@ -134,6 +136,10 @@ def spec_of(
     if names:
         names.update(spec.shape.options.get(ENABLE, "").split())
         spec = _with(spec, ("shape", "options", ENABLE), " ".join(sorted(names)))
+    if lifecycle and lifecycle.requirements:
+        from cluster_reconciler.executors.requirements import digest_of  # noqa: PLC0415  # slow
+
+        lifecycle = replace(lifecycle, requirements_digest=digest_of(lifecycle.requirements))
     boot, join = spec.boot, spec.swarm_join
     # Without verify lines the limit means nothing, so writing it must replace no node.
     verify_time = (boot.verify_time or VERIFY_TIME) if boot.verify_commands else None
@@ -188,6 +194,7 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
         lifecycle = replace(lifecycle, restart_on="new-machine")
     has_steps = (
         lifecycle.setup
+        or lifecycle.requirements
         or lifecycle.time_limit
         or lifecycle.together
         or lifecycle.outputs
@@ -208,7 +215,15 @@ def lifecycle_of(file: str, group: GroupTable) -> Lifecycle | None:
         task_inputs=resolved(lifecycle.task_inputs),
         matrix_files=group.matrix_files,
         matrix_table=group.matrix_table,
+        requirements=requirements_of(file, group),
+        requirements_digest="",  # `spec_of` reads the files.
     )
+
+
+def requirements_of(file: str, group: GroupTable) -> str:
+    """Return the absolute path of the group's `requirements`, or "" if it has none."""
+    written = group.short.get("requirements") or (group.boot.lifecycle or Lifecycle()).requirements
+    return os.path.normpath(full_path(file, written)) if written else ""
 
 
 def long_form(group: RunNodeGroupSpec, key: Key) -> Any:  # noqa: ANN401
@@ -230,13 +245,18 @@ def files_of(file: str, group: GroupTable, provider: ProviderEntry) -> list[str]
     settings have `reads` set on their `Key`.
     """
     keys = kinds.kind_of(provider.kind).group_keys
-    return [
+    files = [
         full_path(file, value)
         for name, key in keys.items()
         if key.reads
         for value in (group.short.get(name), long_form(group, key), provider.settings.get(name))
         if value
     ]
+    if requirements := requirements_of(file, group):
+        from cluster_reconciler.executors.requirements import paths_of  # noqa: PLC0415  # slow
+
+        files += paths_of(requirements)
+    return files
 
 
 def _merged(file: str, key: Key, short: Any, long: Any, default: Any) -> object:  # noqa: ANN401

@@ -18,6 +18,11 @@ from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.boot import PORT_MAX, expected_time, expected_url
 from cluster_reconciler.messages.money import Budget, expected_dollars
 
+_OF_LIFECYCLE = LIFECYCLE_KEYS | {
+    "requirements_digest": Key(
+        "Ignored, since the loader computes it.", name="requirements_digest", types=(str,)
+    )
+}
 OWN_KEY = re.compile(r"^(x-|\$schema$)")
 """A pattern for ignored top-level keys: `x-` keys for YAML anchors, and `$schema`."""
 
@@ -273,7 +278,7 @@ def keys_of(table: type) -> Keys:
     For a group, provider-specific keys are not included.
     """
     if table is messages.Lifecycle:
-        return LIFECYCLE_KEYS
+        return _OF_LIFECYCLE
     if table is RunNodeGroupSpec:
         return GROUP_KEYS
     return declared(table, **_IN_MESSAGES.get(table, {}))

@@ -83,6 +83,8 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     login = inherited_variables()
     folder = directories.folder(name)
     spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)
+    if "environment" in spec:
+        spec["environment"]["state_dir"] = os.path.dirname(directories.root)
     add_gang_hosts(spec)
     directories.write(name, START_FILE, request["start"])
     logs = [path for paths in spec["sources"].values() for path in paths]

@@ -31,6 +31,8 @@ from cluster_reconciler.executors.node.frames import DATA_BYTES_MAX, LOOK_S, NOD
 from cluster_reconciler.executors.node.loop import Loop
 from cluster_reconciler.executors.node.machine import (
     LEASE_VARIABLE,
+    activated,
+    environment_of,
     inherited_variables,
     read_record,
 )
@@ -265,7 +267,8 @@ def _environment(order: Order) -> dict[str, str]:
         login = inherited_variables()
         if "slot" in (record := read_record(order["folder"], RECORD_FILE)):
             login["CLUSTER_RECONCILER_SLOT"] = str(record["slot"])
-    return {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
+    env = {**login, **order["env"], LEASE_VARIABLE: order["folder"]}
+    return activated(env, environment_of(order["folder"]))
 
 
 def _fork(work: Callable[[], object]) -> int:

@@ -43,6 +43,9 @@ LOST_A_PROCESS = "exited with code 0, but one of its processes ran out of memory
 KILLED = 128 + signal.SIGKILL
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
 PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
+LACKS_AN_ENVIRONMENT = 'requirements = "requirements.txt" gives nodes a `python` with your packages'
+LACKS_A_PACKAGE = "if it is a package, add it to the file that `requirements` names"
+_PYTHON_FAULT = r"No module named|\b(python[\d.]*|pip3?): (command )?not found"
 
 _KILL_COUNTS = {
     "memory": "/sys/fs/cgroup/memory{}/memory.oom_control",
@@ -65,6 +68,10 @@ class Shell:
         """The shell's path, followed by the arguments that come before `-c`."""
         self.files_hint = ""
         """A hint that is added to "No such file" errors, or "" if there is none."""
+        self.python_hint = LACKS_AN_ENVIRONMENT
+        """A hint that is added if Python or one of its modules is missing."""
+        self.prelude = ""
+        """The text that each command line begins with."""
 
     def choose(self, program: list[str]) -> bool:
         """Select `program` as the shell.  Return False if it is not found on the node's PATH."""
@@ -90,6 +97,7 @@ class Command:
         self._directory = shell.directory
         leaves_folder = line.lstrip("( \t\n").split()[:1] == ["cd"]
         self._files_hint = "" if leaves_folder else shell.files_hint
+        self._python_hint = shell.python_hint
         self.begun, self._ended = time.monotonic(), NEVER
         self._last: deque[str] = deque(maxlen=LAST_LINES)
         self._last_error = ""
@@ -179,8 +187,15 @@ class Command:
         lines = [as_terminal_shows(text).strip() for text in (*self._last, self._last_error)]
         line = last_words_in(lines, self._line)
         words = shortened(line.replace(f"{self._directory}/", ""), QUOTED_MAX)
+        if re.search(_PYTHON_FAULT, line):
+            return f"{words}; {self._python_hint}"
         misses_a_file = "No such file" in line or ("./" in line and "not found" in line)
         return f"{words}; {self._files_hint}" if misses_a_file and self._files_hint else words
+
+    def last_error(self) -> str:
+        """Return the last line of the command's stderr that may say why it has failed."""
+        self.drain()
+        return as_terminal_shows(self._last_error).strip()
 
     def with_details(self, cause: str) -> str:
         """Return `cause`, followed by the command line and its last lines of output."""
@@ -237,7 +252,7 @@ def _spawn(shell: Shell, line: str, out: int, err: int) -> int:
     with suppress(OSError, ValueError):  # An earlier command may have removed it.
         os.mkdir(shell.directory, 0o700)
     try:
-        return run([*shell.program, "-c", line], shell.directory, shell.env)
+        return run([*shell.program, "-c", shell.prelude + line], shell.directory, shell.env)
     except (OSError, ValueError) as error:
         if isinstance(error, OSError) and error.filename is None:  # There was no child.
             raise

@@ -32,6 +32,13 @@ from cluster_reconciler.executors.node.keeper.logs import STREAMS, Logs, encoded
 from cluster_reconciler.executors.node.keeper.main_process import stop_main_first
 from cluster_reconciler.executors.node.keeper.pod import PodLog
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
+from cluster_reconciler.executors.node.keeper.python_environment import (
+    activate,
+    forget,
+    is_at_hand,
+    prepare_build,
+    remove_build,
+)
 from cluster_reconciler.executors.node.keeper.readiness import Readiness
 from cluster_reconciler.executors.node.keeper.spool import SPOOL_COST
 from cluster_reconciler.executors.node.keeper.steps import (
@@ -67,6 +74,7 @@ from cluster_reconciler.executors.node.reasons import (
     STOPPED,
     before_stop_killed,
     left_running,
+    not_built,
     time_limit_passed,
     verify_timed_out,
 )
@@ -169,6 +177,9 @@ class Keeper:
         """
         self._setup: Command | None = None
         """The node's `setup` command if it is running or has failed, or else None."""
+        self._build_until: float | None = None
+        """The deadline of the build of the Python environment, while that runs."""
+        self._build_took = 0.0
         self._before_stop: Command | None = None
         self._outputs: list[Command | Tail] = []
         self._swarm: SwarmClient | None = None
@@ -181,6 +192,7 @@ class Keeper:
             OF_KEEPER.keep_outputs(self._spec["fetch_timeout"])
         try:
             self._prepare()
+            self._provide_environment()
             if "setup" in self._spec:
                 self._set_up(self._spec["setup"])
             if self._gang is not None:
@@ -232,11 +244,39 @@ class Keeper:
         if needs_interface and address and (interface := interface_of(address)):
             shell.env["GLOO_SOCKET_IFNAME"] = interface
 
+    def _provide_environment(self) -> None:
+        spec = self._spec
+        if "environment" in spec:
+            if not is_at_hand(spec):
+                self._build_environment(spec["environment"]["seconds"])
+            activate(self._shell, spec["folder"])
+        elif not self._is_first:
+            forget(spec["folder"])
+
+    def _build_environment(self, seconds: float) -> None:
+        try:
+            build = self._run(prepare_build(self._spec), self._logs.source)
+            self._build_until = build.begun + seconds
+            self._enter("verifying")
+            has_ended = self._wait(build.has_ended, seconds)
+        except OSError as error:
+            raise Over("start", not_built(None, str(error))) from None
+        finally:
+            self._build_until = None
+            remove_build(self._spec["folder"])
+        if not has_ended:
+            late = f"it {time_limit_passed(seconds, is_setup=True)}; {RAISE} setup_time"
+            raise Over("time_limit", not_built(None, late))
+        error = build.last_error()
+        if build.code != 0:
+            raise Over("check", not_built(build.code, error))
+        self._build_took = build.ran()
+
     def _set_up(self, setup: Setup) -> None:
         if read_file(SET_UP_FILE) != setup["digest"].encode():
             self._setup = self._run(setup["command"], self._logs.source)
             self._enter("verifying")
-            if not self._wait(self._setup.has_ended, setup["seconds"]):
+            if not self._wait(self._setup.has_ended, setup["seconds"] - self._build_took):
                 late = time_limit_passed(setup["seconds"], is_setup=True)
                 raise Over("time_limit", self._setup.with_details(late))
             self._setup.check_memory()
@@ -306,6 +346,8 @@ class Keeper:
         if line := self._spec["command"]:
             self._command = self._run(line, lambda name: self._awaited(self._logs.source(name)))
         self._overdue_at = time.monotonic() + self._spec.get("time_limit", NEVER)
+        if self._spec.get("is_setup"):  # The build and the setup share `setup_time`.
+            self._overdue_at -= self._build_took
         self._hold_at = 0.0  # Pass the new deadline to the machine's timer at once.
         self._stage = "running"
         self._save_at = time.monotonic() + (BRIEF_S if self._may_end else SAVE_SOON_S)
@@ -432,6 +474,8 @@ class Keeper:
                 self._reason = self._shell.mask.text(reason)
         begun = command or self._setup
         ran = begun.ran() if begun else None
+        if ran is not None and self._spec.get("is_setup"):
+            ran += self._build_took
         if self._setup is not None and self._reason and cause in {"exit", "time_limit"}:
             self._reason = f"`setup` {self._reason}"
         self._end = new_end(number, cause, self._reason or STOPPED, code, ran)
@@ -636,6 +680,8 @@ class Keeper:
         }
         if self._setup is not None and self._stage == "verifying":
             state["sets_up"] = True
+        if self._build_until is not None:
+            state["builds_for"] = max(0.0, self._build_until - time.monotonic())
         if self._awaits_gang is not None:
             state["awaits_gang"] = self._awaits_gang
         if self._end is not None:

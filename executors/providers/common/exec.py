@@ -10,6 +10,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.inside import Connect, Read, Request, Run, Sync, Write
 from cluster_reconciler.executors.node.exec.client import Order
 from cluster_reconciler.executors.node.frames import SIZE, Kind, framed
+from cluster_reconciler.executors.node.machine import path_prelude
 from cluster_reconciler.executors.node.protocol import Spec
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.keeper_program import exec_program
@@ -31,6 +32,8 @@ class Setting(Struct, frozen=True):
     """A warning to print before an `exec` command runs, such as that the node's variables are
     missing.
     """
+    prelude: str = ""
+    """The text that each command line begins with."""
 
     @classmethod
     def of(cls, spec: Spec | None) -> "Setting":
@@ -44,7 +47,8 @@ class Setting(Struct, frozen=True):
             return cls(
                 note="`env` is not set: this reconciler has not started the node's command\n"
             )
-        return cls(spec["env"], spec.get("shell", []))
+        shell = spec.get("shell", [])
+        return cls(spec["env"], shell, prelude=path_prelude(shell) if "environment" in spec else "")
 
     def arguments(self, run: Run) -> list[str]:
         """Return the arguments with which the node's shell runs the command.
@@ -52,7 +56,7 @@ class Setting(Struct, frozen=True):
         The shell is used because it may set up an environment, as `bash -l` does.
         """
         if run.words:
-            return ["-c", "exec " + shlex.join(map(os.fsdecode, run.words))]
+            return ["-c", f"{self.prelude}exec " + shlex.join(map(os.fsdecode, run.words))]
         return [] if self.shell else ["-c", _USERS_SHELL]
 
     def variables(self, run: Run) -> dict[str, str]:

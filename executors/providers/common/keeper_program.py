@@ -32,6 +32,7 @@ MODULES = (
     "keeper.connections",
     "keeper.presence",
     "keeper.command",
+    "keeper.python_environment",
     "keeper.http_check",
     "keeper.readiness",
     "keeper.swarm_client",

@@ -11,9 +11,11 @@ from datetime import timedelta
 from functools import lru_cache
 from hashlib import sha256
 
+from cluster_reconciler.executors import requirements
 from cluster_reconciler.executors.durations import parse_text
 from cluster_reconciler.executors.node.protocol import Life, Ready, Spec
 from cluster_reconciler.executors.provider import BootstrapContext, ProviderError
+from cluster_reconciler.executors.providers.common.keeper_program import source_of
 from cluster_reconciler.executors.providers.digest import life_digest
 from cluster_reconciler.executors.redaction.secret_references import parts_to_hide
 from cluster_reconciler.executors.redaction.secret_words import secrets_of
@@ -90,6 +92,8 @@ def node_spec(
     }
     if shell:
         spec["shell"] = shell
+    if boot.lifecycle and boot.lifecycle.requirements:
+        _add_environment(spec, boot.lifecycle)
     if life and life.is_setup:
         spec["is_setup"] = True
     else:
@@ -135,6 +139,22 @@ def shell_of(boot: BootSpec) -> list[str]:
         raise ProviderError(
             f'shell has an open quote: {boot.shell!r}; give a program, such as "bash -l"'
         ) from None
+
+
+def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
+    packed = requirements.with_digest(lifecycle.requirements_digest, lifecycle.requirements)
+    spec["environment"] = {
+        "digest": lifecycle.requirements_digest,
+        "name": os.path.basename(lifecycle.requirements),
+        "files": packed.data if packed else "",  # The host may have the environment already.
+        "program": source_of("environment"),
+        "python": "python3",
+        "state_dir": "",
+        "may_borrow": True,
+        "seconds": lifecycle.time_to_set_up.total_seconds(),
+    }
+    if packed:
+        spec["secrets"] = sorted({*spec["secrets"], *parts_to_hide(packed.passwords)})
 
 
 def _add_way_to_stop(spec: Spec, boot: BootSpec) -> None:

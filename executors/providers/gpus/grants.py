@@ -153,7 +153,7 @@ class Grants:
         if group and (lifecycle := group.boot.lifecycle) and lifecycle.is_job:
             claim["is_job"] = True
             # A life record does not distinguish the end of the setup from that of the command.
-            if lifecycle.setup:
+            if lifecycle.setup_line:
                 return claim
             if lifecycle.restart == "never":
                 claim["last"] = "try"

@@ -112,7 +112,7 @@ class ProcessProvider:
     """
 
     machine_prices = "free"
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
+    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
     links_inputs = True
     settle_time = timedelta(0)
     """The time until a newly created node is sure to appear in `list_leases`.  It is zero, because

@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 import threading
 from collections.abc import Hashable, Sequence
 from contextlib import nullcontext, suppress
@@ -316,6 +317,14 @@ def local_spec(
         above = path.parent.parent.parent
         if above.name == "providers" and above.parent.resolve() == default_state_dir().resolve():
             spec = {**spec, "stable_home": str(above.parent)}
+    if "environment" in spec:
+        # The user's own packages stay out, so that what is missing shows before a move.
+        environment = spec["environment"].copy()
+        environment["may_borrow"] = False
+        environment["state_dir"] = spec.get("stable_home", "")
+        if sys.executable and not getattr(sys, "frozen", False):  # Calls need this version.
+            environment["python"] = sys.executable
+        spec = {**spec, "environment": environment}
     return {
         **spec,
         "folder": str(path),

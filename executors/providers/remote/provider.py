@@ -151,7 +151,7 @@ class MachinesProvider:
     overlap.
     """
 
-    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs")
+    boot_options = ("ready.http", "stop_signal", "before_stop", "inputs", "requirements")
     _account_keys: Callable[[], Sequence[str]] | None = None
     kind: ProviderKind
     settle_time: timedelta

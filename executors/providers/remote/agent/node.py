@@ -100,6 +100,13 @@ def directory_of(machine_directory: str, machine: AttemptIdentity, user: Attempt
     )
 
 
+def _setup_wait(state: Message) -> Wait | None:
+    """Return the wait of a node whose keeper runs the setup by itself, given its state."""
+    if "builds_for" in state:
+        return Wait("its Python environment", state["builds_for"], starts_alone=True)
+    return FOR_SETUP if state.get("sets_up") and "awaits_gang" not in state else None
+
+
 class Session(KeeperReports):
     """Tracks one execution of a command on a remote machine, and keeps the command from starting
     twice.
@@ -131,8 +138,8 @@ class Session(KeeperReports):
         """Whether the command's supervisor (its keeper) has finished, and has confirmed that none
         of the command's processes is left.
         """
-        self.sets_up = False
-        """Whether the node last reported that it runs the `setup` from `add_setup`."""
+        self.setup_wait: Wait | None = None
+        """The node's wait while it builds its environment or runs the `setup` from `add_setup`."""
         self.awaits_gang: bool | None = None
         """Whether the node is waiting for the other nodes of its gang, so that all start together.
         None until the node itself is ready to start.
@@ -148,11 +155,11 @@ class Session(KeeperReports):
         unless it has already succeeded in the node's folder.
         """
         job = self.asked.boot.lifecycle
-        if job and job.setup:
-            digest = digest_of(Lifecycle(setup=job.setup))
+        if job and job.setup_line:
+            digest = digest_of(Lifecycle(setup=job.setup_key))
             seconds = job.time_to_set_up
             self.spec["setup"] = {
-                "command": job.setup,
+                "command": job.setup_line,
                 "digest": digest,
                 "seconds": seconds.total_seconds(),
             }
@@ -711,11 +718,11 @@ class Node:
             had_ended = self.session.end is not None
             self.session.take(report)
             if report["t"] == "state" and "setup" in self.session.spec:
-                self.session.sets_up = bool(report.get("sets_up")) and "awaits_gang" not in report
+                self.session.setup_wait = _setup_wait(report)
             if report["t"] == "state" and "awaits_gang" in report:
                 self.waits(FOR_GANG if report["awaits_gang"] else None)
             elif report["t"] == "state" and "setup" in self.session.spec:
-                self.waits(FOR_SETUP if self.session.sets_up else None)
+                self.waits(self.session.setup_wait)
             if wait := self.session.wait_for_log(report):
                 self.waits(wait)
             elif self.session.end is not None and not had_ended:
@@ -743,7 +750,7 @@ class Node:
                     end = LifeEnd(session.life, EndCause.START, str(error), is_unfit=is_unfit)
                     session.end_life(end)
                 # The first report may have come together with the answer to `attach`.
-                self.waits(FOR_SETUP if session.sets_up else None)
+                self.waits(session.setup_wait)
                 if session.end is None:
                     await self._detached.wait()
                     await asyncio.sleep(0.05)

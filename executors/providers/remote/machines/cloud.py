@@ -188,7 +188,7 @@ class Cloud:
         """Stop the command and return how it ended, or None if that is unknown."""
         record = self.records.of(identity)
         # Without a `setup`, the upload is part of the command's start.  A gang may have begun.
-        is_plain = not (record.lifecycle.setup or record.lifecycle.together)
+        is_plain = not (record.lifecycle.setup_line or record.lifecycle.together)
         node = record.node if is_plain and record.has_died and record.bill.offer else None
         if node and (unbegun := node.end_before_start(life)):
             return unbegun

@@ -1,0 +1,268 @@
+"""Finds or builds the Python environment of a group's `requirements`.  A keeper runs this file as a
+script, with the node's shell, variables and Python.
+
+    HOME/KEY            a link to the finished environment; nothing else marks it as complete
+    HOME/KEY.HOST.ID    an environment, which is finished only if that link leads to it
+    HOME/KEY.lock       locked during a build
+    HOME/KEY.failed     the error of the last build
+
+KEY is the digest of the files and of the Python.  Each build has a folder of its own, so neither
+the installer of a killed build nor a disk whose locks exclude no other host can spoil one.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import site
+import sys
+import zlib
+from contextlib import suppress
+
+# ruff: noqa: PLC0415  # Finding a finished environment must be quick.
+
+FRAMEWORKS = {"torch", "jax", "tensorflow"}
+"""A remote machine's Python that has one of these lends the environment all its packages.  They
+take gigabytes, and were chosen to fit the machine's GPUs.
+"""
+NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
+ERROR_LINES = 6
+
+
+class BuildFailed(Exception):
+    """Raised with the installer's error, in one line."""
+
+
+def main(home: str, digest: str, packed: str, name: str, result: str, lends: str) -> None:
+    """Write the environment's path to the file `result`, or else exit with the reason.
+
+    `packed` is a file with the requirements, of which `name` is the first.  If `lends` is not
+    empty, the environment may use this Python's packages.
+    """
+    lent = _installed() if lends else {}
+    if not FRAMEWORKS.intersection(lent):
+        lent = {}
+    python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
+    system = os.uname().machine, _libc(), sorted(lent.items())
+    link = os.path.join(home, f"{digest}-{zlib.crc32(ascii((python, system)).encode()):08x}")
+    try:
+        if not _is_complete(link):
+            os.makedirs(home, 0o700, exist_ok=True)
+            _build_once(link, packed, name, lent)
+        with open(result, "wb") as file:
+            file.write(os.fsencode(os.path.realpath(link)))
+    except (BuildFailed, OSError) as error:
+        sys.exit(str(error))
+
+
+def _libc() -> str | None:
+    try:
+        return os.confstr("CS_GNU_LIBC_VERSION")
+    except (OSError, ValueError):
+        return None
+
+
+def _installed() -> dict[str, str]:
+    """Return the version of each distribution of this Python, by its normalised name."""
+    versions = {}
+    for folder in filter(os.path.isdir, reversed(site.getsitepackages())):
+        for entry in os.listdir(folder):
+            if entry.endswith(".dist-info"):
+                name, _, version = entry[: -len(".dist-info")].rpartition("-")
+                versions[name.lower().replace("_", "-").replace(".", "-")] = version
+    return versions
+
+
+def _is_complete(link: str) -> bool:
+    return os.path.exists(f"{link}/bin/python")
+
+
+def _build_once(link: str, packed: str, name: str, lent: dict[str, str]) -> None:
+    """Build the environment, unless another node does so first.  Then share its outcome."""
+    import shutil
+    import subprocess
+    from pathlib import Path
+
+    failure = Path(f"{link}.failed")
+    earlier_failure = _stamp(f"{link}.failed")
+    prefix = f"{link}.{os.uname().nodename}."
+    with open(f"{link}.lock", "ab") as lock:
+        is_locked = _lock(lock.fileno())
+        if _is_complete(link):
+            return
+        if _stamp(f"{link}.failed") not in (None, earlier_failure):
+            raise BuildFailed(failure.read_text("utf-8"))
+        for path in failure.parent.iterdir():
+            if is_locked and str(path).startswith(prefix):  # A killed build has left it.
+                shutil.rmtree(path, ignore_errors=True)
+        with suppress(FileNotFoundError):
+            os.unlink(link)  # Its folder was removed.
+        folder = prefix + os.urandom(4).hex()
+        try:
+            _build(folder, packed, name, lent)
+            with suppress(OSError):  # After a crash, the link must not lead to empty files.
+                subprocess.run(["sync", "-f", folder], stderr=subprocess.DEVNULL, check=False)
+            with suppress(FileExistsError):
+                os.symlink(os.path.basename(folder), link)
+        except BuildFailed as error:
+            # Without the folder's random name, equal failures read the same.
+            text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
+            failure.write_text(text, "utf-8")
+            raise BuildFailed(text) from None
+        finally:
+            shutil.rmtree(f"{folder}.files", ignore_errors=True)
+            if os.path.realpath(link) != os.path.realpath(folder):
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _stamp(path: str) -> int | None:
+    try:
+        return os.stat(path).st_mtime_ns
+    except OSError:
+        return None
+
+
+def _lock(descriptor: int) -> bool:
+    """Wait for the lock.  Return False if the disk has no locks."""
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            _say("waiting for another node, which builds the same Python environment")
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+    except OSError:
+        return False
+    return True
+
+
+def _build(folder: str, packed: str, name: str, lent: dict[str, str]) -> None:
+    import shutil
+
+    files = f"{folder}.files"
+    _unpack(packed, name, files)
+    _say(f"building the Python environment of {name} in {folder}")
+    # What only this group's variables make importable must not count as installed.
+    os.environ.pop("PYTHONPATH", None)
+    os.environ["VIRTUAL_ENV"] = os.environ["UV_PROJECT_ENVIRONMENT"] = folder
+    os.chdir(files)
+    python = f"{folder}/bin/python"
+    usual = map(os.path.expanduser, ("~/.local/bin", "~/.cargo/bin"))  # ssh's PATH lacks them.
+    uv = shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
+    if name == "pyproject.toml":
+        uv = uv or _install_uv(f"{files}/.uv")
+        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+        _run(uv, "sync", "--python", python, "--no-install-project", *_sync_options(lent))
+        _lend(folder, lent)
+    elif uv and not lent:  # uv would download the lent packages again.
+        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+        _run(uv, "pip", "install", "--python", python, "-r", f"./{name}")
+    else:
+        pip = _make_with_pip(folder)
+        _lend(folder, lent)
+        _run(*pip, "-r", f"./{name}")
+
+
+def _unpack(packed: str, name: str, folder: str) -> None:
+    import json
+    from base64 import b64decode
+    from pathlib import Path
+
+    data = Path(packed).read_bytes()
+    if not data:
+        raise BuildFailed(f"{name} has changed since the run has read it; use `apply`")
+    for path, content in json.loads(zlib.decompress(b64decode(data))).items():
+        file = Path(folder, path)
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(b64decode(content))
+
+
+def _make_with_pip(folder: str) -> list[str]:
+    """Make an empty environment, and return the command that installs into it."""
+    from importlib.util import find_spec
+
+    install = "install", "--disable-pip-version-check", "--no-input", "--no-user"
+    if find_spec("ensurepip"):
+        _run(sys.executable, "-m", "venv", folder)
+        return [f"{folder}/bin/python", "-m", "pip", *install]
+    if not find_spec("pip"):
+        raise BuildFailed(NO_INSTALLER.format(sys.executable))
+    _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
+    return [sys.executable, "-m", "pip", "--python", f"{folder}/bin/python", *install]
+
+
+def _install_uv(folder: str) -> str:
+    """Install uv for this build, since pip cannot read its lock.  Return its path."""
+    _run(*_make_with_pip(folder), "uv")
+    return f"{folder}/bin/uv"
+
+
+def _sync_options(lent: dict[str, str]) -> list[str]:
+    """Return the options with which `uv sync` checks the lock, and skips what is lent."""
+    import re
+    from pathlib import Path
+
+    # To check a dynamic version, uv would build the project, whose code is not here.
+    is_dynamic = re.search(r"(?m)^\s*dynamic\s*=", Path("pyproject.toml").read_text("utf-8"))
+    lock = Path("uv.lock").read_text("utf-8")
+    options = ["--frozen" if is_dynamic else "--locked"]
+    for name, version in re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"', lock):
+        if name in lent and version in (lent[name], lent[name].partition("+")[0]):
+            options += "--no-install-package", name
+    return options
+
+
+def _lend(folder: str, lent: dict[str, str]) -> None:
+    """Let the environment use this Python's packages, after its own.
+
+    `--system-site-packages` would miss those of an image's own virtual environment.  Their programs
+    are written anew, since a `torchrun` with this Python would not see the environment.
+    """
+    if not lent:
+        return
+    from importlib.metadata import distributions
+    from pathlib import Path
+
+    sites = site.getsitepackages()
+    own = next(Path(folder).glob("lib/*/site-packages"))
+    lines = (f"import site; site.addsitedir({path!a})\n" for path in sites)
+    (own / "~of-the-machine.pth").write_text("".join(lines))
+    for point in (point for one in distributions(path=sites) for point in one.entry_points):
+        program = Path(folder, "bin", point.name)
+        if point.group == "console_scripts" and not program.exists():
+            module, _, function = point.value.partition("[")[0].strip().partition(":")
+            program.write_text(
+                f"#!{folder}/bin/python\nimport sys\nimport {module} as module\n"
+                f"if __name__ == '__main__':\n    sys.exit(module.{function}())\n"
+            )
+            program.chmod(0o755)
+
+
+def _run(*words: str) -> None:
+    """Run an installer, and pass its output on.  Raises BuildFailed."""
+    import re
+    import subprocess
+
+    lines = []
+    with subprocess.Popen(
+        words,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        encoding="utf-8",
+        errors="replace",
+    ) as process:
+        for line in process.stdout or ():
+            _say(line.rstrip())
+            lines += filter(None, [line.strip()])
+    if process.returncode:
+        starts = (n for n, line in enumerate(lines) if re.match("(?i)error|\u00d7", line))
+        error = lines[next(starts, -1) :][:ERROR_LINES]
+        raise BuildFailed(" ".join(error) or f"{words[0]} has failed without a word")
+
+
+def _say(text: str) -> None:
+    os.write(1, f"{text}\n".encode("utf-8", "replace"))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,69 @@
+"""Prepares the command that builds a node's Python environment, and puts that on the PATH."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from contextlib import suppress
+
+from cluster_reconciler.executors.node.keeper.command import LACKS_A_PACKAGE, Shell
+from cluster_reconciler.executors.node.keeper.logs import write_atomically
+from cluster_reconciler.executors.node.machine import (
+    ENVIRONMENT_FILE,
+    activated,
+    environment_of,
+    path_prelude,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from cluster_reconciler.executors.node.protocol import Environment, Spec
+
+PYTHON_VARIABLE = "CLUSTER_RECONCILER_PYTHON"
+_PROGRAM, _FILES = "build-environment.py", "requirements.packed"
+
+
+def is_at_hand(spec: Spec) -> bool:
+    """Return whether the node's setup has found the environment, and it is still there."""
+    found = os.path.basename(environment_of(spec["folder"]))
+    return not spec.get("is_setup") and found.startswith(spec["environment"]["digest"])
+
+
+def prepare_build(spec: Spec) -> str:
+    """Write the files of the build to the node's folder, and return its command line.
+
+    Raises OSError.
+    """
+    wanted: Environment = spec["environment"]
+    folder = spec["folder"]
+    program, files = os.path.join(folder, _PROGRAM), os.path.join(folder, _FILES)
+    write_atomically(program, wanted["program"].encode())
+    write_atomically(files, wanted["files"].encode())
+    state_dir = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
+    python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
+    home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)
+    lends = "lends" if wanted["may_borrow"] else ""
+    return shlex.join(
+        [python, program, home, wanted["digest"], files, wanted["name"], result, lends]
+    )
+
+
+def remove_build(folder: str) -> None:
+    """Remove the files of `prepare_build`, which may hold the password of an index."""
+    for name in (_PROGRAM, _FILES):
+        with suppress(OSError):
+            os.unlink(os.path.join(folder, name))
+
+
+def activate(shell: Shell, folder: str) -> None:
+    """Put the environment of the node in `folder` first on the PATH of all later commands."""
+    environment = environment_of(folder)
+    shell.env = activated(shell.env, environment)
+    shell.prelude = path_prelude(shell.program)
+    shell.python_hint = LACKS_A_PACKAGE
+
+
+def forget(folder: str) -> None:
+    """Make `exec` stop using an environment that the node's group no longer asks for."""
+    with suppress(OSError):
+        os.unlink(os.path.join(folder, ENVIRONMENT_FILE))

@@ -1,0 +1,250 @@
+"""Reads the files that a group's `requirements` names, and packs them for its nodes.
+
+A spec holds only a path and a digest.  The packed files stay in the memory of the process that has
+loaded the shape, so a task that starts hours later gets them as they were, whatever was edited.
+They are never stored here, because the URL of an index may hold a password.
+"""
+
+import base64
+import os
+import re
+import shlex
+import stat
+import threading
+import tomllib
+import zlib
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+
+import msgspec
+from msgspec import Struct
+
+PROJECT, LOCK = "pyproject.toml", "uv.lock"
+BYTES_MAX = 8 * 1024 * 1024
+"""The size limit of all files together.  They travel in one message of at most 16 MiB."""
+FILES_MAX = 500
+REMEMBERED_MAX = 32
+UNREADABLE = "unreadable"
+"""Stands for the digest of files that cannot be read."""
+
+_PACKAGES = ".whl", ".tar.gz", ".zip"
+_WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
+_INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
+_FIND_LINKS = re.compile(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
+_EDITABLE = re.compile(r"\s*(?:-e|--editable)")
+_PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
+_OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
+"""Matches the start of an absolute path, a variable or a URL, which the node resolves."""
+_PASSWORD = re.compile(r"://[^\s/:@]*:([^\s/@$]+)@")
+_OWN_CODE = "remove it, and send your own code with `copy`"
+
+
+class Unusable(Exception):
+    """Raised if no environment can be built from the files.  The text says what to do."""
+
+    def __init__(self, text: str, paths: tuple[str, ...] = ()) -> None:
+        super().__init__(text)
+        self.paths = paths
+
+
+class Packed(Struct, frozen=True):
+    """The files of one environment."""
+
+    digest: str
+    paths: tuple[str, ...]
+    """The files that were read."""
+    data: str
+    """The files by name, in the form that `node/environment.py` unpacks."""
+    passwords: tuple[str, ...]
+
+    def __repr__(self) -> str:
+        return f"Packed({self.digest})"
+
+
+_remembered: dict[str, Packed] = {}
+_remembering = threading.Lock()
+
+
+def read(path: str) -> Packed:
+    """Read a requirements file or a project, and the local files that it names.
+
+    Raises Unusable.
+    """
+    reader = _Reader(path)
+    try:
+        if path.endswith(".toml"):
+            reader.add_project()
+        else:
+            reader.add_requirements(path, os.path.basename(path))
+    except OSError as error:
+        cause = f"{error.filename} cannot be read: {error.strerror}"
+        raise Unusable(f"{cause}; correct the path", (*reader.paths,)) from None
+    except Unusable as unusable:
+        raise Unusable(str(unusable), (*reader.paths,)) from None
+    digest = reader.hash.hexdigest()[:16]
+    with _remembering:
+        known = _remembered.pop(digest, None)
+        data = known.data if known else _encoded(reader.files)
+        packed = _remembered[digest] = Packed(digest, (*reader.paths,), data, (*reader.passwords,))
+        if len(_remembered) > REMEMBERED_MAX:
+            del _remembered[next(iter(_remembered))]
+    return packed
+
+
+def digest_of(path: str) -> str:
+    """Return the digest of the files, or `UNREADABLE`."""
+    try:
+        return read(path).digest
+    except Unusable:
+        return UNREADABLE
+
+
+def paths_of(path: str) -> tuple[str, ...]:
+    """Return the files that the environment depends on, as far as they can be found."""
+    try:
+        return read(path).paths
+    except Unusable as unusable:
+        return unusable.paths
+
+
+def with_digest(digest: str, path: str) -> Packed | None:
+    """Return the files that had this digest, or None if they have changed and are forgotten."""
+    if digest not in _remembered:
+        with suppress(Unusable):
+            read(path)
+    return _remembered.get(digest)
+
+
+def _encoded(files: dict[str, bytes]) -> str:
+    return base64.b64encode(zlib.compress(msgspec.json.encode(files), 1)).decode()
+
+
+class _Reader:
+    """Collects the files of one environment, under the names that they get on a node.
+
+    pip and uv differ in where a relative path begins.  So all requirements files go into one
+    folder, and the paths in them are rewritten.
+    """
+
+    def __init__(self, top: str) -> None:
+        self._top = top
+        self._folder = os.path.dirname(top)
+        self._names: dict[str, str] = {}
+        self._bytes_left = BYTES_MAX
+        self.files: dict[str, bytes] = {}
+        self.paths: list[str] = []
+        self.passwords: list[str] = []
+        self.hash = sha256()
+
+    def add_requirements(self, path: str, name: str) -> None:
+        """Add a requirements file, and everything local that it refers to."""
+        self._names[os.path.realpath(path)] = name
+        lines = re.sub(r"\\\r?\n", " ", self._text(path)).splitlines()
+        lines = [re.sub(r"(^|\s)#.*", "", line) for line in lines]
+        self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()
+
+    def add_project(self) -> None:
+        """Add a `pyproject.toml` with its lock, and the local packages that the lock names."""
+        if os.path.basename(self._top) != PROJECT:
+            raise Unusable(f"this is no {PROJECT}; name that file, or a requirements.txt")
+        self.files[PROJECT] = self._text(self._top).encode()
+        lock = os.path.join(self._folder, LOCK)
+        if not os.path.exists(lock):
+            self.paths.append(lock)
+            raise Unusable(f"it has no {LOCK}; run `uv lock`, or name a requirements.txt")
+        text = self._text(lock)
+        self.files[LOCK] = text.encode()
+        if os.path.exists(settings := os.path.join(self._folder, "uv.toml")):
+            self.files["uv.toml"] = self._text(settings).encode()
+        for kind, place in dict.fromkeys(_sources_in(text)):
+            if place == "." or (kind in {"registry", "path"} and _OF_THE_NODE.match(place)):
+                continue
+            if kind not in {"registry", "path"} or os.path.normpath(place).startswith(".."):
+                cause = f"{LOCK} takes a package from {place}, which nodes do not get"
+                raise Unusable(f"{cause}; use a wheel inside the project, or an index")
+            self._add_packages(os.path.join(self._folder, place), os.path.normpath(place))
+
+    def _line(self, line: str, file: str) -> str:
+        """Add the file or folder that a line names, and return the line with its new path."""
+        if _EDITABLE.match(line) and "://" not in line:
+            cause = f"`{line.strip()}` would tie the shared environment to one folder"
+            raise Unusable(f"{cause}; {_OWN_CODE}")
+        match = _INCLUDE.match(line) or _FIND_LINKS.search(line) or _PACKAGE.match(line)
+        if match is None:
+            return line
+        written = re.sub(r"^file:(?!/)", "", match["path"].strip("\"'"))
+        is_path = written.startswith(".") or "/" in written or written.endswith(_PACKAGES)
+        is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)
+        if is_by_name or _OF_THE_NODE.match(written):
+            return line
+        path = self._find(written, file)
+        if match.re is _PACKAGE and os.path.isdir(path):
+            raise Unusable(f"`{line.strip()}` installs a folder; {_OWN_CODE}")
+        name = self._names.get(os.path.realpath(path))
+        if name is None:
+            number, base = len(self._names), os.path.basename(path)
+            if match.re is _INCLUDE:
+                name = f"{number}-{base}"
+                self.add_requirements(path, name)
+            else:
+                name = f"packages-{number}" + ("" if os.path.isdir(path) else f"/{base}")
+                self._names[os.path.realpath(path)] = name
+                self._add_packages(path, name)
+        start = 0 if match.re is _PACKAGE else match.start("path")  # `NAME @` needs a full URL.
+        extras = re.match(r"[^@]*(\[.*\])\s*@", line) if match.re is _PACKAGE else None
+        new = shlex.quote(f"./{name}") + (extras[1] if extras else "")
+        return line[:start] + new + line[match.end("path") :]
+
+    def _find(self, written: str, file: str) -> str:
+        """Look for a path beside the file that names it, beside the first file, and above that."""
+        folders = os.path.dirname(file), self._folder, os.path.dirname(self._folder)
+        paths = [os.path.normpath(os.path.join(folder, written)) for folder in folders]
+        return next(filter(os.path.exists, paths), paths[0])
+
+    def _add_packages(self, path: str, name: str) -> None:
+        """Add one package, or the packages in a folder."""
+        packages = {name: path}
+        if os.path.isdir(path):
+            found = sorted(entry for entry in os.listdir(path) if entry.endswith(_PACKAGES))
+            packages = {f"{name}/{entry}": os.path.join(path, entry) for entry in found}
+            self.files[f"{name}/.keep"] = b""
+        for packed_name, source in packages.items():
+            self.hash.update(os.fsencode(os.path.basename(source)))
+            self.files[packed_name] = self._content(source)
+
+    def _text(self, path: str) -> str:
+        content = self._content(path)
+        # PowerShell writes the output of `pip freeze` in UTF-16.
+        is_wide = content.startswith((b"\xff\xfe", b"\xfe\xff"))
+        text = content.decode("utf-16" if is_wide else "utf-8-sig", "replace")
+        self.passwords += _PASSWORD.findall(text)
+        return text
+
+    def _content(self, path: str) -> bytes:
+        self.paths.append(path)
+        status = os.stat(path)
+        if not stat.S_ISREG(status.st_mode):
+            raise Unusable(f"{path} is no file; name a requirements.txt or a {PROJECT}")
+        self._bytes_left -= status.st_size
+        if self._bytes_left < 0 or len(self.paths) > FILES_MAX:
+            raise Unusable(
+                f"with {path} its files exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files; put the "
+                "wheels on the hosts, and give --find-links their absolute path"
+            )
+        with open(path, "rb") as file:
+            content = file.read()
+        self.hash.update(sha256(content).digest())
+        return content
+
+
+def _sources_in(lock: str) -> Iterator[tuple[str, str]]:
+    """Yield the kind and place of each source in a `uv.lock` that may be local."""
+    for table in re.findall(r"(?m)^source = \{.*\}", lock):  # Parsing all would take a second.
+        try:
+            source = tomllib.loads(table)["source"]
+        except tomllib.TOMLDecodeError:
+            raise Unusable(f"{LOCK} is damaged; run `uv lock`") from None
+        for kind in ("registry", "path", "directory", "editable"):
+            if kind in source:
+                yield kind, str(source[kind])
