@@ -54,7 +54,7 @@ workdir = "."                # runs in this folder, so its results stay here
 # copy = "."
 # outputs = ["model.pt"]     # fetched to outputs/worker-0/
 
-# setup = "python3 -m venv .venv && .venv/bin/pip install -r requirements.txt"
+# requirements = "requirements.txt"   # a Python environment, built once on each host
 # time_limit = "12h"         # of one try
 # Beside PATH, HOME and the like, a node gets only the variables that are named here:
 # env = {{ BATCH = "32", API_KEY = "env:MY_API_KEY" }}

@@ -132,7 +132,9 @@ def test_a_build_ends_at_setup_time(user):
 
 
 def test_exec_and_a_login_shell_find_the_environment_and_a_removed_one_is_built_again(user):
-    write(user, f"{KEY}command = 'tiny; exec sleep 300'\nready.output = 'tiny'\nshell = 'bash -l'")
+    (user.folder / "login").write_text('PATH=~/bin:/usr/bin:/bin; exec sh "$@"')
+    shell = f"shell = 'sh {user.folder}/login'"
+    write(user, f"{KEY}command = 'tiny; exec sleep 300'\nready.output = 'tiny'\n{shell}")
     user("up -d")
     assert user("exec w-0 -- tiny") == "tiny 1.0\n"
 
@@ -217,6 +219,7 @@ def test_pip_does_not_install_again_the_torch_that_the_python_of_a_host_has(user
 
 
 @pytest.mark.server
+@pytest.mark.proof
 def test_a_rented_machine_builds_the_environment(tmp_path):
     (tmp_path / "vast").mkdir()
     with project_at_vast(tmp_path / "vast", speed=20, load=0.1, lag=0.1) as project:

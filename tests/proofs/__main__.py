@@ -129,6 +129,7 @@ PROOFS = {
     "ssh-logins": Proof("our verdict on a login is that of ssh", "tests.proofs.ssh_configurations"),
     "ssh-start": Proof("100 nodes on 10 hosts, in turns with a release", "tests.proofs.ssh_start"),
     "warm-start": Proof("from an edit to output on a warm machine", "tests.proofs.warm_start"),
+    "requirements-start": Proof("a kept environment", "tests.proofs.requirements_start"),
     "exec-speed": Proof("exec NODE -- true, in turns with ssh", "tests.proofs.exec_speed"),
     "controller-speed": Proof("status through a controller", "tests.proofs.controller_speed"),
     "copy-speed": Proof("`up -d` with a large copy, against rsync", "tests.proofs.copy_speed"),

@@ -22,12 +22,12 @@ from tests.proofs.real_jobs import EXAMPLE, weights_of
 
 
 def train(folder, torch, steps, *, is_disturbed):
-    """The example as it is, but its `setup` finds the packages installed, and downloads nothing."""
+    """The example as it is, but its packages are on PYTHONPATH, so it downloads nothing."""
     with project_at_ec2(folder) as project:
         cloud = project.cloud
         cloud.lag, cloud.boot_time, cloud.console_delay = 1, 2, 1
-        for name in ("train.py", "requirements.txt"):
-            shutil.copy(EXAMPLE / name, project.folder)
+        shutil.copy(EXAMPLE / "train.py", project.folder)
+        (project.folder / "requirements.txt").touch()
         project.write(
             f"budget = {{ per_hour = 1.00, total = 5.00 }}\n{(EXAMPLE / 'cluster.toml').read_text()}"
             f"\nspot = true\nargs = ['--steps', '{steps}']\nenv.PIP_NO_INDEX = '1'\n"

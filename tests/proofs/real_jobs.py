@@ -111,9 +111,9 @@ def project_in(folder, lab):
 
 
 def start_training(project, torch, steps):
-    """The example as it is, but its `setup` finds the packages installed, and downloads nothing."""
-    for name in ("train.py", "requirements.txt"):
-        shutil.copy(EXAMPLE / name, project.folder)
+    """The example as it is, but its packages are on PYTHONPATH, so it downloads nothing."""
+    shutil.copy(EXAMPLE / "train.py", project.folder)
+    (project.folder / "requirements.txt").touch()
     project.write(
         f"{(EXAMPLE / 'cluster.toml').read_text()}\nargs = ['--steps', '{steps}']\n"
         f"env.PYTHONPATH = '{torch}'\nenv.PIP_NO_INDEX = '1'"

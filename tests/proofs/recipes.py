@@ -127,14 +127,14 @@ def optuna(project):
 
 def uv(project):
     # This machine may reach its package index only with a proxy or a certificate.
-    edit(project.folder / "cluster.toml", "setup =", "inherit_env = true\nsetup =")
+    edit(project.folder / "cluster.toml", "command =", "inherit_env = true\ncommand =")
     call(project, "uv", "lock", "--quiet")
 
     [row] = run(project)
 
     assert round(row["slope"], 6) == 3, row
     [said] = (line for line in project.log.read_text().splitlines() if "NumPy is in" in line)
-    assert os.environ["XDG_STATE_HOME"] in said and "/.venv/" in said, said
+    assert os.environ["XDG_STATE_HOME"] in said and "/environments/" in said, said
     return "NumPy came from the node's own environment"
 
 

@@ -136,8 +136,8 @@ def train(folder, options, *, is_outbid):
         # A box has folders of its own for /tmp and /root, and this shows what they cover.
         fake.prepare = "mount --bind / /mnt"
         fake.env = {"PYTHONPATH": f"/mnt{options.torch.resolve()}", "PIP_NO_INDEX": "1"}
-        for name in ("train.py", "requirements.txt"):
-            shutil.copy(EXAMPLE / name, project.folder)
+        shutil.copy(EXAMPLE / "train.py", project.folder)
+        (project.folder / "requirements.txt").touch()
         group = (EXAMPLE / "cluster.toml").read_text().partition("count = 3\n")[2]
         steps = f"args = ['--steps', '{options.steps}']"
         project.write(f"{MACHINE}spot = true\n{steps}\n{group}", "budget = { total = 5 }")

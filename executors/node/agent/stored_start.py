@@ -85,6 +85,7 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     spec.update(folder=folder, env={**login, **spec["env"]}, is_setup=is_setup)
     if "environment" in spec:
         spec["environment"]["state_dir"] = os.path.dirname(directories.root)
+        spec["environment"]["python"] = _base_python()
     add_gang_hosts(spec)
     directories.write(name, START_FILE, request["start"])
     logs = [path for paths in spec["sources"].values() for path in paths]
@@ -97,6 +98,17 @@ def prepare_keeper(directories: NodeDirectories, request: dict[str, Any]) -> Spe
     OF_KEEPER.after_setup = note
     OF_KEEPER.has_outputs = partial(has_unfetched, folder, directories.work(name))
     return spec  # type: ignore[no-any-return]
+
+
+def _base_python() -> str:
+    """Return the Python from which this machine builds environments.
+
+    If this process is not the login's `python3`, that one is too old, or the user has named another
+    in the provider's `python`.  Otherwise the node's own PATH and shell choose.
+    """
+    import shutil  # noqa: PLC0415  # slow
+
+    return "python3" if shutil.which("python3") == sys.executable else sys.executable
 
 
 def prepare(directories: NodeDirectories, name: str, tags: dict[str, str]) -> None:

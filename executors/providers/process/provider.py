@@ -8,6 +8,7 @@ finds their directories.  Works on Linux only, because it reads /proc.
 import os
 import shutil
 import socket
+import sys
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -490,6 +491,8 @@ class ProcessProvider:
                 verify_timeout=self._verify_timeout,
             )
             spec = local_spec(spec, context, path, address, inherits_all=options.inherit_env)
+            if "environment" in spec and _runs_calls(session):
+                spec["environment"]["python"] = sys.executable
             if folder.workdir:
                 spec["workdir"] = folder.workdir
             self._exec_sessions.note_start(identity, spec)
@@ -691,3 +694,8 @@ def _check_containment(launcher: Launcher) -> Finding:
     except OSError as error:
         cause, advice = split_cause(str(error))
         return Finding("containment", "error", cause, advice or 'set containment = "subreaper"')
+
+
+def _runs_calls(session: BootstrapSessionSpec) -> bool:
+    """Return whether the node runs a call of `ClusterExecutor`, which needs the script's Python."""
+    return bool(session.boot.lifecycle and session.boot.lifecycle.task_inputs)

@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 import threading
 from collections.abc import Hashable, Sequence
 from contextlib import nullcontext, suppress
@@ -322,8 +321,6 @@ def local_spec(
         environment = spec["environment"].copy()
         environment["may_borrow"] = False
         environment["state_dir"] = spec.get("stable_home", "")
-        if sys.executable and not getattr(sys, "frozen", False):  # Calls need this version.
-            environment["python"] = sys.executable
         spec = {**spec, "environment": environment}
     return {
         **spec,

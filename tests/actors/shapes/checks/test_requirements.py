@@ -1,0 +1,103 @@
+"""The key `requirements`: which files it takes, what it refuses, and what an edit changes."""
+
+import base64
+import shutil
+import zlib
+
+import msgspec
+import pytest
+
+from cluster_reconciler import ClusterShape, Group, ShapeFileError, load_shape
+from cluster_reconciler.actors.records.groups import portable_digest
+from cluster_reconciler.actors.store.file import Stored, version_of
+from cluster_reconciler.executors import requirements
+from tests.kits.wheels import wheel, write_requirements
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    write_requirements(tmp_path / "project")
+    monkeypatch.chdir(tmp_path / "project")
+    return tmp_path / "project"
+
+
+def group(file="requirements.txt", **keys):
+    return Group("w", command="python train.py", restart="never", requirements=file, **keys)
+
+
+def sent(path):
+    data = zlib.decompress(base64.b64decode(requirements.read(str(path)).data))
+    return msgspec.json.decode(data, type=dict[str, bytes])
+
+
+def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
+    own = wheel(project / "dist", "own").name
+    (project / "needs").mkdir()
+    (project / "needs/base set.txt").write_text("-r gpu.txt\n--find-links=wheels  # ours\n")
+    of_the_host = (
+        "-f /shared/wheels\na @ git+https://${TOKEN}@example.org/a\nb[c]>=1; os_name<'z'\n"
+    )
+    (project / "needs/gpu.txt").write_text(f'-r "base set.txt"\ndist/{own}[fast]\n{of_the_host}')
+
+    files = sent(project / "needs/gpu.txt")
+
+    assert files["gpu.txt"].decode() == (
+        f"-r './1-base set.txt'\n./packages-3/{own}[fast]\n{of_the_host}"
+    )
+    assert files["1-base set.txt"] == b"-r ./gpu.txt\n--find-links=./packages-2\n"
+    assert {f"packages-3/{own}", "packages-2/tiny-1.0-py3-none-any.whl"} < files.keys()
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("-e .", "send your own code with `copy`"),
+        (".[train]", "send your own code with `copy`"),
+        ("-r absent.txt", "absent.txt cannot be read"),
+        ("-r wheels", "is no file"),
+        ("./large.whl", "give --find-links their absolute path"),
+    ],
+)
+def test_a_file_from_which_no_shared_environment_can_be_built_is_refused(project, line, advice):
+    with open(project / "large.whl", "wb") as file:
+        file.truncate(10**10)
+    (project / "requirements.txt").write_text(line)
+
+    with pytest.raises(ShapeFileError, match=advice):
+        group()
+
+
+def test_a_project_needs_a_lock_without_local_folders(project):
+    (project / "pyproject.toml").touch()
+    with pytest.raises(ShapeFileError, match="run `uv lock`"):
+        group("pyproject.toml")
+
+    (project / "uv.lock").write_text('source = { editable = "../lib" }\n')
+    with pytest.raises(ShapeFileError, match=r"takes a package from \.\./lib"):
+        group("pyproject.toml")
+
+
+def test_docker_refuses_the_key():
+    with pytest.raises(ShapeFileError, match="the image is the environment"):
+        group(provider="docker", image="python:3.12")
+
+
+def test_a_new_wheel_changes_the_work_but_a_moved_project_does_not(project):
+    first = portable_digest(group())
+    moved = shutil.copytree(project, project.with_name("moved"))
+    wheel(project / "wheels", "tiny", "3.0")
+
+    assert portable_digest(group(moved / "requirements.txt")) == first != portable_digest(group())
+
+
+def test_a_group_takes_the_default_of_its_provider_unless_it_says_otherwise(project):
+    (project / "cluster.toml").write_text(
+        '[providers.process]\nrequirements = "requirements.txt"\n'
+        '[groups.a]\ncommand = "true"\n[groups.b]\ncommand = "true"\nrequirements = ""\n'
+    )
+
+    a, b = load_shape("cluster.toml").shape.groups
+
+    assert a.boot.lifecycle.requirements == str(project / "requirements.txt")
+    assert b.boot.lifecycle is None
+    assert [version_of(Stored(ClusterShape(0, 1, (one,)))) for one in (a, b)] == [7, 1]
