@@ -8,7 +8,6 @@ They are never stored here, because the URL of an index may hold a password.
 import base64
 import os
 import re
-import shlex
 import stat
 import threading
 import tomllib
@@ -141,7 +140,7 @@ class _Reader:
         """Add a requirements file, and everything local that it refers to."""
         self._names[os.path.realpath(path)] = name
         lines = re.sub(r"\\\r?\n", " ", self._text(path)).splitlines()
-        lines = [re.sub(r"(^|\s)#.*", "", line) for line in lines]
+        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in lines]
         self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()
 
     def add_project(self) -> None:
@@ -183,7 +182,8 @@ class _Reader:
             raise Unusable(f"`{line.strip()}` installs a folder; {_OWN_CODE}")
         name = self._names.get(os.path.realpath(path))
         if name is None:
-            number, base = len(self._names), os.path.basename(path)
+            number = len(self._names)
+            base = re.sub(r"[^\w.+!-]", "_", os.path.basename(path))  # It then needs no quotes.
             if match.re is _INCLUDE:
                 name = f"{number}-{base}"
                 self.add_requirements(path, name)
@@ -193,7 +193,7 @@ class _Reader:
                 self._add_packages(path, name)
         start = 0 if match.re is _PACKAGE else match.start("path")  # `NAME @` needs a full URL.
         extras = re.match(r"[^@]*(\[.*\])\s*@", line) if match.re is _PACKAGE else None
-        new = shlex.quote(f"./{name}") + (extras[1] if extras else "")
+        new = f"./{name}" + (extras[1] if extras else "")
         return line[:start] + new + line[match.end("path") :]
 
     def _find(self, written: str, file: str) -> str:

@@ -242,7 +242,7 @@ def _run(*words: str) -> None:
     import re
     import subprocess
 
-    lines = []
+    lines: list[str] = []
     with subprocess.Popen(
         words,
         stdin=subprocess.DEVNULL,

@@ -107,6 +107,8 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
         is_an_addition = "address:" in text and len(groups) == 1
         if groups and all("command" in group for group in groups) and not is_an_addition:
             (tmp_path / "cluster.toml").write_text(text)
+            for name in ("requirements.txt", "pyproject.toml", "uv.lock"):
+                (tmp_path / name).touch()
             for group in groups:  # The page's commands make these.
                 for source in group.get("inputs", {}).values():
                     (tmp_path / source).mkdir(parents=True, exist_ok=True)

@@ -267,9 +267,9 @@ class Keeper:
         if not has_ended:
             late = f"it {time_limit_passed(seconds, is_setup=True)}; {RAISE} setup_time"
             raise Over("time_limit", not_built(None, late))
-        error = build.last_error()
+        build.drain()
         if build.code != 0:
-            raise Over("check", not_built(build.code, error))
+            raise Over("check", not_built(build.code, build.last_error()))
         self._build_took = build.ran()
 
     def _set_up(self, setup: Setup) -> None:

@@ -42,9 +42,9 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
     files = sent(project / "needs/gpu.txt")
 
     assert files["gpu.txt"].decode() == (
-        f"-r './1-base set.txt'\n./packages-3/{own}[fast]\n{of_the_host}"
+        f"-r ./1-base_set.txt\n./packages-3/{own}[fast]\n{of_the_host}"
     )
-    assert files["1-base set.txt"] == b"-r ./gpu.txt\n--find-links=./packages-2\n"
+    assert files["1-base_set.txt"] == b"-r ./gpu.txt\n--find-links=./packages-2\n"
     assert {f"packages-3/{own}", "packages-2/tiny-1.0-py3-none-any.whl"} < files.keys()
 
 
