@@ -40,10 +40,12 @@ _OWN_CODE = "remove it, and send your own code with `copy`"
 
 
 class Unusable(Exception):
-    """Raised if no environment can be built from the files.  The text says what to do."""
+    """Raised if no environment can be built from the files.  `paths` are those read so far."""
 
-    def __init__(self, text: str, paths: tuple[str, ...] = ()) -> None:
-        super().__init__(text)
+    def __init__(self, cause: str, remedy: str, paths: tuple[str, ...] = ()) -> None:
+        super().__init__(cause, remedy)
+        self.cause = cause
+        self.remedy = remedy
         self.paths = paths
 
 
@@ -78,9 +80,9 @@ def read(path: str) -> Packed:
             reader.add_requirements(path, os.path.basename(path))
     except OSError as error:
         cause = f"{error.filename} cannot be read: {error.strerror}"
-        raise Unusable(f"{cause}; correct the path", (*reader.paths,)) from None
+        raise Unusable(cause, "correct the path", (*reader.paths,)) from None
     except Unusable as unusable:
-        raise Unusable(str(unusable), (*reader.paths,)) from None
+        raise Unusable(unusable.cause, unusable.remedy, (*reader.paths,)) from None
     digest = reader.hash.hexdigest()[:16]
     with _remembering:
         known = _remembered.pop(digest, None)
@@ -146,12 +148,12 @@ class _Reader:
     def add_project(self) -> None:
         """Add a `pyproject.toml` with its lock, and the local packages that the lock names."""
         if os.path.basename(self._top) != PROJECT:
-            raise Unusable(f"this is no {PROJECT}; name that file, or a requirements.txt")
+            raise Unusable(f"this is no {PROJECT}", "name that file, or a requirements.txt")
         self.files[PROJECT] = self._text(self._top).encode()
         lock = os.path.join(self._folder, LOCK)
         if not os.path.exists(lock):
             self.paths.append(lock)
-            raise Unusable(f"it has no {LOCK}; run `uv lock`, or name a requirements.txt")
+            raise Unusable(f"it has no {LOCK}", "run `uv lock`, or name a requirements.txt")
         text = self._text(lock)
         self.files[LOCK] = text.encode()
         if os.path.exists(settings := os.path.join(self._folder, "uv.toml")):
@@ -161,14 +163,14 @@ class _Reader:
                 continue
             if kind not in {"registry", "path"} or os.path.normpath(place).startswith(".."):
                 cause = f"{LOCK} takes a package from {place}, which nodes do not get"
-                raise Unusable(f"{cause}; use a wheel inside the project, or an index")
+                raise Unusable(cause, "use a wheel inside the project, or an index")
             self._add_packages(os.path.join(self._folder, place), os.path.normpath(place))
 
     def _line(self, line: str, file: str) -> str:
         """Add the file or folder that a line names, and return the line with its new path."""
         if _EDITABLE.match(line) and "://" not in line:
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
-            raise Unusable(f"{cause}; {_OWN_CODE}")
+            raise Unusable(cause, _OWN_CODE)
         match = _INCLUDE.match(line) or _FIND_LINKS.search(line) or _PACKAGE.match(line)
         if match is None:
             return line
@@ -179,7 +181,7 @@ class _Reader:
             return line
         path = self._find(written, file)
         if match.re is _PACKAGE and os.path.isdir(path):
-            raise Unusable(f"`{line.strip()}` installs a folder; {_OWN_CODE}")
+            raise Unusable(f"`{line.strip()}` installs a folder", _OWN_CODE)
         name = self._names.get(os.path.realpath(path))
         if name is None:
             number = len(self._names)
@@ -225,12 +227,12 @@ class _Reader:
         self.paths.append(path)
         status = os.stat(path)
         if not stat.S_ISREG(status.st_mode):
-            raise Unusable(f"{path} is no file; name a requirements.txt or a {PROJECT}")
+            raise Unusable(f"{path} is no file", f"name a requirements.txt or a {PROJECT}")
         self._bytes_left -= status.st_size
         if self._bytes_left < 0 or len(self.paths) > FILES_MAX:
             raise Unusable(
-                f"with {path} its files exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files; put the "
-                "wheels on the hosts, and give --find-links their absolute path"
+                f"with {path} its files exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
+                "put the wheels on the hosts, and give --find-links their absolute path",
             )
         with open(path, "rb") as file:
             content = file.read()
@@ -244,7 +246,7 @@ def _sources_in(lock: str) -> Iterator[tuple[str, str]]:
         try:
             source = tomllib.loads(table)["source"]
         except tomllib.TOMLDecodeError:
-            raise Unusable(f"{LOCK} is damaged; run `uv lock`") from None
+            raise Unusable(f"{LOCK} is damaged", "run `uv lock`") from None
         for kind in ("registry", "path", "directory", "editable"):
             if kind in source:
                 yield kind, str(source[kind])

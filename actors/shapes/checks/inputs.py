@@ -96,7 +96,7 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
         try:
             requirements.read(file)
         except requirements.Unusable as unusable:
-            cause, _, remedy = printable(str(unusable)).rpartition("; ")
+            cause, remedy = printable(unusable.cause), unusable.remedy
             if is_needed:
                 document.conflict(key_path, cause, remedy)
             else:

@@ -154,6 +154,7 @@ def test_provider_settings_saved_by_version_0_2_still_match_an_unchanged_shape_f
 def test_each_group_setting_correctly_declares_whether_changing_it_replaces_nodes():
     marked = Lifecycle(*Lifecycle.__struct_fields__).of_the_command()
     in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
+    in_place.remove("requirements")  # Not its path counts, but the digest of its files.
     of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}
 
     assert GROUP_KEYS.keys() >= {*RunNodeGroupSpec.__struct_fields__}
