@@ -28,6 +28,8 @@ def test_built_in_providers_declare_support_for_http_checks_stop_signals_stop_ho
     kind,
 ):
     options = {"ready.http", "stop_signal", "before_stop", "inputs"}
+    if kind is not DockerProvider:
+        options.add("requirements")
 
     assert {*Capabilities.of(kind).boot_options} == options
 

@@ -29,6 +29,7 @@ def test_schema_command_prints_the_shape_file_keys_with_their_types_and_bounds(c
     assert [name for name in tables if tables[name]["additionalProperties"]] == ["ProviderEntry"]
     ssh, docker = (tables[name]["properties"] for name in ("SshProvider", "DockerProvider"))
     assert ssh.keys() & docker.keys() == {"kind", "lost_after", "copy", "gpu", "ignore_gpu_use"} | {
+        "requirements",
         "setup",
         "setup_time",
         "env",
