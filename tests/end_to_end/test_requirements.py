@@ -230,3 +230,17 @@ def test_a_rented_machine_builds_the_environment(tmp_path):
 
         assert code == 0, said
         assert (project.folder / "outputs/worker-0/seen").read_text().startswith("1.0 ")
+
+
+@pytest.mark.server
+@pytest.mark.proof
+def test_a_kept_machine_gets_a_new_environment_after_an_edit(user, lab):
+    pool = "reuse = true\nparallel = 1\nidle_timeout = '10m'\nprovider = 'lab'\n"
+    write(user, f"{KEY}{JOB}{pool}{lab}")
+    user("up")
+
+    write_requirements(user.folder, "2.0")
+    said = user("up")
+    user("down")
+
+    assert [version for version, _ in seen(user.folder)] == ["2.0"], said
