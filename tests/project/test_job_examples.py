@@ -24,7 +24,9 @@ def test_the_shape_files_shown_in_the_job_guides_match_the_example_files(reposit
 
 
 @pytest.mark.process
-def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(repository, monkeypatch):
+def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(
+    repository, monkeypatch, tmp_path
+):
     monkeypatch.setenv("STUDY", "/shared/study")
     page, recipes = "docs/guides/frameworks.md", repository / "examples" / "recipes"
     folders = [recipes / name for name in re.findall(r"`examples/recipes/(\w+)/`", read(page))]
@@ -36,6 +38,9 @@ def test_the_code_shown_in_the_frameworks_guide_matches_the_recipe_files(reposit
     assert blocks(page, "toml") == [file.read_text() for file in files]
     for excerpt in blocks(page, "py"):
         assert any(all(part in one for part in excerpt.split("...\n")) for one in programs), excerpt
+    copy = shutil.copytree(recipes, tmp_path / "recipes")
+    (copy / "uv/uv.lock").touch()  # The page asks for `uv lock` first.
+    files = copy.glob("*/cluster.toml")
     assert [warning for file in files for warning in load_shape(file).warnings] == []
 
 
