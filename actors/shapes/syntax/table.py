@@ -18,7 +18,9 @@ from cluster_reconciler.messages.matrix import Row, Rows, identity_of
 BYTES_MAX, ROWS_MAX, COLUMNS_MAX = 16 * 2**20, 100_000, 1000
 SEPARATORS = ",;\t|"
 _NAME = re.compile(r"[A-Za-z_]\w*", re.ASCII)
-_DECIMAL_COMMA = re.compile(r"[-+]?[\d.]*\d,\d+(?:[eE][-+]?\d+)?")
+_DECIMAL_COMMA = re.compile(r"[-+]?\d[\d.\s]{0,30},\d+(?:[eE][-+]?\d+)?")
+_NUMBER = re.compile(r"[-+]?\d[\d.,eE+-]*")
+_TOTAL = re.compile(r"(?:grand )?(?:totals?|sum):?", re.IGNORECASE)
 _SAVE = 'save it as "CSV UTF-8"'
 _HEADER = "the first line must name every column; remove any title above it"
 
@@ -61,15 +63,24 @@ def read_table(path: str) -> Table:
         raise BadTable(
             "no rows", "write the names in the first line, and a task in each further one"
         )
-    commas = (
-        f"line {number} has {quoted(cell)}, which the task gets with its comma; "
-        "if that is a number, write it with a decimal point and without groups of digits"
-        for number, row in rows.values()
-        for cell in row.values()
-        if _DECIMAL_COMMA.fullmatch(cell)
-    )
-    remarks += filter(None, [next(commas, None)])
+    remarks += _remarks_on([*rows.values()])
     return Table(tuple(row for _, row in rows.values()), remarks)
+
+
+def _remarks_on(rows: list[tuple[int, Row]]) -> Iterator[str]:
+    """Yield what suggests that a table, given as numbered rows, was written for people."""
+    cells = ((number, cell) for number, row in rows for cell in row.values())
+    for number, cell in cells:
+        if _DECIMAL_COMMA.fullmatch(cell):
+            cause = f"line {number} has {quoted(cell)}, which the task gets with its comma"
+            yield f"{cause}; if that is a number, write it as in 1234.5"
+            break
+    has_number = [any(map(_NUMBER.fullmatch, row.values())) for _, row in rows[:10]]
+    if len(rows) > 2 and not has_number[0] and all(has_number[1:]):
+        yield f"line {rows[0][0]} has no number, and is a task too; if it has units, remove it"
+    number, last = rows[-1]
+    if any(map(_TOTAL.fullmatch, [*last.values()][:1])):
+        yield f"line {number} is a task too; if it has totals, remove it"
 
 
 def _text_of(path: str, remarks: list[str]) -> str:

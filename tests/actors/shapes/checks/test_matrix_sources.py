@@ -199,7 +199,15 @@ def test_an_unclear_table_is_refused_with_its_line(project, monkeypatch, content
     assert expected in faults(project, "matrix = 'rows.csv'")
 
 
-def test_a_decimal_comma_gets_a_notice(project):
-    (project / "rows.csv").write_text("lr;seed\n0,001;1\n")
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ("lr;seed\n0,001;1\n", 'line 2 has "0,001"'),
+        ("size\nGB\n1\n2\n", "if it has units"),
+        ("name,size\na,1\nTotal,1\n", "if it has totals"),
+    ],
+)
+def test_a_table_that_was_written_for_people_gets_a_notice(project, content, expected):
+    (project / "rows.csv").write_text(content)
 
-    assert 'line 2 has "0,001"' in notices(project, "matrix = 'rows.csv'")
+    assert expected in notices(project, "matrix = 'rows.csv'")
