@@ -31,7 +31,6 @@ KEYS = """
 matrix = {{ text = {{ files = "texts/*.txt"{shards} }} }}
 copy = "."
 command = 'python3 embed.py "$text"'
-restart = "never"
 outputs = ["out"]
 """
 FILES, SHARDS = KEYS.format(shards=""), KEYS.format(shards=", shards = 4")
