@@ -156,9 +156,9 @@ class FreshnessJudge:
         deadline = monotonic() + WAIT_S
         # These come first, so that their many listings do not push out those of the code.
         own_files = {
-            name: self._own_files(wanted[name], files, deadline)
+            name: self._own_files(wanted[name], matched, deadline)
             for name in begun & sources.keys()
-            if (files := sources[name].matrix_files)
+            if (matched := sources[name].matrix_files)
         }
         current = {name: self._now(sources[name], deadline) for name in sources if name in begun}
         fetched = (job for job in jobs if job.outcome == "succeeded" and job.outputs)
