@@ -14,7 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-ATTRIBUTE, ITEM = ".", "["
+ATTRIBUTE, ITEM, INDEX = ".", "[", "#"
 """A field is a module's name and the steps from there.  Each step begins with one of these."""
 
 
@@ -34,7 +34,9 @@ def _get(field: tuple[str, ...]) -> Any:
         name = step[1:]
         if step.startswith(ITEM):
             value = dict.__getitem__(value, name)
-        elif _is_plain_attribute(value, name):
+        elif step.startswith(INDEX):
+            value = value[int(name)]
+        elif isinstance(value, type) or _is_plain_attribute(value, name):
             value = vars(value)[name]
         else:
             value = getattr(value, name)
@@ -48,6 +50,10 @@ def _set(field: tuple[str, ...], value: object) -> None:
         standard = ("builtins", "collections")
         base: Any = next(base for base in type(owner).__mro__ if base.__module__ in standard)
         base.__setitem__(owner, name, value)
+    elif type(owner) is list:
+        owner[int(name)] = value
+    elif type(owner) is tuple:
+        _set(field[:-1], (*owner[: int(name)], value, *owner[int(name) + 1 :]))
     elif _is_plain_attribute(owner, name):
         vars(owner)[name] = value
     elif isinstance(owner, type):

@@ -14,7 +14,6 @@ from msgspec import Struct
 from cluster_reconciler.actors.functions.modules import Module, has_other_content
 from cluster_reconciler.actors.functions.pickling import Pickler
 from cluster_reconciler.actors.functions.state.fingerprints import (
-    ALIAS,
     GENERATOR,
     Field,
     Fingerprint,
@@ -123,16 +122,16 @@ def _state(
     # Whether a field is sent, if that also decides about its own fields.
     settled: dict[Field, bool] = {}
     for field, fingerprint in here.items():
-        kind, detail, _ = fingerprint
+        kind, _, _, other = fingerprint
         if field[:-1] in settled:
             settled[field] = settled[field[:-1]]
         elif fresh.get(field) != second.get(field):
             settled[field] = False
             varying += [] if kind == GENERATOR else [label_of(field)]  # Its draws are to differ.
-        elif _is_kept(fresh.get(field), fingerprint):
+        elif _is_kept(fresh.get(field), fingerprint) and not (other and settled.get(other)):
             state.generators |= {label_of(field): values[field]} if kind == GENERATOR else {}
-        elif kind == ALIAS:
-            settled[field], state.aliases[field] = True, tuple(detail)
+        elif other:
+            settled[field], state.aliases[field] = True, other
         elif _can_be_pickled(values[field]):
             settled[field], state.values[field] = True, values[field]
         else:  # Mostly a connection, which the call opens again.
@@ -140,6 +139,7 @@ def _state(
             unpicklable.append(field)
         if settled.get(field) and not _is_secret(field, values[field]):
             state.identity.append((field, fingerprint))
+    state.identity.sort()
     if varying:
         cause = (
             f"calls do not get this script's {some(varying)}, as each import gives another value"
@@ -173,7 +173,7 @@ def _hold_back(state: ModuleState, unpicklable: list[Field]) -> None:
 
 def _is_kept(fresh: Fingerprint | None, here: Fingerprint) -> bool:
     """Return whether a node can keep its own object, and at most set or add fields in it."""
-    if fresh is None or fresh[:2] != here[:2]:
+    if fresh is None or fresh[:2] != here[:2] or fresh[3] != here[3]:
         return False
     # The order of items is state, and that of attributes is not.
     fresh_items, items = ([s for s in steps if s.startswith(ITEM)] for steps in (fresh[2], here[2]))

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum
+from pickle import PicklingError
 from types import FunctionType, ModuleType, NoneType
 from typing import Any
 
@@ -21,12 +22,12 @@ from cluster_reconciler.actors.functions.keys import Hasher
 from cluster_reconciler.actors.functions.modules import is_own_class
 from cluster_reconciler.actors.functions.pickling import Pickler, pickled_digest
 from cluster_reconciler.actors.functions.state.reach import Place
-from cluster_reconciler.executors.node.call_state import ATTRIBUTE, ITEM
+from cluster_reconciler.executors.node.call_state import ATTRIBUTE, INDEX, ITEM
 
 Field = tuple[str, ...]
 """A module's name, and the steps that lead from it to a part of one of its variables."""
-Fingerprint = tuple[str, str | Field, tuple[str, ...]]
-"""A part's kind, its digest or for an alias the other field, and the steps to its own fields."""
+Fingerprint = tuple[str, str, tuple[str, ...], Field | None]
+"""A part's kind, its digest, the steps to its own fields, and for an alias the other field."""
 
 WHOLE, OPENED, ALIAS, GENERATOR = "whole", "opened", "alias", "generator"
 """The kinds of parts.  An alias is an object that an earlier field has too."""
@@ -34,6 +35,16 @@ DEPTH_MAX, FIELDS_MAX = 5, 1_000
 """Beyond these limits of one variable, a part is described as a whole."""
 _ATOMS = str, bytes, int, float, NoneType
 _WITHOUT_IDENTITY = (*_ATOMS, tuple, frozenset, type, FunctionType, ModuleType, Enum)
+
+
+class _TolerantHasher(Hasher):
+    """Hashes only the type of an object that cannot be pickled, so that other changes show."""
+
+    def _reduced(self, value: Any) -> None:
+        try:
+            super()._reduced(value)
+        except (TypeError, PicklingError, RuntimeError):
+            self._put("unpicklable", type(value).__qualname__.encode())
 
 
 class Fingerprinter:
@@ -46,24 +57,28 @@ class Fingerprinter:
     def parts_of(
         self, variables: Mapping[Place, object]
     ) -> Iterator[tuple[Field, object, Fingerprint]]:
-        """Yield each field with its value and fingerprint, an owner before its own fields."""
+        """Yield each field with its value and fingerprint, an owner before its own fields.
+
+        An object belongs to the first field that has it, so the variables should come in the order
+        of their definitions.
+        """
         self._earlier, self._digests = self._digests, {}
-        first_with: dict[int, Field] = {}
-        room = dict.fromkeys(variables, FIELDS_MAX)
-        parts = [(place, _field_of(place), value) for place, value in variables.items()]
-        for place, field, part in parts:  # The list grows meanwhile.
-            if not issubclass(type(part), _WITHOUT_IDENTITY):
-                if (first := first_with.setdefault(id(part), field)) != field:
-                    yield field, part, (ALIAS, first, ())
+        owners: dict[int, tuple[Field, object]] = {}  # Keeping an object keeps its id unique.
+        for place, value in variables.items():
+            parts = [(_field_of(place), value)]
+            for field, part in parts:  # The list grows meanwhile.
+                if id(part) in owners:
+                    yield field, part, (ALIAS, "", (), owners[id(part)][0])
                     continue
+                if not issubclass(type(part), _WITHOUT_IDENTITY):
+                    owners[id(part)] = field, part
                 fields = _fields_of(part) if len(field) - len(place) < DEPTH_MAX else None
-                if fields is not None and len(fields) <= room[place]:
-                    room[place] -= len(fields)
-                    parts += ((place, (*field, step), item) for step, item in fields.items())
-                    factory = part.default_factory if type(part) is defaultdict else None
-                    yield field, part, (OPENED, self._digest((type(part), factory)), (*fields,))
+                if fields is None or len(parts) + len(fields) > FIELDS_MAX:
+                    kind = GENERATOR if is_generator(part) else WHOLE
+                    yield field, part, (kind, self._digest(part), (), None)
                     continue
-            yield field, part, (GENERATOR if is_generator(part) else WHOLE, self._digest(part), ())
+                parts += (((*field, step), item) for step, item in fields.items())
+                yield field, part, (OPENED, self._digest(_frame_of(part)), (*fields,), None)
 
     def _digest(self, value: object) -> str:
         if type(value) is ContextVar:
@@ -72,7 +87,9 @@ class Fingerprinter:
             quick = pickled_digest(value)
             digest = self._earlier.get(quick) or Hasher(Pickler()).digest(value).hex()
         except Exception:
-            return f"an unpicklable {type(value).__qualname__}"
+            with suppress(Exception):
+                return _TolerantHasher(Pickler()).digest(value).hex()
+            return type(value).__qualname__
         self._digests[quick] = digest
         return digest
 
@@ -86,9 +103,30 @@ def _field_of(place: Place) -> Field:
     return place[0], *(ATTRIBUTE + name for name in place[1:])
 
 
+def _frame_of(value: Any) -> object:
+    """Return what a node cannot change in an opened value by setting its fields."""
+    if type(value) in (list, tuple):
+        return type(value), len(value)
+    return type(value), value.default_factory if type(value) is defaultdict else None
+
+
 def _fields_of(value: Any) -> dict[str, object] | None:
     """Return the items and attributes of a value by their steps, if they are all of its state."""
+    try:
+        return _items_and_attributes(value)
+    except Exception:  # A proxy may raise anything.
+        return None
+
+
+def _items_and_attributes(value: Any) -> dict[str, object] | None:
     kind, items = type(value), {}
+    if kind in (list, tuple):
+        # A list of words may be in the order of a set, and a part of that must not be sent.
+        if len(value) > FIELDS_MAX or all(issubclass(type(item), _ATOMS) for item in value):
+            return None
+        return {f"{INDEX}{at}": item for at, item in enumerate(value)}
+    if issubclass(kind, _WITHOUT_IDENTITY):
+        return None
     if issubclass(kind, dict):
         if len(value) > FIELDS_MAX or not all(type(key) is str for key in dict.keys(value)):
             return None
@@ -109,9 +147,6 @@ def _is_made_of_attributes(value: Any) -> bool:
     kind: Any = type(value)
     if issubclass(kind, threading.local) or (kind.__new__ is object.__new__ and is_own_class(kind)):
         return True
-    try:
-        _, arguments, state, *items = value.__reduce_ex__(5)
-        is_plain = arguments in ((), (kind,)) and not any(items) and type(state) is dict
-        return is_plain and {*map(id, state.values())} == {*map(id, vars(value).values())}
-    except Exception:
-        return False
+    _, arguments, state, *items = value.__reduce_ex__(5)
+    is_plain = arguments in ((), (kind,)) and not any(items) and type(state) is dict
+    return is_plain and {*map(id, state.values())} == {*map(id, vars(value).values())}

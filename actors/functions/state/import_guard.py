@@ -5,6 +5,7 @@
 import builtins
 import io
 import os
+import re
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +13,10 @@ from typing import Any
 from cluster_reconciler.actors.functions.modules import is_installed
 
 _STARTS = frozenset({"os.system", "os.exec", "os.posix_spawn", "subprocess.Popen"})
+_QUESTION = re.compile(
+    r"(\S*sh -c )?(\S*/)?(nvidia-smi|git (-C \S+ )?(rev-parse|describe|log|status|diff|--version))"
+    r"[^;&|>]*"
+)
 _CHANGES = frozenset({"os.remove", "os.truncate", "shutil.rmtree", "sqlite3.connect"})
 
 
@@ -26,7 +31,10 @@ class ImportGuard:
     def __init__(self, project: str, refuse: Callable[[str], object]) -> None:
         self._project, self._refuse = project, refuse
         self._own_folder = os.path.join(os.getcwd(), "")
-        self._made: set[str] = set()
+        self._current_folder = os.getcwd
+        self._cache = os.path.realpath(os.path.expanduser("~/.cache")) + "/"
+        self._made = [self._own_folder]
+        """What this process has created, each with a final "/"."""
 
     def install(self) -> None:
         """Begin to guard."""
@@ -34,8 +42,7 @@ class ImportGuard:
 
         def guarded_open(file: Any, mode: str = "r", *others: Any, **options: Any) -> Any:
             only_writes = not mode.startswith("r") and not options.get("opener")
-            is_dropped = only_writes and self._is_users(self._path_of(file))
-            if is_dropped:
+            if only_writes and not self._may_write(self._path_of(file)):
                 file, mode = os.devnull, mode.replace("x", "w")
             return original(file, mode, *others, **options)
 
@@ -48,37 +55,44 @@ class ImportGuard:
         if event == "open":
             path, _, flags = arguments
             if flags & (os.O_WRONLY | os.O_RDWR):
-                self._protect(path)
+                real = self._path_of(path)
+                if not (self._may_write(real) or os.path.isdir(real)):  # `tempfile` names a folder.
+                    self._protect(path)
             elif not isinstance(path, int):
                 self._lend(os.fsdecode(path))
+        elif event == "os.mkdir" and not os.path.lexists(path := self._path_of(arguments[0])):
+            self._made.append(f"{path}/")
         elif event in _CHANGES:
             self._protect(arguments[0])
         elif event == "os.rename":
             self._protect(arguments[0])
             self._protect(arguments[1])
-        elif event in _STARTS and _is_started_by_user() and not _only_asks(arguments[0]):
+        elif event in _STARTS and _is_started_by_user() and not _only_asks(event, arguments):
             self._refuse("starts another program")
 
     def _path_of(self, given: Any) -> str:
         if isinstance(given, int):
             return self._own_folder
-        return os.path.realpath(os.path.join(self._own_folder, os.fsdecode(given)))
+        return os.path.realpath(os.path.join(self._current_folder(), os.fsdecode(given)))
 
-    def _is_users(self, path: str) -> bool:
-        """Return whether a path may be the user's, and not a device or a library's cache."""
-        is_own = f"{path}/".startswith((self._own_folder, "/dev/")) or path in self._made
-        return not (is_own or "/.cache/" in path)
+    def _is_own(self, path: str) -> bool:
+        return f"{path}/".startswith(tuple(self._made))
+
+    def _may_write(self, path: str) -> bool:
+        """Return whether a path is this process's own, a device, or in the libraries' cache."""
+        is_device = path.startswith("/dev/") and not os.path.isfile(path)
+        return self._is_own(path) or is_device or path.startswith(self._cache)
 
     def _protect(self, given: Any) -> None:
         path = self._path_of(given)
         if not os.path.exists(path):
-            self._made.add(path)
-        elif self._is_users(path):
+            self._made.append(f"{path}/")
+        elif not self._is_own(path):
             self._refuse(f"may change {path}")
 
     def _lend(self, name: str) -> None:
         """Link a file of the project into the empty folder, as a node may get it with `copy`."""
-        path = os.path.normpath(os.path.join(self._own_folder, name))
+        path = os.path.normpath(os.path.join(self._current_folder(), name))
         if path.startswith(self._own_folder) and not os.path.lexists(path):
             original = os.path.join(self._project, path.removeprefix(self._own_folder))
             if os.path.isfile(original):
@@ -94,6 +108,7 @@ def _is_started_by_user() -> bool:
     return not is_installed(str(frame.f_globals.get("__file__")))
 
 
-def _only_asks(program: Any) -> bool:
-    """Return whether a program is one of which modules ask for the commit or the GPUs."""
-    return os.path.basename(os.fsdecode(program)) in ("git", "nvidia-smi")
+def _only_asks(event: str, arguments: tuple[Any, ...]) -> bool:
+    """Return whether a command is one by which modules ask for the commit or the GPUs."""
+    words = arguments[:1] if event == "os.system" else arguments[1]
+    return bool(_QUESTION.fullmatch(" ".join(map(os.fsdecode, words))))

@@ -8,7 +8,7 @@ import gc
 import logging
 import re
 import sys
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from enum import Enum
 from types import CodeType, FrameType, FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
@@ -66,7 +66,7 @@ class Reach:
             for place in self._named() - read:
                 read.add(place)
                 self._read(place)
-        return dict(sorted(self._variables.items()))
+        return {place: self._variables[place] for place in _as_defined(self._variables)}
 
     def _named(self) -> set[Place]:
         """Return the variables that the code met so far can name."""
@@ -185,6 +185,15 @@ class Reach:
         return not is_data_of_user or type(value) is ModuleType or _is_defined_at(source, value)
 
 
+def _as_defined(places: Collection[Place]) -> list[Place]:
+    """Sort variables by the ends of their modules' imports, and then by their first assignments."""
+    modules = {place[0] for place in places}
+    loaded = (name for name in [*sys.modules] if name in modules)
+    variables = ((name, variable) for name in loaded for variable in [*vars(sys.modules[name])])
+    ranks = {variable: rank for rank, variable in enumerate(variables)}
+    return sorted(places, key=lambda place: (ranks.get((place[0], place[1]), 0), place))
+
+
 def value_at(place: Place) -> object:
     """Return the value of a variable without running any code, or NotImplemented."""
     value: Any = sys.modules.get(place[0], NotImplemented)
@@ -199,7 +208,7 @@ def value_at(place: Place) -> object:
 def _attributes_of(value: object) -> Mapping[str, Any]:
     try:
         attributes: Mapping[str, Any] = object.__getattribute__(value, "__dict__")
-    except AttributeError:
+    except Exception:  # noqa: BLE001 - a proxy may raise anything
         return {}
     return attributes
 

@@ -194,6 +194,9 @@ def f():
         ("open(os.path.abspath('out/a'), 'a').write('more')", ""),
         ("shutil.rmtree(HERE / 'out', ignore_errors=True)", "may change"),
         ("sqlite3.connect(HERE / 'out/a').close()", "may change"),
+        ("os.chdir(HERE); shutil.rmtree('out')", "may change"),
+        ("import tempfile; tempfile.NamedTemporaryFile().close()", ""),
+        ("import tempfile; tempfile.TemporaryDirectory().cleanup()", ""),
         ("os.system(f'rm -r {HERE}/out')", "starts another program"),
     ],
 )
@@ -279,3 +282,31 @@ def f(): return POOL.submit(abs, -7).result(30)
     script.run("conf.POOL.shutdown()")
 
     assert script.value_of(call) == 7
+
+
+@pytest.mark.parametrize(
+    ("module", "change"),
+    [
+        (
+            "S, B = {'n': 1}, {'n': 9}\nALL, A = [S, B], S\ndef f(): return A, ALL",
+            "conf.A = conf.B",
+        ),
+        ("C = {'n': 1}\ndef f(c=C): return C, c", "conf.C = {'n': 5}"),
+        ("_NO = object()\nN = _NO\ndef f(x=_NO): return N, x is _NO", "conf.N = 5"),
+        ("A = B = [1]\ndef f(a=A): return A, B, a, A is B", "conf.A.append(2)"),
+    ],
+)
+def test_variables_that_share_an_object_or_no_longer_do_arrive_as_they_are(script, module, change):
+    script.begin(module)
+    script.run(change)
+
+    assert script.value_of(script.call()) == sys.modules["conf"].f()
+
+
+def test_a_change_beside_a_lock_in_a_dict_with_other_keys_than_strings_is_named(script):
+    script.begin("import threading\nSTEPS = {0: threading.Lock(), 1: 1}\ndef f(): return STEPS[1]")
+    assert not script.call().warnings
+
+    script.run("conf.STEPS[1] = 5")
+
+    assert "conf.STEPS cannot be pickled" in script.call().warnings[0]
