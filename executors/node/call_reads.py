@@ -94,6 +94,20 @@ def inode_of(path: str) -> int:
         return 0
 
 
+class _Stat:
+    """Stands for `os.stat`.  A plain function would become a method if a class held it."""
+
+    def __init__(self, function: Callable[..., os.stat_result]) -> None:
+        self._function = function
+        self.__module__, self.__name__ = "os", "stat"
+
+    def __call__(self, path: Any, **options: Any) -> os.stat_result:
+        return self._function(path, **options)
+
+    def __reduce__(self) -> str:
+        return "stat"
+
+
 class Watcher:
     """Watches the rest of this process, and the children that it forks."""
 
@@ -166,20 +180,11 @@ class Watcher:
                 return original(path, **options)
             except FileNotFoundError:
                 is_plain = options.get("dir_fd") is None and not _is_compiling()
-                if self._handlers and is_plain and self._is_users(sys._getframe(1)):
+                if self._handlers and is_plain and self._is_users(sys._getframe(2)):
                     self._note(path, _READ)
                 raise
 
-        class Stat:
-            """Stands for `os.stat`.  A plain function in a class would become a method."""
-
-            __call__ = staticmethod(watched)
-            __module__, __name__ = "os", "stat"
-
-            def __reduce__(self) -> str:
-                return "stat"
-
-        os.stat = Stat()
+        os.stat = _Stat(watched)
         for functions in os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks:
             functions.update([os.stat] if original in functions else [])
 
