@@ -81,8 +81,8 @@ def located(variable: str, full_pattern: str, project: str, shards: int) -> Matr
     if whole.is_relative_to(project):
         folder = Path(project)
     else:
-        fixed = next(above for above in whole.parents if not _is_pattern(above, project))
-        folder = fixed.parent
+        fixed = (above for above in whole.parents if not _is_pattern(above, project))
+        folder = next(fixed, whole).parent  # The root has no parents.
     return MatrixFiles(variable, str(folder), str(whole.relative_to(folder)), shards)
 
 

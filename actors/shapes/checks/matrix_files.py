@@ -17,6 +17,8 @@ from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles
 
 KEYS = "files", "shards"
+PLAIN_GLOB_MAX = 255
+"""A longer plain value is a text, such as a prompt, and is not tried as a pattern."""
 _EXAMPLE = 'such as { files = "texts/*.txt" }'
 
 
@@ -57,8 +59,10 @@ def values_in(document: Document, path: Path, table: dict[str, object]) -> list[
 
 def judge_plain_glob(document: Document, path: Path, name: str, value: str) -> bool:
     """Add a notice if a plain value was probably meant as `files`, and return whether it was."""
+    if "\0" in value or len(value) > PLAIN_GLOB_MAX:
+        return False
     files = _located(document, name, value, 0)
-    if "\0" in value or not files.pattern.strip("*/."):
+    if not files.pattern.strip("*/."):
         return False
     # A search through all subfolders could take long.
     if is_meant := "**/" in value or ("**" not in value and matrix_files.has_match(files)):

@@ -149,6 +149,11 @@ def test_only_a_plain_value_that_matches_files_gets_a_notice(project):
     assert "is one value" not in notices(project, "matrix = { f = ['layers.*.weight', '.*', '*'] }")
 
 
+@pytest.mark.parametrize("value", ["<b>x</b>" * 700 + " why?", "/*/.."], ids=["long", "root"])
+def test_a_plain_value_that_is_no_usable_pattern_stays_a_value(project, value):
+    assert rows(project, f"matrix = {{ f = '{value}' }}") == [{"f": value}]
+
+
 def test_python_and_the_json_schema_take_files_and_tables(project, monkeypatch):
     monkeypatch.chdir(project)
     (project / "rows.csv").write_text("f\ntexts/a.txt\n")
