@@ -101,9 +101,9 @@ def _text_of(path: str, remarks: list[str]) -> str:
     try:
         text = content.decode("utf-16" if is_wide else "utf-8-sig")
     except UnicodeDecodeError:
-        text = content.decode("cp1252", errors="replace")
+        text = content.decode("cp1252", errors="replace").replace("\ufffd", "\0")
         remarks.append(f"it is not in UTF-8, and is read as Windows-1252; to be sure, {_SAVE}")
-    if "\0" in text or "\ufffd" in text:
+    if "\0" in text:  # Valid Unicode may have U+FFFD, as scraped texts often do.
         raise BadTable("characters that cannot be read", _SAVE)
     return text.removesuffix("\x1a")  # DOS ends a file with that.
 

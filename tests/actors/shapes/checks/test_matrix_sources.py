@@ -182,6 +182,14 @@ def test_a_table_is_read_as_spreadsheets_save_it(project, content):
     assert found == [{"lr": "1e-3", "note": "é, b"}, {"lr": "0.10", "note": ""}]
 
 
+def test_a_replacement_character_is_text_but_an_unreadable_byte_is_refused(project):
+    (project / "rows.csv").write_bytes("note\ncaf\ufffd\n".encode())
+    assert rows(project, "matrix = 'rows.csv'") == [{"note": "caf\ufffd"}]
+
+    (project / "rows.csv").write_bytes(b"note\ncaf\x81\n")
+    assert "cannot be read" in faults(project, "matrix = 'rows.csv'")
+
+
 @pytest.mark.parametrize(
     ("content", "expected"),
     [
