@@ -26,6 +26,7 @@ RESERVED = "outputs"
 """The folder that is never searched.  Results arrive there, at home and on the nodes."""
 SETTLED_NS = 2 * 10**9
 """A folder that has changed more recently may change again without getting another time."""
+_ABSENT = 0, 0
 
 
 class TooManyFiles(OSError):
@@ -41,13 +42,17 @@ class Matches(Struct, frozen=True):
     """The inode and the time of the last change of each folder that was searched."""
     links: list[str]
     """The symbolic links to folders through which files were found."""
+    broken: list[str]
+    """The symbolic links that match, but lead nowhere."""
 
 
 def matches_of(files: MatrixFiles) -> Matches:
     """Return the present matches.  Each shard asks, so unchanged folders are not read again."""
     last = _last_matches(files)
     for known in last.copy():
-        if all(_version_of(files, path) == was for path, was in known.folders.items()):
+        # A link's target can appear without any change in the searched folders.
+        versions = known.folders | dict.fromkeys(known.broken, _ABSENT)
+        if all(_version_of(files, path) == was for path, was in versions.items()):
             return known
     settled = time.time_ns() - SETTLED_NS
     matches = _Search(files).matches()
@@ -155,7 +160,7 @@ def _version_of(files: MatrixFiles, path: str) -> tuple[int, int]:
     try:
         info = os.stat(os.path.join(files.folder, path))
     except (FileNotFoundError, NotADirectoryError):
-        return 0, 0
+        return _ABSENT
     return info.st_ino, info.st_ctime_ns
 
 
@@ -166,6 +171,7 @@ class _Search:
         self._files = files
         self._folders: dict[str, tuple[int, int]] = {}
         self._links: list[str] = []
+        self._broken: set[str] = set()
 
     def matches(self) -> Matches:
         files, paths = self._files, set[str]()
@@ -178,7 +184,7 @@ class _Search:
         for path in sorted(paths):
             by_value.setdefault(files.value_of(path), []).append(path)
         used = {value: own for value, own in by_value.items() if own}
-        return Matches(used, self._folders, self._links)
+        return Matches(used, self._folders, self._links, sorted(self._broken))
 
     def walk(self, above: str, globs: Sequence[str]) -> Iterator[str]:
         """Yield the files that match `globs` in the folder `above`, which is "" or ends with /."""
@@ -196,6 +202,8 @@ class _Search:
                     yield from self._enter(above + entry.name, rest)
                 elif not rest and entry.is_file():
                     yield above + entry.name
+                elif entry.is_symlink() and not os.path.exists(entry.path):
+                    self._broken.add(above + entry.name)
 
     def _enter(self, folder: str, globs: Sequence[str]) -> Iterator[str]:
         is_new_link = os.path.islink(os.path.join(self._files.folder, folder))

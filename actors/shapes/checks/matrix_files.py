@@ -11,7 +11,7 @@ from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import base_folder, full_path
 from cluster_reconciler.executors.matrix_files import RESERVED, TooManyFiles
 from cluster_reconciler.executors.node.files import covers
-from cluster_reconciler.executors.text import nearest, printable, quoted
+from cluster_reconciler.executors.text import nearest, printable, quoted, some
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.matrix import SHARDS_MAX, MatrixFiles
@@ -36,7 +36,7 @@ def values_in(document: Document, path: Path, table: dict[str, object]) -> list[
         document.fault(at, "a narrower pattern", quoted(written), hint=hint)
         return []
     try:
-        by_value = matrix_files.matches_of(files).by_value
+        matches = matrix_files.matches_of(files)
     except TooManyFiles as error:
         hint = "narrow the pattern" if shards else "let tasks share them, as with shards = 16"
         document.fault(at, "fewer files", printable(f"that {error}"), hint=hint)
@@ -44,7 +44,11 @@ def values_in(document: Document, path: Path, table: dict[str, object]) -> list[
     except OSError as error:
         document.fault(at, "folders that can be read", printable(str(error)))
         return []
-    if not by_value:
+    if matches.broken:
+        named = printable(some([*map(quoted, matches.broken)], 3))
+        text = f"no task gets the links that lead nowhere: {named}; fetch their targets first"
+        document.caution(at, text, LoggedNotice)
+    if not (by_value := matches.by_value):
         hint = _why_no_match(document, files)
         document.fault(at, "a pattern that matches a file", quoted(written), hint=hint)
     try:

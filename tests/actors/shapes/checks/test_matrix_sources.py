@@ -110,6 +110,17 @@ def test_a_name_that_is_not_utf_8_is_refused(project):
     assert "names in UTF-8" in faults(project, TEXTS)
 
 
+def test_a_broken_link_gets_a_notice_and_a_row_once_its_target_is_there(project, monkeypatch):
+    monkeypatch.setattr(matrix_files, "SETTLED_NS", 0)
+    (project / "texts/z.txt").symlink_to("../target")
+    assert 'lead nowhere: "texts/z.txt"' in notices(project, TEXTS)
+
+    (project / "target").touch()
+
+    assert rows(project, TEXTS) == [{"f": "texts/a.txt"}, {"f": "texts/z.txt"}]
+    assert "lead nowhere" not in notices(project, TEXTS)
+
+
 def test_too_many_files_are_refused_with_a_hint_at_shards(project, monkeypatch):
     monkeypatch.setattr(matrix_files, "TASKS_MAX", 1)
 
