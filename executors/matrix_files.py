@@ -80,13 +80,15 @@ def own_inputs(spec: LogicalNodeSpec) -> dict[str, str]:
 def located(variable: str, full_pattern: str, project: str, shards: int) -> MatrixFiles:
     """Split a pattern into the folder that stays at home, and the part that the nodes see.
 
-    Outside the project, the nodes see the last folder before the first wildcard.
+    Outside the project, the nodes see the last folder before the first wildcard.  If that has
+    the reserved name, they see its parent too.
     """
     whole = Path(os.path.normpath(full_pattern))
     if whole.is_relative_to(project):
         folder = Path(project)
     else:
-        fixed = (above for above in whole.parents if not _is_pattern(above, project))
+        usable = (above for above in whole.parents if above.name != RESERVED)
+        fixed = (above for above in usable if not _is_pattern(above, project))
         folder = next(fixed, whole).parent  # The root has no parents.
     return MatrixFiles(variable, str(folder), str(whole.relative_to(folder)), shards)
 

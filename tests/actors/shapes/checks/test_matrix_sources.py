@@ -68,6 +68,15 @@ def test_each_matching_file_gives_a_row(project, pattern, expected):
     assert [row["f"] for row in found] == expected
 
 
+def test_the_outputs_of_another_project_can_be_the_files(project, tmp_path):
+    (tmp_path / "train/outputs/t-0").mkdir(parents=True)
+    (tmp_path / "train/outputs/t-0/m.pt").touch()
+
+    found = rows(project, "matrix = { f = { files = '../train/outputs/*/m.pt' } }")
+
+    assert found == [{"f": "train/outputs/t-0/m.pt"}]
+
+
 def test_files_combine_with_other_variables_and_empty_shards_get_no_row(project):
     found = rows(project, "matrix = { f = { files = 'texts/*.txt', shards = 64 }, m = [1, 2] }")
 
