@@ -49,7 +49,9 @@ def _compiled(pattern: str) -> re.Pattern[str]:
     before, _, after = pattern.strip().partition("{}")
     head, tail = (r"\s++".join(map(re.escape, text.split())) for text in (before, after))
     if head[:1].isalnum():  # A search is much faster if the expression begins with plain text.
-        head = rf"{head[0]}(?<![\wÀ-ɏ].){head[1:]}"
+        # In a script without spaces, such as Chinese, a word may follow a digit.
+        in_word = r"\wÀ-ɏ" if head[0] <= "ɏ" else "A-Za-z_"
+        head = rf"{head[0]}(?<![{in_word}].){head[1:]}"
     head += (r"\s++" if before[-1].isspace() else r"\s*+") if head else r"(?<![\w.])"
     return re.compile(head + _NUMBER + (tail and rf"\s*+{tail}"), re.ASCII)
 

@@ -79,6 +79,7 @@ def log(tmp_path):
         ("1 acc {}", "top 11 acc 0.99", None),
         ("rate {}", "Fehlgrößenärate 1", None),
         ("loss: {}", "train/loss: 2", 2),
+        ("损失: {}", "批次10损失: 0.5", 0.5),
         ("loss: {}", "\x1b[1mloss:\x1b[0m \x1b[32m.5\x1b[0m.", 0.5),
         ("| reward | {}", "|    reward     |    22.5 |", 22.5),
         ("step {}/", "step 12,000/50,000", 12000),
