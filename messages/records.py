@@ -164,6 +164,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     """The number of the node's life in which the command last started."""
     is_retry_in_place: bool = False
     """Whether an earlier try ran on the same machine, so that this one may have found its files."""
+    absent_summary: str = ""
+    """The `summary`, if a local `workdir` lacked it when this try began.  It has no older rows."""
     replaces: str = ""
     """The id of the task's result in the same start that `apply` or `restart` has undone."""
 

@@ -62,7 +62,13 @@ def with_folder(
     is_cut = job.outcome != "succeeded"
     retried_at = job.began_at if job.is_retry_in_place or job.made_from.checkpoint else None
     found = SummaryReader().read(
-        folder, summary, not_before, mask, is_growing=is_cut, retried_at=retried_at
+        folder,
+        summary,
+        not_before,
+        mask,
+        is_growing=is_cut,
+        retried_at=retried_at,
+        was_absent=summary == job.absent_summary,
     )
     return with_summary(replace(job, summary=summary if found.series else ""), found)
 

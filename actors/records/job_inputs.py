@@ -4,6 +4,7 @@ A local job has links to the originals, which may change while it runs.  Any oth
 copy, at its first start, which then serves all its retries and tasks.
 """
 
+import os
 import threading
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -15,7 +16,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.records.groups import portable_digest
+from cluster_reconciler.actors.records.summary import is_absent
 from cluster_reconciler.decider import Life, ManagedNode
+from cluster_reconciler.decider.state import lifecycle_of
 from cluster_reconciler.executors.input_hashes import InputFiles, Scan
 from cluster_reconciler.executors.made_from import (
     WAIT_S,
@@ -105,6 +108,13 @@ class JobInputs:
             own = self._own_at_start(node, files)
             return replace(given, inputs=(given.inputs or {}) | {OWN_FILES: own})
         return given
+
+    def absent_summary(self, node: ManagedNode) -> str:
+        """Return the job's `summary` if it has a local `workdir` without such a file, or ""."""
+        spec, summary = node.record.desired, lifecycle_of(node).summary
+        workdir = os.path.expanduser(spec.shape.options.get("workdir", ""))
+        is_local = workdir and spec.provider in self._linking
+        return summary if summary and is_local and is_absent(workdir, summary) else ""
 
     def _own_at_start(self, node: ManagedNode, files: InputFiles) -> str | None:
         """Return the fingerprint of a task's own files.

@@ -97,11 +97,13 @@ class JobRecords:
             if job.outcome != "started"
         }
 
-    def started(self, node: ManagedNode, given: Fingerprints, patch: str = "") -> None:
+    def started(
+        self, node: ManagedNode, given: Fingerprints, patch: str = "", absent_summary: str = ""
+    ) -> None:
         """Record that the node's command is about to start.
 
         `given` has the hashes of its code and data.  `patch` is the path of the saved diff of
-        uncommitted changes.
+        uncommitted changes.  `absent_summary` is its `summary`, if its `workdir` lacks that.
         """
         life = life_of(node)
         before = self.latest.get(_task_of(node))
@@ -119,6 +121,8 @@ class JobRecords:
             checkpoint=_continued_from(before, node, life),
         )
         job = replace(self._new(node, life, made_from), patch=patch)
+        if not made_from.checkpoint:  # Otherwise the file may be put back with the checkpoint.
+            job = replace(job, absent_summary=absent_summary)
         self._update(job, node, account_of(node, None), is_over=False)
 
     def stopped(self, node: ManagedNode, end: LifeEnd, now: datetime) -> None:

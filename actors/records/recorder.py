@@ -280,7 +280,8 @@ class Recorder:
             given = self._inputs.at_start(node, life)
             if is_command:
                 self.first_scalars[name] = lifecycle_of(node).scalars
-                self._work.put(partial(self._started, node, life, given))
+                absent = self._inputs.absent_summary(node)
+                self._work.put(partial(self._started, node, life, given, absent))
                 self.flush()
         elif (
             is_command
@@ -436,12 +437,12 @@ class Recorder:
         self._warn("records", None)
         return True
 
-    def _started(self, node: ManagedNode, life: Life, given: Fingerprints) -> None:
+    def _started(self, node: ManagedNode, life: Life, given: Fingerprints, absent: str) -> None:
         patch = ""
         if results := self._results_of(node.record.group_id):
             self.fingerprinter.keep(results, given)
             patch = life.code and keep_patch(life.code, results)
-        self._jobs.started(node, given, patch)
+        self._jobs.started(node, given, patch, absent)
 
     def _correct(self, job: JobRecord, inputs: Inputs) -> None:
         if results := self._results_of(job.group):

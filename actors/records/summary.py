@@ -65,19 +65,22 @@ class SummaryReader:
         *,
         is_growing: bool = False,
         retried_at: datetime | None = None,
+        was_absent: bool = False,
     ) -> Summary:
         """Read the metrics from the files that `pattern` matches in a job's outputs `folder`.
 
         Files older than `not_before` are ignored.  `mask` redacts secrets.  Pass `is_growing`
         unless the job has succeeded, so that a half-written last line is ignored.  `retried_at`
-        is when the last try began, if an earlier try may have left files or rows.
+        is when the last try began, if an earlier try may have left files or rows.  Pass
+        `was_absent` if no file matched at `not_before`, so that none has rows of an earlier run.
         """
         found, faults = _find(folder, pattern)
         version = tuple((name, version_of(about)) for name, about in found.items()) or None
-        key = folder, pattern, not_before, mask, is_growing, retried_at, version, faults
+        may_hold_old_rows = bool(retried_at or (not_before and not was_absent))
+        key = folder, pattern, not_before, mask, is_growing, retried_at, was_absent, version, faults
         if key != self._key:
-            if self._may_hold_old_rows != bool(not_before or retried_at):
-                self._may_hold_old_rows = not self._may_hold_old_rows
+            if self._may_hold_old_rows != may_hold_old_rows:
+                self._may_hold_old_rows = may_hold_old_rows
                 self._files = {}
             summary = self._parse(folder, pattern, found, not_before, is_growing)
             is_old = summary.numbers and retried_at and _all_older(found, retried_at)
@@ -146,6 +149,12 @@ def read_summary(
 ) -> Summary:
     """Read a job's summary once, as `SummaryReader.read` does."""
     return SummaryReader().read(folder, pattern, not_before, mask, is_growing=is_growing)
+
+
+def is_absent(folder: str, pattern: str) -> bool:
+    """Return whether the folder certainly has no file that a read of `pattern` would take."""
+    found, faults = _find(folder, pattern)
+    return not found and faults in ([f"{pattern} is missing"], [f"{pattern} matches no file"])
 
 
 def with_summary(job: JobRecord, summary: Summary) -> JobRecord:

@@ -89,6 +89,7 @@ class ClusterSource:
             status,
             {job.node: replace(summary_of(job), fault="") for job in jobs if job.numbers},
             printed={job.node: Printed.from_record(job) for job in jobs if job.printed},
+            absent_summaries={job.node: job.absent_summary for job in jobs},
         )
 
 

@@ -65,6 +65,8 @@ class Judged(Struct, frozen=True):
     """The folders of the logs that are no longer in the run's folder, by node name."""
     printed: dict[str, Printed] = {}
     """The recorded `scalars`, by node name.  They count if the log is gone."""
+    absent_summaries: dict[str, str] = {}
+    """The `absent_summary` of the records that are only in memory, by node name."""
     is_complete: bool = False
     """Whether `summaries` stands for all ended jobs, whose files and records then stay unread."""
 
@@ -257,10 +259,11 @@ class Summaries:
         ended = [(job, group) for job, group in writers if job.state in _ENDED]
         unread = {} if with_points else _from_records(ended, files)
         listed = cache(origins.names_in)
+        to_read = [(job, group) for job, group in ended if job.node not in unread]
+        absent = judged.absent_summaries or _absent_summaries(to_read, files)
         summaries = {
-            job.node: _read(self._readers[job.node], job, group, listed)
-            for job, group in ended
-            if job.node not in unread
+            job.node: _read(self._readers[job.node], job, group, listed, absent.get(job.node, ""))
+            for job, group in to_read
         }
         if summaries:
             from cluster_reconciler.actors.control.run_dir import masking  # noqa: PLC0415  # slow
@@ -364,6 +367,20 @@ def _from_records(jobs: _Jobs, files: RunFiles) -> dict[str, Summary]:
     }
 
 
+def _absent_summaries(jobs: _Jobs, files: RunFiles) -> dict[str, str]:
+    """Return the `summary` that each job's `workdir` lacked at its start, as its record says."""
+    in_workdir = {job.node: job for job, group in jobs if group.workdir}
+    if not in_workdir:
+        return {}
+    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+
+    return {
+        record.node: record.absent_summary
+        for record in recorded.jobs_recorded_in(files)
+        if (job := in_workdir.get(record.node)) and job.origin in {None, record.fetch}
+    }
+
+
 def _interrupted_durations(jobs: Iterable[NodeView], files: RunFiles) -> dict[str, float | None]:
     """Return for how long stopped and cancelled jobs ran, as their records say."""
     ended = {
@@ -438,7 +455,7 @@ def _columns(names: Iterable[str], source: str, taken: Container[str]) -> dict[s
 
 
 def _read(
-    reader: SummaryReader, job: NodeView, group: GroupView, listed: origins.Listing
+    reader: SummaryReader, job: NodeView, group: GroupView, listed: origins.Listing, absent: str
 ) -> Summary:
     name = filled_summary(str(group.summary), job.values)
     if (folder := current_outputs_folder(job, listed)) is None:
@@ -453,4 +470,5 @@ def _read(
         began if group.workdir else None,
         is_growing=job.state != "succeeded",
         retried_at=began if job.restarts else None,
+        was_absent=name == absent,
     )

@@ -193,3 +193,23 @@ def test_all_folds_of_a_first_try_count_but_the_rows_that_a_retry_finds_do_not(u
     assert (first["node"], first["loss.min"], first["note"]) == ("first-0", 0.2, None)
     assert (retried["loss.min"], "starts over" in retried["note"]) == (0.4, True)
     assert [row["loss.min"] for row in connect().results(sort="loss.min").rows] == [0.2, 0.4]
+
+
+@pytest.mark.parametrize("summary", ["m.csv", "m*.csv"])
+def test_all_folds_count_in_a_workdir_unless_the_file_was_there_before(user, summary):
+    Path("rows").write_text("epoch,loss\n0,0.5\n1,0.2\n0,0.6\n1,0.4\n")
+    job = "[groups.t]\ncommand = 'cat rows >> m.csv'\nrestart = 'never'\nworkdir = '.'\n"
+    write_sweep(f"{job}summary = '{summary}'")
+
+    user("up -d --keep")
+    user("wait")
+
+    assert connect().series()[0].series["loss"].min == 0.2
+    user("down")
+    assert all_results(sort="loss.min").rows[0]["loss.min"] == 0.2
+
+    Path("rows").write_text("0,0.9\n1,0.8\n")
+    user("up")
+
+    assert connect().results(sort="loss.min").rows[0]["loss.min"] == 0.8
+    assert connect().series()[0].series["loss"].min == 0.8
