@@ -34,6 +34,8 @@ _SOURCE_SUFFIXES = (
     ".py", ".pyx", ".sh", ".bash", ".R", ".r", ".jl", ".js", ".ts", ".lua", ".pl", ".rb", ".m",
     ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".go", ".rs", ".java", ".scala", ".sql",
 )  # fmt: skip
+_SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
+"""JSON is not among them, because it mostly holds results."""
 _INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh|source|perl|ruby|node|julia|Rscript")
 _REDIRECTION = re.compile(r"\d*>+&?\s*[^\s;&|]+")
 _BY_SIZE = "size "
@@ -130,8 +132,10 @@ def gaps_of(folder: str, listing: Listing, left_out: Sequence[str]) -> CodeGaps:
     is_in_environment = lru_cache(None)(lambda top: os.path.exists(f"{real}/{top}/pyvenv.cfg"))
     for path in others:
         # Git names a nested repository as a folder, and a submodule's files not at all.
-        may_be_code = path.endswith((*_SOURCE_SUFFIXES, "/")) and path not in listing
-        if may_be_code and not (is_left_out(path) or any(map(is_in_environment, above(path)))):
+        may_be_code = path.endswith((*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/"))
+        if not may_be_code or path in listing or f"{real}/{path}" in fingerprints.shape_files:
+            continue
+        if not (is_left_out(path) or any(map(is_in_environment, above(path)))):
             unread.append(path)
     absent = (path for path in _tracked(real, ()) if path not in listing)
     unread += (f"{path}/" for path in absent if os.path.exists(f"{real}/{path}/.git"))

@@ -63,6 +63,17 @@ def test_tracked_files_are_code_unless_a_job_may_have_written_them(user):
     assert "would run 0 of 1 job" in user("plan --stale")
 
 
+def test_settings_that_git_does_not_track_are_named_but_the_shape_file_is_not(user):
+    Path("train.sh").write_text("cat conf.yaml")
+    subprocess.run("git init -q . && git add train.sh", shell=True, check=True)
+    Path("conf.yaml").write_text("rate: 1")
+    Path("cluster.toml").write_text(JOB)
+    user("up")
+
+    assert "it keeps 1 job (not checked for changes: conf.yaml): t-0" in user("up --stale")
+    assert "(not checked for changes: conf.yaml)" in user("results")
+
+
 def test_an_edit_while_the_job_runs_makes_it_stale_but_apply_restarts_nothing(user):
     Path("train.sh").write_text("echo 1 >> ran; echo '# edited' >> train.sh")
     Path("cluster.toml").write_text(JOB)
