@@ -68,6 +68,15 @@ def test_each_matching_file_gives_a_row(project, pattern, expected):
     assert [row["f"] for row in found] == expected
 
 
+def test_the_outputs_of_another_project_can_be_the_files(project, tmp_path):
+    (tmp_path / "train/outputs/t-0").mkdir(parents=True)
+    (tmp_path / "train/outputs/t-0/m.pt").touch()
+
+    found = rows(project, "matrix = { f = { files = '../train/outputs/*/m.pt' } }")
+
+    assert found == [{"f": "train/outputs/t-0/m.pt"}]
+
+
 def test_files_combine_with_other_variables_and_empty_shards_get_no_row(project):
     found = rows(project, "matrix = { f = { files = 'texts/*.txt', shards = 64 }, m = [1, 2] }")
 
@@ -110,6 +119,17 @@ def test_a_name_that_is_not_utf_8_is_refused(project):
     assert "names in UTF-8" in faults(project, TEXTS)
 
 
+def test_a_broken_link_gets_a_notice_and_a_row_once_its_target_is_there(project, monkeypatch):
+    monkeypatch.setattr(matrix_files, "SETTLED_NS", 0)
+    (project / "texts/z.txt").symlink_to("../target")
+    assert 'lead nowhere: "texts/z.txt"' in notices(project, TEXTS)
+
+    (project / "target").touch()
+
+    assert rows(project, TEXTS) == [{"f": "texts/a.txt"}, {"f": "texts/z.txt"}]
+    assert "lead nowhere" not in notices(project, TEXTS)
+
+
 def test_too_many_files_are_refused_with_a_hint_at_shards(project, monkeypatch):
     monkeypatch.setattr(matrix_files, "TASKS_MAX", 1)
 
@@ -149,6 +169,11 @@ def test_only_a_plain_value_that_matches_files_gets_a_notice(project):
     assert "is one value" not in notices(project, "matrix = { f = ['layers.*.weight', '.*', '*'] }")
 
 
+@pytest.mark.parametrize("value", ["<b>x</b>" * 700 + " why?", "/*/.."], ids=["long", "root"])
+def test_a_plain_value_that_is_no_usable_pattern_stays_a_value(project, value):
+    assert rows(project, f"matrix = {{ f = '{value}' }}") == [{"f": value}]
+
+
 def test_python_and_the_json_schema_take_files_and_tables(project, monkeypatch):
     monkeypatch.chdir(project)
     (project / "rows.csv").write_text("f\ntexts/a.txt\n")
@@ -175,6 +200,14 @@ def test_a_table_is_read_as_spreadsheets_save_it(project, content):
     found = rows(project, "matrix = 'rows.csv'")
 
     assert found == [{"lr": "1e-3", "note": "é, b"}, {"lr": "0.10", "note": ""}]
+
+
+def test_a_replacement_character_is_text_but_an_unreadable_byte_is_refused(project):
+    (project / "rows.csv").write_bytes("note\ncaf\ufffd\n".encode())
+    assert rows(project, "matrix = 'rows.csv'") == [{"note": "caf\ufffd"}]
+
+    (project / "rows.csv").write_bytes(b"note\ncaf\x81\n")
+    assert "cannot be read" in faults(project, "matrix = 'rows.csv'")
 
 
 @pytest.mark.parametrize(
