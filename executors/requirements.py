@@ -53,6 +53,8 @@ class Packed(Struct, frozen=True):
     """The files of one environment."""
 
     digest: str
+    name: str
+    """The name of the first file in `data`.  Files with equal contents share it."""
     paths: tuple[str, ...]
     """The files that were read."""
     data: str
@@ -86,8 +88,10 @@ def read(path: str) -> Packed:
     digest = reader.hash.hexdigest()[:16]
     with _remembering:
         known = _remembered.pop(digest, None)
+        name = known.name if known else os.path.basename(path)
         data = known.data if known else _encoded(reader.files)
-        packed = _remembered[digest] = Packed(digest, (*reader.paths,), data, (*reader.passwords,))
+        packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,))
+        _remembered[digest] = packed
         if len(_remembered) > REMEMBERED_MAX:
             del _remembered[next(iter(_remembered))]
     return packed

@@ -244,3 +244,15 @@ def test_a_kept_machine_gets_a_new_environment_after_an_edit(user, lab):
     user("down")
 
     assert [version for version, _ in seen(user.folder)] == ["2.0"], said
+
+
+def test_a_file_with_the_contents_of_another_is_installed(user):
+    shutil.copy(user.folder / "requirements.txt", user.folder / "same.txt")
+    later = "[groups.later]\ncommand = 'tiny'\nafter = ['w']\nrestart = 'never'\n"
+    write(user, f"requirements = 'same.txt'\n{JOB}")
+    shape = user.folder / "cluster.toml"
+    shape.write_text(shape.read_text().replace("[groups.w]", f"{later}{KEY}[groups.w]"))
+
+    user("up")
+
+    assert seen(user.folder) == {("1.0", str(*environments()))}

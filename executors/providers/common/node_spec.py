@@ -145,7 +145,7 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
     packed = requirements.with_digest(lifecycle.requirements_digest, lifecycle.requirements)
     spec["environment"] = {
         "digest": lifecycle.requirements_digest,
-        "name": os.path.basename(lifecycle.requirements),
+        "name": packed.name if packed else os.path.basename(lifecycle.requirements),
         "files": packed.data if packed else "",  # The host may have the environment already.
         "program": source_of("environment"),
         "python": "python3",
