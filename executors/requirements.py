@@ -145,8 +145,9 @@ class _Reader:
     def add_requirements(self, path: str, name: str) -> None:
         """Add a requirements file, and everything local that it refers to."""
         self._names[os.path.realpath(path)] = name
-        lines = re.sub(r"\\\r?\n", " ", self._text(path)).splitlines()
-        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in lines]
+        # Comments go first, since a backslash at the end of one must not swallow the next line.
+        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in self._text(path).splitlines()]
+        lines = "".join(f"{line}\n" for line in lines).replace("\\\n", "").splitlines()
         self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()
 
     def add_project(self) -> None:

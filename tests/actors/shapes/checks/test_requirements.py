@@ -101,3 +101,10 @@ def test_a_group_takes_the_default_of_its_provider_unless_it_says_otherwise(proj
     assert a.boot.lifecycle.requirements == str(project / "requirements.txt")
     assert b.boot.lifecycle is None
     assert [version_of(Stored(ClusterShape(0, 1, (one,)))) for one in (a, b)] == [7, 1]
+
+
+def test_a_file_from_windows_keeps_the_line_after_a_comment_that_ends_in_a_backslash(project):
+    text = "\ufeff# from C:\\\r\ntiny==1.0 \\\r\n  --hash=sha256:0\r\n"
+    (project / "windows.txt").write_bytes(text.encode())
+
+    assert sent(project / "windows.txt") == {"windows.txt": b"\ntiny==1.0   --hash=sha256:0\n"}
