@@ -32,6 +32,7 @@ _WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
 _INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
 _FIND_LINKS = re.compile(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
 _EDITABLE = re.compile(r"\s*(?:-e|--editable)")
+_REPOSITORY = re.compile(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
 _OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
@@ -173,7 +174,7 @@ class _Reader:
 
     def _line(self, line: str, file: str) -> str:
         """Add the file or folder that a line names, and return the line with its new path."""
-        if _EDITABLE.match(line) and "://" not in line:
+        if _EDITABLE.match(line) and not _REPOSITORY.search(line):
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
             raise Unusable(cause, _OWN_CODE)
         match = _INCLUDE.match(line) or _FIND_LINKS.search(line) or _PACKAGE.match(line)
@@ -182,6 +183,8 @@ class _Reader:
         written = re.sub(r"^file:(?!/)", "", match["path"].strip("\"'"))
         is_path = written.startswith(".") or "/" in written or written.endswith(_PACKAGES)
         is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)
+        if match.re is _PACKAGE and self._is_in(re.sub(r"^file:(//)?", "", written)):
+            raise Unusable(f"`{line.strip()}` installs the project's own folder", _OWN_CODE)
         if is_by_name or _OF_THE_NODE.match(written):
             return line
         path = self._find(written, file)
@@ -202,6 +205,11 @@ class _Reader:
         extras = re.match(r"[^@]*(\[.*\])\s*@", line) if match.re is _PACKAGE else None
         new = f"./{name}" + (extras[1] if extras else "")
         return line[:start] + new + line[match.end("path") :]
+
+    def _is_in(self, folder: str) -> bool:
+        """Return whether `folder` is an absolute path that contains the first file."""
+        own = os.path.realpath(self._top)
+        return folder.startswith("/") and own.startswith(f"{os.path.realpath(folder)}/")
 
     def _find(self, written: str, file: str) -> str:
         """Look for a path beside the file that names it, beside the first file, and above that."""

@@ -52,6 +52,8 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
     ("line", "advice"),
     [
         ("-e .", "send your own code with `copy`"),
+        ("-e file:///home/me/project", "send your own code with `copy`"),
+        ("mine @ file://{project}", "send your own code with `copy`"),
         (".[train]", "send your own code with `copy`"),
         ("-r absent.txt", "absent.txt cannot be read"),
         ("-r wheels", "is no file"),
@@ -61,7 +63,7 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
 def test_a_file_from_which_no_shared_environment_can_be_built_is_refused(project, line, advice):
     with open(project / "large.whl", "wb") as file:
         file.truncate(10**10)
-    (project / "requirements.txt").write_text(line)
+    (project / "requirements.txt").write_text(line.format(project=project))
 
     with pytest.raises(ShapeFileError, match=advice):
         group()
