@@ -37,6 +37,8 @@ _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
 _OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
 _PASSWORD = re.compile(r"://[^\s/:@]*:([^\s/@$]+)@")
+_VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
+"""Matches the login of a URL, which is skipped, or a variable."""
 _OWN_CODE = "remove it, and send your own code with `copy`"
 
 
@@ -61,6 +63,8 @@ class Packed(Struct, frozen=True):
     data: str
     """The files by name, in the form that `node/environment.py` unpacks."""
     passwords: tuple[str, ...]
+    variables: tuple[str, ...]
+    """The variables that the files name, except in the login of a URL."""
 
     def __repr__(self) -> str:
         return f"Packed({self.digest})"
@@ -87,11 +91,12 @@ def read(path: str) -> Packed:
     except Unusable as unusable:
         raise Unusable(unusable.cause, unusable.remedy, (*reader.paths,)) from None
     digest = reader.hash.hexdigest()[:16]
+    variables = (*sorted(reader.variables),)
     with _remembering:
         known = _remembered.pop(digest, None)
         name = known.name if known else os.path.basename(path)
         data = known.data if known else _encoded(reader.files)
-        packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,))
+        packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,), variables)
         _remembered[digest] = packed
         if len(_remembered) > REMEMBERED_MAX:
             del _remembered[next(iter(_remembered))]
@@ -141,6 +146,7 @@ class _Reader:
         self.files: dict[str, bytes] = {}
         self.paths: list[str] = []
         self.passwords: list[str] = []
+        self.variables: set[str] = set()
         self.hash = sha256()
 
     def add_requirements(self, path: str, name: str) -> None:
@@ -149,6 +155,7 @@ class _Reader:
         # Comments go first, since a backslash at the end of one must not swallow the next line.
         lines = [re.sub(r"(^|\s+)#.*", "", line) for line in self._text(path).splitlines()]
         lines = "".join(f"{line}\n" for line in lines).replace("\\\n", "").splitlines()
+        self.variables.update(name for line in lines for name in _VARIABLE.findall(line) if name)
         self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()
 
     def add_project(self) -> None:

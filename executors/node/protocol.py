@@ -88,6 +88,8 @@ class Environment(TypedDict):
     """The name of the first file, such as "requirements.txt"."""
     files: str
     """The packed files, or "" if the reconciler no longer has them."""
+    variables: list[str]
+    """The variables that the files name.  Other values of them need another environment."""
     program: str
     """The source text of `environment.py`."""
     python: str

@@ -256,3 +256,14 @@ def test_a_file_with_the_contents_of_another_is_installed(user):
     user("up")
 
     assert seen(user.folder) == {("1.0", str(*environments()))}
+
+
+def test_each_value_of_a_variable_in_the_file_has_its_own_environment(user):
+    for version in ("1.0", "2.0"):
+        wheel(user.folder / version, "tiny", version)
+    (user.folder / "requirements.txt").write_text("--no-index\n-f ${HOME}/${V}\ntiny\n")
+    write(user, f"{KEY}{JOB}matrix.V = ['1.0', '2.0']")
+
+    user("up")
+
+    assert sorted(version for version, _ in seen(user.folder)) == ["1.0", "2.0"]

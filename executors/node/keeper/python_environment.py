@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
+import zlib
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.command import LACKS_A_PACKAGE, Shell
@@ -21,12 +23,24 @@ if TYPE_CHECKING:
 
 PYTHON_VARIABLE = "CLUSTER_RECONCILER_PYTHON"
 _PROGRAM, _FILES = "build-environment.py", "requirements.packed"
+_CHOOSES_PACKAGES = rf"{PYTHON_VARIABLE}|(PIP|UV)_\w*(INDEX|INDEX_URL|FIND_LINKS|TORCH_BACKEND)"
+
+
+def _digest(spec: Spec) -> str:
+    """Return the digest of the files, and of the variables that decide what they install."""
+    wanted = spec["environment"]
+    values = sorted(
+        (name, re.sub(r"://[^\s/]*@", "://", value))  # A new token needs no new environment.
+        for name, value in spec["env"].items()
+        if name in wanted["variables"] or re.fullmatch(_CHOOSES_PACKAGES, name)
+    )
+    return wanted["digest"] + (f"_{zlib.crc32(ascii(values).encode()):08x}" if values else "")
 
 
 def is_at_hand(spec: Spec) -> bool:
     """Return whether the node's setup has found the environment, and it is still there."""
     found = os.path.basename(environment_of(spec["folder"]))
-    return not spec.get("is_setup") and found.startswith(spec["environment"]["digest"])
+    return not spec.get("is_setup") and found.startswith(f"{_digest(spec)}-")
 
 
 def prepare_build(spec: Spec) -> str:
@@ -43,9 +57,7 @@ def prepare_build(spec: Spec) -> str:
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
     home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)
     lends = "lends" if wanted["may_borrow"] else ""
-    return shlex.join(
-        [python, program, home, wanted["digest"], files, wanted["name"], result, lends]
-    )
+    return shlex.join([python, program, home, _digest(spec), files, wanted["name"], result, lends])
 
 
 def remove_build(folder: str) -> None:

@@ -147,6 +147,7 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "digest": lifecycle.requirements_digest,
         "name": packed.name if packed else os.path.basename(lifecycle.requirements),
         "files": packed.data if packed else "",  # The host may have the environment already.
+        "variables": [*packed.variables] if packed else [],
         "program": source_of("environment"),
         "python": "python3",
         "state_dir": "",
