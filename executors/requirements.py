@@ -36,7 +36,9 @@ _REPOSITORY = re.compile(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
 _OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
-_PASSWORD = re.compile(r"://[^\s/:@]*:([^\s/@$]+)@")
+_LOGIN = re.compile(r"://([^\s/]+)@")
+_TOKEN_LENGTH_MIN = 16
+"""A user's name in a URL that is this long counts as a token."""
 _VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
 """Matches the login of a URL, which is skipped, or a variable."""
 _OWN_CODE = "remove it, and send your own code with `copy`"
@@ -240,7 +242,10 @@ class _Reader:
         # PowerShell writes the output of `pip freeze` in UTF-16.
         is_wide = content.startswith((b"\xff\xfe", b"\xfe\xff"))
         text = content.decode("utf-16" if is_wide else "utf-8-sig", "replace")
-        self.passwords += _PASSWORD.findall(text)
+        for login in _LOGIN.findall(text):
+            user, _, password = login.partition(":")
+            secrets = password, user if len(user) >= _TOKEN_LENGTH_MIN else ""
+            self.passwords += (secret for secret in secrets if secret and "${" not in secret)
         return text
 
     def _content(self, path: str) -> bytes:

@@ -110,3 +110,18 @@ def test_a_file_from_windows_keeps_the_line_after_a_comment_that_ends_in_a_backs
     (project / "windows.txt").write_bytes(text.encode())
 
     assert sent(project / "windows.txt") == {"windows.txt": b"\ntiny==1.0   --hash=sha256:0\n"}
+
+
+@pytest.mark.parametrize(
+    ("login", "hidden"),
+    [
+        ("me@example.org:pa$$word", ("pa$$word",)),
+        ("token_0123456789abcdef", ("token_0123456789abcdef",)),
+        ("git", ()),
+        ("me:${A_LONG_NAME_OF_A_TOKEN}", ()),
+    ],
+)
+def test_the_secret_of_a_login_is_hidden_in_the_output(project, login, hidden):
+    (project / "requirements.txt").write_text(f"-i https://{login}@example.org/simple\n")
+
+    assert requirements.read("requirements.txt").passwords == hidden
