@@ -205,8 +205,13 @@ def _sync_options(lent: dict[str, str]) -> list[str]:
     is_dynamic = re.search(r"(?m)^\s*dynamic\s*=", Path("pyproject.toml").read_text("utf-8"))
     lock = Path("uv.lock").read_text("utf-8")
     options = ["--frozen" if is_dynamic else "--locked"]
-    for name, version in re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"', lock):
-        if name in lent and version in (lent[name], lent[name].partition("+")[0]):
+    locked = re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"\nsource = \{ (\w+)', lock)
+    for name, has in lent.items():
+        release = has.partition("+")[0]
+        found = [(version, source) for other, version, source in locked if other == name]
+        # Of several releases uv chooses by the Python, and a fork may keep its origin's version.
+        is_one = {(v.partition("+")[0], source) for v, source in found} == {(release, "registry")}
+        if is_one and any(version in (has, release) for version, _ in found):
             options += "--no-install-package", name
     return options
 

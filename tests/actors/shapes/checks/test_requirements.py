@@ -11,6 +11,7 @@ from cluster_reconciler import ClusterShape, Group, ShapeFileError, load_shape
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.node.environment import _sync_options
 from tests.kits.wheels import wheel, write_requirements
 
 
@@ -125,3 +126,20 @@ def test_the_secret_of_a_login_is_hidden_in_the_output(project, login, hidden):
     (project / "requirements.txt").write_text(f"-i https://{login}@example.org/simple\n")
 
     assert requirements.read("requirements.txt").passwords == hidden
+
+
+def test_a_package_of_the_host_stands_in_only_for_the_one_release_that_is_locked(project):
+    locked = [
+        ("torch", "2.5", "registry"),
+        ("torch", "2.5+cu124", "registry"),
+        ("numpy", "1.26", "registry"),
+        ("numpy", "2.1", "registry"),
+        ("forked", "1", "git"),
+    ]
+    entry = '[[package]]\nname = "{}"\nversion = "{}"\nsource = {{ {} = "x" }}\n'
+    (project / "uv.lock").write_text("".join(entry.format(*package) for package in locked))
+    (project / "pyproject.toml").touch()
+
+    options = _sync_options({"torch": "2.5+cu124", "numpy": "1.26", "forked": "1"})
+
+    assert options == ["--locked", "--no-install-package", "torch"]
