@@ -184,10 +184,15 @@ def _make_with_pip(folder: str) -> list[str]:
     if find_spec("ensurepip"):
         _run(sys.executable, "-m", "venv", folder)
         return [f"{folder}/bin/python", "-m", "pip", *install]
-    if not find_spec("pip"):
+    pip = find_spec("pip")
+    if not (pip and pip.origin):
         raise BuildFailed(NO_INSTALLER.format(sys.executable))
     _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
-    return [sys.executable, "-m", "pip", "--python", f"{folder}/bin/python", *install]
+    # The pip of Ubuntu 22.04 has no `--python`.  Through a link, pip sees none of its neighbours.
+    link = f"{folder}/.pip/pip"
+    os.mkdir(os.path.dirname(link))
+    os.symlink(os.path.dirname(pip.origin), link)
+    return [f"{folder}/bin/python", link, *install]
 
 
 def _install_uv(folder: str) -> str:
