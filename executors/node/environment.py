@@ -153,7 +153,7 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str]) -> None:
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
         _run(uv, "sync", "--python", python, "--no-install-project", *_sync_options(lent))
         _lend(folder, lent)
-    elif uv and not lent:  # uv would download the lent packages again.
+    elif uv and not lent and not _has_editable():  # uv would download the lent packages again.
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
         _run(uv, "pip", "install", "--python", python, "-r", f"./{name}")
     else:
@@ -174,6 +174,15 @@ def _unpack(packed: str, name: str, folder: str) -> None:
         file = Path(folder, path)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(b64decode(content))
+
+
+def _has_editable() -> bool:
+    """Return whether a file has a line such as `-e git+URL`, which only pip can install."""
+    from pathlib import Path
+
+    files = filter(Path.is_file, Path().iterdir())
+    lines = (line for file in files for line in file.read_bytes().splitlines())
+    return any(line.lstrip().startswith((b"-e", b"--editable")) for line in lines)
 
 
 def _make_with_pip(folder: str) -> list[str]:

@@ -267,3 +267,24 @@ def test_each_value_of_a_variable_in_the_file_has_its_own_environment(user):
     user("up")
 
     assert sorted(version for version, _ in seen(user.folder)) == ["1.0", "2.0"]
+
+
+@pytest.mark.proof
+def test_pip_installs_an_editable_repository_since_uv_cannot(user):
+    code = user.folder / "repository"
+    made = wheel(code, "tiny", "3.0").name
+    (code / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+    )
+    (code / "backend.py").write_text(
+        "import shutil\ndef build_editable(folder, *_, **__):\n"
+        f"    shutil.copy({made!r}, folder)\n    return {made!r}\n"
+    )
+    commit = "git init -q && git add . && git -c user.name=a -c user.email=a@b commit -qm a"
+    subprocess.run(["sh", "-c", commit], cwd=code, check=True)
+    (user.folder / "requirements.txt").write_text(f"--no-index\n-e git+file://{code}#egg=tiny\n")
+    write(user, f"{KEY}{JOB}")
+
+    user("up")
+
+    assert seen(user.folder) == {("3.0", str(*environments()))}
