@@ -249,8 +249,10 @@ def _lend(folder: str, lent: dict[str, str]) -> None:
         program = Path(folder, "bin", point.name)
         if point.group == "console_scripts" and not program.exists():
             module, _, function = point.value.partition("[")[0].strip().partition(":")
+            # `import a.main as module` would give the function, if `a` has imported that.
             program.write_text(
-                f"#!{folder}/bin/python\nimport sys\nimport {module} as module\n"
+                f"#!{folder}/bin/python\nimport sys\nimport {module}\n"
+                f"module = sys.modules[{module.strip()!r}]\n"
                 f"if __name__ == '__main__':\n    sys.exit(module.{function}())\n"
             )
             program.chmod(0o755)
