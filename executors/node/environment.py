@@ -26,6 +26,7 @@ FRAMEWORKS = {"torch", "jax", "tensorflow"}
 take gigabytes, and were chosen to fit the machine's GPUs.
 """
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
+OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
 ERROR_LINES = 6
 
 
@@ -107,6 +108,7 @@ def _build_once(link: str, packed: str, name: str, lent: dict[str, str]) -> None
         except BuildFailed as error:
             # Without the folder's random name, equal failures read the same.
             text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
+            text += OTHER_PYTHON if "requires-python" in text else ""
             failure.write_text(text, "utf-8")
             raise BuildFailed(text) from None
         finally:
