@@ -32,10 +32,15 @@ _WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
 _INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
 _FIND_LINKS = re.compile(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
 _EDITABLE = re.compile(r"\s*(?:-e|--editable)")
+_REPOSITORY = re.compile(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
 _OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
-_PASSWORD = re.compile(r"://[^\s/:@]*:([^\s/@$]+)@")
+_LOGIN = re.compile(r"://([^\s/]+)@")
+_TOKEN_LENGTH_MIN = 16
+"""A user's name in a URL that is this long counts as a token."""
+_VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
+"""Matches the login of a URL, which is skipped, or a variable."""
 _OWN_CODE = "remove it, and send your own code with `copy`"
 
 
@@ -53,11 +58,15 @@ class Packed(Struct, frozen=True):
     """The files of one environment."""
 
     digest: str
+    name: str
+    """The name of the first file in `data`.  Files with equal contents share it."""
     paths: tuple[str, ...]
     """The files that were read."""
     data: str
     """The files by name, in the form that `node/environment.py` unpacks."""
     passwords: tuple[str, ...]
+    variables: tuple[str, ...]
+    """The variables that the files name, except in the login of a URL."""
 
     def __repr__(self) -> str:
         return f"Packed({self.digest})"
@@ -84,10 +93,13 @@ def read(path: str) -> Packed:
     except Unusable as unusable:
         raise Unusable(unusable.cause, unusable.remedy, (*reader.paths,)) from None
     digest = reader.hash.hexdigest()[:16]
+    variables = (*sorted(reader.variables),)
     with _remembering:
         known = _remembered.pop(digest, None)
+        name = known.name if known else os.path.basename(path)
         data = known.data if known else _encoded(reader.files)
-        packed = _remembered[digest] = Packed(digest, (*reader.paths,), data, (*reader.passwords,))
+        packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,), variables)
+        _remembered[digest] = packed
         if len(_remembered) > REMEMBERED_MAX:
             del _remembered[next(iter(_remembered))]
     return packed
@@ -136,13 +148,16 @@ class _Reader:
         self.files: dict[str, bytes] = {}
         self.paths: list[str] = []
         self.passwords: list[str] = []
+        self.variables: set[str] = set()
         self.hash = sha256()
 
     def add_requirements(self, path: str, name: str) -> None:
         """Add a requirements file, and everything local that it refers to."""
         self._names[os.path.realpath(path)] = name
-        lines = re.sub(r"\\\r?\n", " ", self._text(path)).splitlines()
-        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in lines]
+        # Comments go first, since a backslash at the end of one must not swallow the next line.
+        lines = [re.sub(r"(^|\s+)#.*", "", line) for line in self._text(path).splitlines()]
+        lines = "".join(f"{line}\n" for line in lines).replace("\\\n", "").splitlines()
+        self.variables.update(name for line in lines for name in _VARIABLE.findall(line) if name)
         self.files[name] = "".join(f"{self._line(line, path)}\n" for line in lines).encode()
 
     def add_project(self) -> None:
@@ -168,7 +183,7 @@ class _Reader:
 
     def _line(self, line: str, file: str) -> str:
         """Add the file or folder that a line names, and return the line with its new path."""
-        if _EDITABLE.match(line) and "://" not in line:
+        if _EDITABLE.match(line) and not _REPOSITORY.search(line):
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
             raise Unusable(cause, _OWN_CODE)
         match = _INCLUDE.match(line) or _FIND_LINKS.search(line) or _PACKAGE.match(line)
@@ -177,6 +192,8 @@ class _Reader:
         written = re.sub(r"^file:(?!/)", "", match["path"].strip("\"'"))
         is_path = written.startswith(".") or "/" in written or written.endswith(_PACKAGES)
         is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)
+        if match.re is _PACKAGE and self._is_in(re.sub(r"^file:(//)?", "", written)):
+            raise Unusable(f"`{line.strip()}` installs the project's own folder", _OWN_CODE)
         if is_by_name or _OF_THE_NODE.match(written):
             return line
         path = self._find(written, file)
@@ -197,6 +214,11 @@ class _Reader:
         extras = re.match(r"[^@]*(\[.*\])\s*@", line) if match.re is _PACKAGE else None
         new = f"./{name}" + (extras[1] if extras else "")
         return line[:start] + new + line[match.end("path") :]
+
+    def _is_in(self, folder: str) -> bool:
+        """Return whether `folder` is an absolute path that contains the first file."""
+        own = os.path.realpath(self._top)
+        return folder.startswith("/") and own.startswith(f"{os.path.realpath(folder)}/")
 
     def _find(self, written: str, file: str) -> str:
         """Look for a path beside the file that names it, beside the first file, and above that."""
@@ -220,7 +242,10 @@ class _Reader:
         # PowerShell writes the output of `pip freeze` in UTF-16.
         is_wide = content.startswith((b"\xff\xfe", b"\xfe\xff"))
         text = content.decode("utf-16" if is_wide else "utf-8-sig", "replace")
-        self.passwords += _PASSWORD.findall(text)
+        for login in _LOGIN.findall(text):
+            user, _, password = login.partition(":")
+            secrets = password, user if len(user) >= _TOKEN_LENGTH_MIN else ""
+            self.passwords += (secret for secret in secrets if secret and "${" not in secret)
         return text
 
     def _content(self, path: str) -> bytes:

@@ -26,6 +26,7 @@ FRAMEWORKS = {"torch", "jax", "tensorflow"}
 take gigabytes, and were chosen to fit the machine's GPUs.
 """
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
+OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
 ERROR_LINES = 6
 
 
@@ -107,6 +108,7 @@ def _build_once(link: str, packed: str, name: str, lent: dict[str, str]) -> None
         except BuildFailed as error:
             # Without the folder's random name, equal failures read the same.
             text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
+            text += OTHER_PYTHON if "requires-python" in text else ""
             failure.write_text(text, "utf-8")
             raise BuildFailed(text) from None
         finally:
@@ -153,7 +155,7 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str]) -> None:
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
         _run(uv, "sync", "--python", python, "--no-install-project", *_sync_options(lent))
         _lend(folder, lent)
-    elif uv and not lent:  # uv would download the lent packages again.
+    elif uv and not lent and not _has_editable():  # uv would download the lent packages again.
         _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
         _run(uv, "pip", "install", "--python", python, "-r", f"./{name}")
     else:
@@ -176,6 +178,15 @@ def _unpack(packed: str, name: str, folder: str) -> None:
         file.write_bytes(b64decode(content))
 
 
+def _has_editable() -> bool:
+    """Return whether a file has a line such as `-e git+URL`, which only pip can install."""
+    from pathlib import Path
+
+    files = filter(Path.is_file, Path().iterdir())
+    lines = (line for file in files for line in file.read_bytes().splitlines())
+    return any(line.lstrip().startswith((b"-e", b"--editable")) for line in lines)
+
+
 def _make_with_pip(folder: str) -> list[str]:
     """Make an empty environment, and return the command that installs into it."""
     from importlib.util import find_spec
@@ -184,10 +195,15 @@ def _make_with_pip(folder: str) -> list[str]:
     if find_spec("ensurepip"):
         _run(sys.executable, "-m", "venv", folder)
         return [f"{folder}/bin/python", "-m", "pip", *install]
-    if not find_spec("pip"):
+    pip = find_spec("pip")
+    if not (pip and pip.origin):
         raise BuildFailed(NO_INSTALLER.format(sys.executable))
     _run(sys.executable, "-m", "venv", "--without-pip", folder)  # Debian without python3-venv.
-    return [sys.executable, "-m", "pip", "--python", f"{folder}/bin/python", *install]
+    # The pip of Ubuntu 22.04 has no `--python`.  Through a link, pip sees none of its neighbours.
+    link = f"{folder}/.pip/pip"
+    os.mkdir(os.path.dirname(link))
+    os.symlink(os.path.dirname(pip.origin), link)
+    return [f"{folder}/bin/python", link, *install]
 
 
 def _install_uv(folder: str) -> str:
@@ -205,8 +221,13 @@ def _sync_options(lent: dict[str, str]) -> list[str]:
     is_dynamic = re.search(r"(?m)^\s*dynamic\s*=", Path("pyproject.toml").read_text("utf-8"))
     lock = Path("uv.lock").read_text("utf-8")
     options = ["--frozen" if is_dynamic else "--locked"]
-    for name, version in re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"', lock):
-        if name in lent and version in (lent[name], lent[name].partition("+")[0]):
+    locked = re.findall(r'(?m)^name = "(.+)"\nversion = "(.+)"\nsource = \{ (\w+)', lock)
+    for name, has in lent.items():
+        release = has.partition("+")[0]
+        found = [(version, source) for other, version, source in locked if other == name]
+        # Of several releases uv chooses by the Python, and a fork may keep its origin's version.
+        is_one = {(v.partition("+")[0], source) for v, source in found} == {(release, "registry")}
+        if is_one and any(version in (has, release) for version, _ in found):
             options += "--no-install-package", name
     return options
 
@@ -230,8 +251,10 @@ def _lend(folder: str, lent: dict[str, str]) -> None:
         program = Path(folder, "bin", point.name)
         if point.group == "console_scripts" and not program.exists():
             module, _, function = point.value.partition("[")[0].strip().partition(":")
+            # `import a.main as module` would give the function, if `a` has imported that.
             program.write_text(
-                f"#!{folder}/bin/python\nimport sys\nimport {module} as module\n"
+                f"#!{folder}/bin/python\nimport sys\nimport {module}\n"
+                f"module = sys.modules[{module.strip()!r}]\n"
                 f"if __name__ == '__main__':\n    sys.exit(module.{function}())\n"
             )
             program.chmod(0o755)

@@ -244,3 +244,47 @@ def test_a_kept_machine_gets_a_new_environment_after_an_edit(user, lab):
     user("down")
 
     assert [version for version, _ in seen(user.folder)] == ["2.0"], said
+
+
+def test_a_file_with_the_contents_of_another_is_installed(user):
+    shutil.copy(user.folder / "requirements.txt", user.folder / "same.txt")
+    later = "[groups.later]\ncommand = 'tiny'\nafter = ['w']\nrestart = 'never'\n"
+    write(user, f"requirements = 'same.txt'\n{JOB}")
+    shape = user.folder / "cluster.toml"
+    shape.write_text(shape.read_text().replace("[groups.w]", f"{later}{KEY}[groups.w]"))
+
+    user("up")
+
+    assert seen(user.folder) == {("1.0", str(*environments()))}
+
+
+def test_each_value_of_a_variable_in_the_file_has_its_own_environment(user):
+    for version in ("1.0", "2.0"):
+        wheel(user.folder / version, "tiny", version)
+    (user.folder / "requirements.txt").write_text("--no-index\n-f ${HOME}/${V}\ntiny\n")
+    write(user, f"{KEY}{JOB}matrix.V = ['1.0', '2.0']")
+
+    user("up")
+
+    assert sorted(version for version, _ in seen(user.folder)) == ["1.0", "2.0"]
+
+
+@pytest.mark.proof
+def test_pip_installs_an_editable_repository_since_uv_cannot(user):
+    code = user.folder / "repository"
+    made = wheel(code, "tiny", "3.0").name
+    (code / "pyproject.toml").write_text(
+        '[build-system]\nrequires = []\nbuild-backend = "backend"\nbackend-path = ["."]\n'
+    )
+    (code / "backend.py").write_text(
+        "import shutil\ndef build_editable(folder, *_, **__):\n"
+        f"    shutil.copy({made!r}, folder)\n    return {made!r}\n"
+    )
+    commit = "git init -q && git add . && git -c user.name=a -c user.email=a@b commit -qm a"
+    subprocess.run(["sh", "-c", commit], cwd=code, check=True)
+    (user.folder / "requirements.txt").write_text(f"--no-index\n-e git+file://{code}#egg=tiny\n")
+    write(user, f"{KEY}{JOB}")
+
+    user("up")
+
+    assert seen(user.folder) == {("3.0", str(*environments()))}

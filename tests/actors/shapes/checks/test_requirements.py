@@ -11,6 +11,7 @@ from cluster_reconciler import ClusterShape, Group, ShapeFileError, load_shape
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import requirements
+from cluster_reconciler.executors.node.environment import _sync_options
 from tests.kits.wheels import wheel, write_requirements
 
 
@@ -52,6 +53,8 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
     ("line", "advice"),
     [
         ("-e .", "send your own code with `copy`"),
+        ("-e file:///home/me/project", "send your own code with `copy`"),
+        ("mine @ file://{project}", "send your own code with `copy`"),
         (".[train]", "send your own code with `copy`"),
         ("-r absent.txt", "absent.txt cannot be read"),
         ("-r wheels", "is no file"),
@@ -61,7 +64,7 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
 def test_a_file_from_which_no_shared_environment_can_be_built_is_refused(project, line, advice):
     with open(project / "large.whl", "wb") as file:
         file.truncate(10**10)
-    (project / "requirements.txt").write_text(line)
+    (project / "requirements.txt").write_text(line.format(project=project))
 
     with pytest.raises(ShapeFileError, match=advice):
         group()
@@ -101,3 +104,42 @@ def test_a_group_takes_the_default_of_its_provider_unless_it_says_otherwise(proj
     assert a.boot.lifecycle.requirements == str(project / "requirements.txt")
     assert b.boot.lifecycle is None
     assert [version_of(Stored(ClusterShape(0, 1, (one,)))) for one in (a, b)] == [7, 1]
+
+
+def test_a_file_from_windows_keeps_the_line_after_a_comment_that_ends_in_a_backslash(project):
+    text = "\ufeff# from C:\\\r\ntiny==1.0 \\\r\n  --hash=sha256:0\r\n"
+    (project / "windows.txt").write_bytes(text.encode())
+
+    assert sent(project / "windows.txt") == {"windows.txt": b"\ntiny==1.0   --hash=sha256:0\n"}
+
+
+@pytest.mark.parametrize(
+    ("login", "hidden"),
+    [
+        ("me@example.org:pa$$word", ("pa$$word",)),
+        ("token_0123456789abcdef", ("token_0123456789abcdef",)),
+        ("git", ()),
+        ("me:${A_LONG_NAME_OF_A_TOKEN}", ()),
+    ],
+)
+def test_the_secret_of_a_login_is_hidden_in_the_output(project, login, hidden):
+    (project / "requirements.txt").write_text(f"-i https://{login}@example.org/simple\n")
+
+    assert requirements.read("requirements.txt").passwords == hidden
+
+
+def test_a_package_of_the_host_stands_in_only_for_the_one_release_that_is_locked(project):
+    locked = [
+        ("torch", "2.5", "registry"),
+        ("torch", "2.5+cu124", "registry"),
+        ("numpy", "1.26", "registry"),
+        ("numpy", "2.1", "registry"),
+        ("forked", "1", "git"),
+    ]
+    entry = '[[package]]\nname = "{}"\nversion = "{}"\nsource = {{ {} = "x" }}\n'
+    (project / "uv.lock").write_text("".join(entry.format(*package) for package in locked))
+    (project / "pyproject.toml").touch()
+
+    options = _sync_options({"torch": "2.5+cu124", "numpy": "1.26", "forked": "1"})
+
+    assert options == ["--locked", "--no-install-package", "torch"]
