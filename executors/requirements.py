@@ -44,7 +44,7 @@ _VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
 _OWN_CODE = "remove it, and send your own code with `copy`"
 
 
-class Unusable(Exception):
+class UnusableRequirements(Exception):
     """Raised if no environment can be built from the files.  `paths` are those read so far."""
 
     def __init__(self, cause: str, remedy: str, paths: tuple[str, ...] = ()) -> None:
@@ -79,7 +79,7 @@ _remembering = threading.Lock()
 def read(path: str) -> Packed:
     """Read a requirements file or a project, and the local files that it names.
 
-    Raises Unusable.
+    Raises UnusableRequirements.
     """
     reader = _Reader(path)
     try:
@@ -89,9 +89,9 @@ def read(path: str) -> Packed:
             reader.add_requirements(path, os.path.basename(path))
     except OSError as error:
         cause = f"{error.filename} cannot be read: {error.strerror}"
-        raise Unusable(cause, "correct the path", (*reader.paths,)) from None
-    except Unusable as unusable:
-        raise Unusable(unusable.cause, unusable.remedy, (*reader.paths,)) from None
+        raise UnusableRequirements(cause, "correct the path", (*reader.paths,)) from None
+    except UnusableRequirements as unusable:
+        raise UnusableRequirements(unusable.cause, unusable.remedy, (*reader.paths,)) from None
     digest = reader.hash.hexdigest()[:16]
     variables = (*sorted(reader.variables),)
     with _remembering:
@@ -109,7 +109,7 @@ def digest_of(path: str) -> str:
     """Return the digest of the files, or `UNREADABLE`."""
     try:
         return read(path).digest
-    except Unusable:
+    except UnusableRequirements:
         return UNREADABLE
 
 
@@ -117,14 +117,14 @@ def paths_of(path: str) -> tuple[str, ...]:
     """Return the files that the environment depends on, as far as they can be found."""
     try:
         return read(path).paths
-    except Unusable as unusable:
+    except UnusableRequirements as unusable:
         return unusable.paths
 
 
 def with_digest(digest: str, path: str) -> Packed | None:
     """Return the files that had this digest, or None if they have changed and are forgotten."""
     if digest not in _remembered:
-        with suppress(Unusable):
+        with suppress(UnusableRequirements):
             read(path)
     return _remembered.get(digest)
 
@@ -163,12 +163,16 @@ class _Reader:
     def add_project(self) -> None:
         """Add a `pyproject.toml` with its lock, and the local packages that the lock names."""
         if os.path.basename(self._top) != PROJECT:
-            raise Unusable(f"this is no {PROJECT}", "name that file, or a requirements.txt")
+            raise UnusableRequirements(
+                f"this is no {PROJECT}", "name that file, or a requirements.txt"
+            )
         self.files[PROJECT] = self._text(self._top).encode()
         lock = os.path.join(self._folder, LOCK)
         if not os.path.exists(lock):
             self.paths.append(lock)
-            raise Unusable(f"it has no {LOCK}", "run `uv lock`, or name a requirements.txt")
+            raise UnusableRequirements(
+                f"it has no {LOCK}", "run `uv lock`, or name a requirements.txt"
+            )
         text = self._text(lock)
         self.files[LOCK] = text.encode()
         if os.path.exists(settings := os.path.join(self._folder, "uv.toml")):
@@ -178,14 +182,14 @@ class _Reader:
                 continue
             if kind not in {"registry", "path"} or os.path.normpath(place).startswith(".."):
                 cause = f"{LOCK} takes a package from {place}, which nodes do not get"
-                raise Unusable(cause, "use a wheel inside the project, or an index")
+                raise UnusableRequirements(cause, "use a wheel inside the project, or an index")
             self._add_packages(os.path.join(self._folder, place), os.path.normpath(place))
 
     def _line(self, line: str, file: str) -> str:
         """Add the file or folder that a line names, and return the line with its new path."""
         if _EDITABLE.match(line) and not _REPOSITORY.search(line):
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
-            raise Unusable(cause, _OWN_CODE)
+            raise UnusableRequirements(cause, _OWN_CODE)
         match = _INCLUDE.match(line) or _FIND_LINKS.search(line) or _PACKAGE.match(line)
         if match is None:
             return line
@@ -193,12 +197,14 @@ class _Reader:
         is_path = written.startswith(".") or "/" in written or written.endswith(_PACKAGES)
         is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)
         if match.re is _PACKAGE and self._is_in(re.sub(r"^file:(//)?", "", written)):
-            raise Unusable(f"`{line.strip()}` installs the project's own folder", _OWN_CODE)
+            raise UnusableRequirements(
+                f"`{line.strip()}` installs the project's own folder", _OWN_CODE
+            )
         if is_by_name or _OF_THE_NODE.match(written):
             return line
         path = self._find(written, file)
         if match.re is _PACKAGE and os.path.isdir(path):
-            raise Unusable(f"`{line.strip()}` installs a folder", _OWN_CODE)
+            raise UnusableRequirements(f"`{line.strip()}` installs a folder", _OWN_CODE)
         name = self._names.get(os.path.realpath(path))
         if name is None:
             number = len(self._names)
@@ -252,10 +258,12 @@ class _Reader:
         self.paths.append(path)
         status = os.stat(path)
         if not stat.S_ISREG(status.st_mode):
-            raise Unusable(f"{path} is no file", f"name a requirements.txt or a {PROJECT}")
+            raise UnusableRequirements(
+                f"{path} is no file", f"name a requirements.txt or a {PROJECT}"
+            )
         self._bytes_left -= status.st_size
         if self._bytes_left < 0 or len(self.paths) > FILES_MAX:
-            raise Unusable(
+            raise UnusableRequirements(
                 f"with {path} its files exceed {BYTES_MAX >> 20} MiB or {FILES_MAX} files",
                 "put the wheels on the hosts, and give --find-links their absolute path",
             )
@@ -271,7 +279,7 @@ def _sources_in(lock: str) -> Iterator[tuple[str, str]]:
         try:
             source = tomllib.loads(table)["source"]
         except tomllib.TOMLDecodeError:
-            raise Unusable(f"{LOCK} is damaged", "run `uv lock`") from None
+            raise UnusableRequirements(f"{LOCK} is damaged", "run `uv lock`") from None
         for kind in ("registry", "path", "directory", "editable"):
             if kind in source:
                 yield kind, str(source[kind])

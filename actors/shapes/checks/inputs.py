@@ -95,7 +95,7 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
             continue
         try:
             requirements.read(file)
-        except requirements.Unusable as unusable:
+        except requirements.UnusableRequirements as unusable:
             cause, remedy = printable(unusable.cause), unusable.remedy
             if is_needed:
                 document.conflict(key_path, cause, remedy)

@@ -80,6 +80,7 @@ def test_every_exception_of_the_package_survives_pickling():
         "JobsFailed": [status],
         "ProviderError": ["why", Disposition.AMBIGUOUS, 3],
         "UnreadableLine": [Path("trace"), 9, ValueError("why")],
+        "UnusableRequirements": ["why", "remedy"],
         "UntrustedValue": ["why", "call.outcome", dict],
         "TraceVersionError": [Path("trace"), 9],
     }

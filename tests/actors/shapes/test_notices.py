@@ -78,7 +78,7 @@ def test_validation_gives_up_on_a_slow_scan_of_the_project_for_symlinks(monkeypa
     released = threading.Event()
     monkeypatch.setattr(jobs, "SEARCH_S", 0.01)
     monkeypatch.setattr(
-        copied_files, "links_outside", lambda _: ["late"] * released.wait(DEADLINE_S)
+        copied_files, "links_outside", lambda *_: ["late"] * released.wait(DEADLINE_S)
     )
 
     loading = read('groups.w.copy = "."')

@@ -152,7 +152,8 @@ def test_provider_settings_saved_by_version_0_2_still_match_an_unchanged_shape_f
 
 
 def test_each_group_setting_correctly_declares_whether_changing_it_replaces_nodes():
-    marked = Lifecycle(*Lifecycle.__struct_fields__).of_the_command()
+    named = Lifecycle(*Lifecycle.__struct_fields__)
+    marked = msgspec.structs.replace(named, matrix_files=None).of_the_command()
     in_place = {name for name in Lifecycle.__struct_fields__ if getattr(marked, name) != name}
     in_place.remove("requirements")  # Not its path counts, but the digest of its files.
     of_next = {name.removeprefix("rent_") for name in OF_THE_NEXT_MACHINE}

@@ -40,6 +40,7 @@ def seconds_waited(monkeypatch):
         run = SimpleNamespace(
             status=lambda: status_of(*nodes, converged=clock.now >= RUNS_AT),
             report_events=lambda _: [],
+            progress=None,
         )
         waiting.wait_after(run, None, timeout, leaves_queues=leaves_queues)
         return clock.now
@@ -106,7 +107,7 @@ def test_a_start_with_passes_waits_until_its_first_jobs_are_submitted(change):
     looks = [first], [first], [replace(first, **change), replace(first, node="a-1")]
     info = replace(status_of().run, scheduled=True, pid=1)
     statuses = [replace(status_of(*nodes), run=info, started=True) for nodes in looks]
-    run = SimpleNamespace(status=iter(statuses).__next__, report_events=lambda _: [])
+    run = SimpleNamespace(status=iter(statuses).__next__, report_events=lambda _: [], progress=None)
 
     # then
     assert waiting.wait_after(run, None, None, leaves_queues=True) is statuses[-1]
