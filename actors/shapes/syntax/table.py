@@ -29,7 +29,7 @@ class BadTable(Exception):
     """Says what is wrong with a table, and what to do about it."""
 
     def __init__(self, found: str, hint: str) -> None:
-        super().__init__(found)
+        super().__init__(found, hint)
         self.found = found
         self.hint = hint
 

@@ -60,6 +60,7 @@ def test_every_exception_of_the_package_survives_pickling():
     with started() as cluster:
         status = cluster.status()
     arguments = {
+        "BadTable": ["why", "hint"],
         "BudgetSpent": [status],
         "OutOfBudget": ["why", status],
         "CallFailed": [EffectError("why")],
