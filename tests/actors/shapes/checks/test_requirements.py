@@ -53,7 +53,7 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
     ("line", "advice"),
     [
         ("-e .", "send your own code with `copy`"),
-        ("-e file:///home/me/project", "send your own code with `copy`"),
+        ("-e file:///srv/me/project", "send your own code with `copy`"),
         ("mine @ file://{project}", "send your own code with `copy`"),
         (".[train]", "send your own code with `copy`"),
         ("-r absent.txt", "absent.txt cannot be read"),
