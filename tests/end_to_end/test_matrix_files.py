@@ -118,7 +118,6 @@ def test_tasks_on_an_ssh_host_get_only_their_files_from_a_linked_folder(
         assert_only_changed_files_run_again(folder, user)
 
 
-@pytest.mark.proof
 @pytest.mark.server
 def test_tasks_on_slurm_run_again_only_for_edited_and_new_files(tmp_path):
     with alice_on("slurm", tmp_path) as alice:
@@ -130,7 +129,6 @@ def test_tasks_on_slurm_run_again_only_for_edited_and_new_files(tmp_path):
         assert_only_changed_files_run_again(alice.folder, alice)
 
 
-@pytest.mark.proof
 @pytest.mark.server
 def test_tasks_on_rented_machines_run_again_only_for_edited_and_new_files(tmp_path):
     def run(line):
@@ -237,7 +235,6 @@ def test_a_new_row_of_a_table_in_the_copied_folder_repeats_no_other_row(user, fo
     assert "--stale runs 1 of 2 jobs" in user("up --stale")
 
 
-@pytest.mark.proof
 @pytest.mark.process
 def test_groups_from_python_run_again_only_for_edited_and_new_files(user, folder):
     def run(line):

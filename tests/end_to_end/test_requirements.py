@@ -219,7 +219,6 @@ def test_pip_does_not_install_again_the_torch_that_the_python_of_a_host_has(user
 
 
 @pytest.mark.server
-@pytest.mark.proof
 def test_a_rented_machine_builds_the_environment(tmp_path):
     (tmp_path / "vast").mkdir()
     with project_at_vast(tmp_path / "vast", speed=20, load=0.1, lag=0.1) as project:
