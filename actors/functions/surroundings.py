@@ -8,14 +8,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.functions.module_settings import CREDENTIAL
+from cluster_reconciler.actors.functions.credentials import is_credential
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.decider.freshness import assess_reads
 from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.executors.node.call import MODULES
 from cluster_reconciler.executors.node.call_reads import ABSENT, MIXED, SECRET
 from cluster_reconciler.executors.providers.process.sessions import DEVICE_LIMITS
-from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.verdicts import Done, Stale
@@ -137,11 +136,7 @@ def _inodes(paths: Iterator[str]) -> dict[str, int]:
 
 @lru_cache(maxsize=1024)
 def _fingerprint(name: str, value: str) -> str:
-    # A wider guess would also take TOKENIZER, whose change must not go unnoticed.
-    is_password = name.upper().endswith(("PASSWORD", "PASSWD"))
-    if is_password or CREDENTIAL.search(name) or looks_like_secret(LITERAL + value):
-        return SECRET
-    return call_reads.digest_of(os.fsencode(value))
+    return SECRET if is_credential(name, value) else call_reads.digest_of(os.fsencode(value))
 
 
 def _variable_now(name: str) -> str:

@@ -233,6 +233,11 @@ Words and paths have less; 32 random hexadecimal digits have almost 4, and base6
 """
 
 
+def has_format_of_secret(text: str) -> bool:
+    """Return whether the text is a well-known kind of key, or an address with a password."""
+    return bool(_SECRET_VALUE.search(text))
+
+
 def looks_like_secret(literal: str, name: str = "") -> bool:
     """Guess whether a plain-text configuration value is a secret, such as a password or API key.
 

@@ -5,12 +5,12 @@ computes for each machine, such as `DEVICE`, stays the node's own.  So does one 
 between two fresh imports, such as a timestamp, which would give the call a new key at each start.
 """
 
-import re
 import time
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.functions.credentials import is_credential
 from cluster_reconciler.actors.functions.modules import Module, has_other_content
 from cluster_reconciler.actors.functions.pickling import Pickler
 from cluster_reconciler.actors.functions.state.fingerprints import (
@@ -26,14 +26,11 @@ from cluster_reconciler.actors.functions.state.fresh_import import (
 )
 from cluster_reconciler.actors.functions.state.reach import Place
 from cluster_reconciler.executors.node.call_state import ATTRIBUTE, ITEM
-from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
 from cluster_reconciler.executors.text import some
 
 _Fingerprints = Mapping[Field, Fingerprint]
 
 _ADVICE = "if a call needs the value that it has here, pass it as an argument"
-_SECRET_NAME = re.compile(r"(\W|_)(secret|password|(api|access|secret)_?key)$", re.IGNORECASE)
-"""The names of credentials.  A `token` may be a tokenizer's, so there its value decides."""
 
 
 class ModuleState(Struct):
@@ -190,6 +187,4 @@ def _can_be_pickled(value: object) -> bool:
 
 def _is_secret(field: Field, value: object) -> bool:
     """Return whether a field holds a credential, whose renewal changes no result."""
-    if not isinstance(value, str):
-        return False
-    return bool(_SECRET_NAME.search(field[-1])) or looks_like_secret(LITERAL + value)
+    return isinstance(value, str) and is_credential(field[-1], value)

@@ -224,6 +224,28 @@ def f():
     assert project.why_stale() == "$RATE has changed; $UNSET has changed"
 
 
+@pytest.mark.parametrize(
+    ("name", "old", "new", "is_noticed"),
+    [
+        ("PAD_TOKEN", "<pad>", "<|reserved_special_token_0|>", True),
+        ("MAX_TOKENS", "100", "200", True),
+        ("DATA_MD5", "9e107d9d372bb6826bd81d3542a419d6", "e4d909c290d0fb1ca068ffaddf22cbd0", True),
+        ("LAB_TOKEN", "0a1b" * 10, "2c3d" * 10, False),
+        ("OPENAI", f"sk-{'a' * 20}", f"sk-{'b' * 20}", False),
+    ],
+)
+def test_a_changed_setting_is_noticed_and_a_renewed_credential_is_not(
+    project, monkeypatch, name, old, new, is_noticed
+):
+    project.inherited = (name,)
+    monkeypatch.setenv(name, old)
+    project.call(f"def f(): os.environ[{name!r}]")
+
+    monkeypatch.setenv(name, new)
+
+    assert project.why_stale() == (f"${name} has changed" if is_noticed else "")
+
+
 def test_an_upgrade_of_an_imported_library_makes_the_result_stale(project):
     project.install("scikit_learn", "1.0", "sklearn")
     project.install("other", "1.0", "other")
