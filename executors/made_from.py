@@ -272,12 +272,14 @@ class Fingerprinter:
             inputs={name: scan.fingerprint if scan else None for name, scan in scans.items()},
         )
 
-    def gaps_of(self, sources: Sources, now: Fingerprints) -> CodeGaps:
+    def gaps_of(
+        self, sources: Sources, now: Fingerprints, is_edit: Callable[[float], bool]
+    ) -> CodeGaps:
         """Return what `now`, the result of the method of that name, misses of a `workdir`."""
         if not now.workdir:
             return CodeGaps()
         listing = self._listings.get(now.workdir, {})
-        return workdir_code.gaps_of(sources.workdir, listing, sources.left_out)
+        return workdir_code.gaps_of(sources.workdir, listing, sources.left_out, is_edit)
 
     def scan(
         self, source: InputFiles, wait_s: float | None, *, may_reuse: bool = False

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import islice
 from pathlib import Path
 
 from cluster_reconciler.executors import fingerprints
@@ -27,6 +28,8 @@ from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 GIT_S = 2.0
 FILES_MAX = 10_000
 """With more tracked files, only the scripts count, because every start of a job looks at each."""
+IGNORED_MAX = 1000
+"""An ignored folder with more files is named as not checked, without a look at them."""
 BYTES_MAX = 16 * 2**20
 """A larger file is compared by its size, so that tracked data does not delay a job's start."""
 
@@ -34,8 +37,8 @@ _SOURCE_SUFFIXES = (
     ".py", ".pyx", ".sh", ".bash", ".R", ".r", ".jl", ".js", ".ts", ".lua", ".pl", ".rb", ".m",
     ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".go", ".rs", ".java", ".scala", ".sql",
 )  # fmt: skip
-_SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
-"""JSON is not among them, because it mostly holds results."""
+_SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin", ".json")
+_OF_TOOLS = {"__pycache__", "node_modules", ".git", ".idea", ".vscode", ".ipynb_checkpoints"}
 _INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh|source|perl|ruby|node|julia|Rscript")
 _REDIRECTION = re.compile(r"\d*>+&?\s*[^\s;&|]+")
 _BY_SIZE = "size "
@@ -118,28 +121,72 @@ def fingerprint_of(listing: Listing) -> str:
     return hashlib.sha256(ascii(sorted(listing.items())).encode()).hexdigest()[:16]
 
 
-def gaps_of(folder: str, listing: Listing, left_out: Sequence[str]) -> CodeGaps:
-    """Return what may be code in the folder, but is missing from `listing` or was not read."""
+def gaps_of(
+    folder: str, listing: Listing, left_out: Sequence[str], is_edit: Callable[[float], bool]
+) -> CodeGaps:
+    """Return what may be code in the folder, but is missing from `listing` or was not read.
+
+    Any other file that Git does not track is named too, if `is_edit` takes the time of its last
+    change for that of an edit by the user.
+    """
     real = os.path.realpath(folder)
     unread = [path for path, digest in listing.items() if digest.startswith(_BY_SIZE)]
     if not _tracked(real, ()):
         return CodeGaps(tuple(unread), lacks_git=True)
+    untracked = "ls-files", "-z", "--others", "--exclude-standard"
     try:
-        others = _git_paths(real, "ls-files", "-z", "--others", "--exclude-standard")
+        others = _git_paths(real, *untracked)
+        ignored = _git_paths(real, *untracked, "--ignored", "--directory")
     except OSError:
         return CodeGaps(tuple(unread), lacks_git=True)
     is_left_out = _matcher(real, left_out)
-    is_in_environment = lru_cache(None)(lambda top: os.path.exists(f"{real}/{top}/pyvenv.cfg"))
-    for path in others:
-        # Git names a nested repository as a folder, and a submodule's files not at all.
-        may_be_code = path.endswith((*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/"))
-        if not may_be_code or path in listing or f"{real}/{path}" in fingerprints.shape_files:
-            continue
-        if not (is_left_out(path) or any(map(is_in_environment, above(path)))):
+    is_environment = lru_cache(None)(lambda top: _is_environment(f"{real}/{top}"))
+
+    def counts(path: str) -> bool:
+        if path in listing or f"{real}/{path}" in fingerprints.shape_files:
+            return False
+        path = path.removesuffix("/")
+        return not (is_left_out(path) or any(map(is_environment, (*above(path), path))))
+
+    def is_gap(path: str, suffixes: tuple[str, ...]) -> bool:
+        with suppress(OSError):
+            if path.endswith(suffixes) or is_edit(os.lstat(f"{real}/{path}").st_mtime):
+                return counts(path)
+        return False
+
+    def has_gap(top: str) -> bool:
+        paths = [*islice(_files_below(real, top, counts), IGNORED_MAX + 1)]
+        return len(paths) > IGNORED_MAX or any(is_gap(path, _SOURCE_SUFFIXES) for path in paths)
+
+    # Git names a nested repository as a folder, and a submodule's files not at all.
+    suffixes = (*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/")
+    unread += (path for path in others if is_gap(path, suffixes))
+    # Settings that Git ignores are mostly those that a job has saved beside its results.
+    for path in ignored:
+        if has_gap(path) if path.endswith("/") else is_gap(path, _SOURCE_SUFFIXES):
             unread.append(path)
     absent = (path for path in _tracked(real, ()) if path not in listing)
     unread += (f"{path}/" for path in absent if os.path.exists(f"{real}/{path}/.git"))
     return CodeGaps(tuple(path if path.isprintable() else ascii(path) for path in sorted(unread)))
+
+
+def _is_environment(folder: str) -> bool:
+    """Return whether the folder holds installed packages, or the files of a tool."""
+    if os.path.basename(folder) in _OF_TOOLS or os.path.basename(folder).endswith(".egg-info"):
+        return True
+    marks = "pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"
+    return any(os.path.exists(f"{folder}/{mark}") for mark in marks)
+
+
+def _files_below(real: str, top: str, counts: Callable[[str], bool]) -> Iterator[str]:
+    """Yield the files in the folder `top` of `real`, as far as their folders count."""
+    if counts(top):
+        with suppress(OSError), os.scandir(f"{real}/{top}") as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    yield from _files_below(real, f"{top}{entry.name}/", counts)
+                else:
+                    yield f"{top}{entry.name}"
 
 
 def edits_among(

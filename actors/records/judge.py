@@ -4,6 +4,7 @@ Live runs, ended runs and new starts all go through `FreshnessJudge`.  It reads 
 driver's thread must not call it.  This module is slow to import.
 """
 
+import os
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from itertools import chain, groupby, tee
@@ -25,6 +26,7 @@ from cluster_reconciler.executors.made_from import (
     sources_of,
 )
 from cluster_reconciler.executors.named_inputs import left_out_of
+from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.executors.workdir_code import edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
@@ -179,10 +181,15 @@ class FreshnessJudge:
                 differences[pair] = _without_outputs(files, own)
         paths = _input_paths(jobs, sources)
         named = {name: replace(wanted[name], input_paths=paths.get(name, {})) for name in wanted}
+        began = min((job.began_at.timestamp() for job in jobs if job.began_at), default=inf)
+
+        def is_edit(at: float) -> bool:
+            return at > began and not job_ran_at(at)
+
         for name in named.keys() & current.keys():
             named[name] = replace(
                 named[name],
-                code_gaps=self._gaps_of(sources[name], current[name]),
+                code_gaps=self._gaps_of(sources[name], current[name], is_edit),
                 own_files=(*own_files.get(name, {}).items(),),
             )
         elsewhere = {
@@ -191,10 +198,15 @@ class FreshnessJudge:
         }
         return assess(named, current, records, outputs, differences, successes, elsewhere=elsewhere)
 
-    def _gaps_of(self, sources: Sources, now: Fingerprints) -> CodeGaps:
+    def _gaps_of(
+        self, sources: Sources, now: Fingerprints, is_edit: Callable[[float], bool]
+    ) -> CodeGaps:
         key = sources.workdir, now.workdir
         if key not in self._gaps:
-            self._gaps[key] = self._fingerprinter.gaps_of(sources, now)
+            # A `workdir` such as the home folder holds the state of the runs too.
+            state = os.path.realpath(default_state_dir())
+            sources = replace(sources, left_out=(*sources.left_out, state))
+            self._gaps[key] = self._fingerprinter.gaps_of(sources, now, is_edit)
         return self._gaps[key]
 
     def _own_files(

@@ -39,7 +39,8 @@ def test_a_large_file_is_named_as_a_gap(tmp_path, monkeypatch):
 
     listing = workdir_code.listing_of(str(tmp_path), ["run"], ())
 
-    assert workdir_code.gaps_of(str(tmp_path), listing, ()) == CodeGaps(("run",), lacks_git=True)
+    gaps = workdir_code.gaps_of(str(tmp_path), listing, (), bool)
+    assert gaps == CodeGaps(("run",), lacks_git=True)
 
 
 def test_only_source_code_counts_as_edited_while_a_job_ran(tmp_path):

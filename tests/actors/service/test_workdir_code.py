@@ -74,6 +74,31 @@ def test_settings_that_git_does_not_track_are_named_but_the_shape_file_is_not(us
     assert "(not checked for changes: conf.yaml)" in user("results")
 
 
+def test_ignored_code_and_edited_files_are_named_but_what_the_job_writes_is_not(user):
+    Path(".gitignore").write_text("local.py\nvendor\nruns\n.venv\n")
+    Path("train.sh").write_text("mkdir runs; touch model.pt runs/saved.yaml")
+    subprocess.run("git init -q . && git add train.sh", shell=True, check=True)
+    for name in [
+        "config.json",
+        "rate.txt",
+        "same.txt",
+        "local.py",
+        "vendor/a.py",
+        ".venv/pyvenv.cfg",
+        ".venv/a.py",
+    ]:
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).touch()
+    Path("cluster.toml").write_text(JOB)
+    user("up")
+    assert "(not checked for changes: config.json, local.py, vendor/)" in user("results")
+
+    Path("local.py").unlink()
+    Path("rate.txt").write_text("2")
+
+    assert "(not checked for changes: config.json, rate.txt, vendor/): t-0" in user("up --stale")
+
+
 def test_an_edit_while_the_job_runs_makes_it_stale_but_apply_restarts_nothing(user):
     Path("train.sh").write_text("echo 1 >> ran; echo '# edited' >> train.sh")
     Path("cluster.toml").write_text(JOB)
