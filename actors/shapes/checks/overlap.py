@@ -2,6 +2,7 @@
 
 import os
 
+from cluster_reconciler.actors.shapes.checks.matrix import differs_by_task
 from cluster_reconciler.actors.shapes.checks.values import Checked
 from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
@@ -25,8 +26,8 @@ def _judge_shared_workdir(document: Document, checked: Checked, path: Path) -> N
     may_overlap = group.at_once > 1 or (group.open_matrix and not group.parallel)
     if not (may_overlap and group.option("workdir", checked.providers[group.provider].settings)):
         return
-    if group.of_lifecycle("outputs") or group.of_lifecycle("checkpoints"):
-        return  # The check of these paths knows whether the tasks share a file.
+    if not all(differs_by_task(text, group.matrix) for text in group.all_outputs):
+        return  # The check of these paths says already that the tasks share a file.
     if document.is_from_options and not group.has_matrix:
         return  # Several copies in this folder are just what `run -n` asks for.
     cause = (

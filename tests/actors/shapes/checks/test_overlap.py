@@ -30,6 +30,9 @@ def notices(tmp_path, keys, **options):
     [
         (SWEEP, SHARED),
         (f"{SWEEP}\nsummary = '$lr.json'", SHARED),
+        (f"{SWEEP}\noutputs = ['$lr.json']", SHARED),
+        (f"{SWEEP}\ncheckpoints = ['$lr.pt']", SHARED),
+        (f"{SWEEP}\ncheckpoints = ['last.pt']", "overwrite each other"),
         (f"{SWEEP}\noutputs = ['model.pt']", "overwrite each other"),
         ("count = 2\nrestart = 'never'\nworkdir = '.'", SHARED),
         ("open_matrix = true\nrestart = 'never'\nworkdir = '.'", SHARED),
@@ -46,7 +49,6 @@ def test_tasks_that_get_in_each_others_way_get_one_notice(tmp_path, keys, told):
     "keys",
     [
         f"{SWEEP}\nparallel = 1",
-        f"{SWEEP}\noutputs = ['$lr.pt']",
         "matrix.lr = [1, 2]",
         "count = 200\nworkdir = '.'",
         "count = 9\nrestart = 'never'\ntogether = true\nworkdir = '.'",
