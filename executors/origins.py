@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from datetime import datetime
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
 from cluster_reconciler.executors.synced import sync_folder, write_synced
@@ -76,6 +76,12 @@ class Origin(Struct, frozen=True, kw_only=True, tag_field="type", tag="origin"):
     """The task's parameter values, from its group's `matrix`."""
     digest: str = ""
     """A digest of all fetched files, which begins with DIGEST_PREFIX, or "" if none was taken."""
+    absent_at_start: tuple[str, ...] | UnsetType = UNSET
+    """The outputs that a `workdir` on a host lacked before the job.  They have no older rows."""
+
+    def was_absent(self, glob: str) -> bool:
+        """Return whether `glob` certainly matched no file before the job's first start there."""
+        return self.absent_at_start is not UNSET and glob in self.absent_at_start
 
 
 class _Ids(Struct, gc=False):
@@ -201,6 +207,7 @@ class Stamp:
         called until a label is needed.  `needs_digest` asks the download to hash all its files.
         """
         self.needs_digest = needs_digest
+        self.absent_at_start: tuple[str, ...] = ()
         self.id, self._describe = os.urandom(6).hex(), describe
         self._placed: set[str] = set()
 
@@ -244,7 +251,9 @@ class Stamp:
 
     def _label(self, digest: str) -> Origin:
         origin = self._describe(self.id)
-        return replace(origin, digest=digest or origin.digest)
+        return replace(
+            origin, digest=digest or origin.digest, absent_at_start=self.absent_at_start or UNSET
+        )
 
 
 def job_of(origin: Origin) -> object:

@@ -68,7 +68,7 @@ def with_folder(
         mask,
         is_growing=is_cut,
         retried_at=retried_at,
-        was_absent=summary == job.absent_summary,
+        was_absent=summary == job.absent_summary or bool(origin and origin.was_absent(summary)),
     )
     return with_summary(replace(job, summary=summary if found.series else ""), found)
 

@@ -180,6 +180,8 @@ class Outputs(NamedTuple):
     """The files of a `workdir` that are left out because they have not changed since the node
     started.
     """
+    absent_at_start: Sequence[str] = ()
+    """The globs that matched no file of a `workdir` before the node started."""
 
     @property
     def size(self) -> int:
@@ -413,7 +415,10 @@ def own_outputs(
         entry for entry in outputs.entries if holders.isdisjoint(_all_above(f"{entry.path}/"))
     ]
     missing = [glob for glob in paths if not any(covers(glob, entry.path) for entry in entries)]
-    return outputs._replace(entries=entries, missing=missing, unchanged=unchanged)
+    absent = baseline.get("absent", ())
+    return outputs._replace(
+        entries=entries, missing=missing, unchanged=unchanged, absent_at_start=absent
+    )
 
 
 def version_of(path: str) -> list[int]:

@@ -12,7 +12,7 @@ import re
 from binascii import b2a_base64
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.files import FOUND_FILE, list_outputs, version_of
+from cluster_reconciler.executors.node.files import FOUND_FILE, covers, list_outputs, version_of
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import WORKDIR_FILE, names_in, workdir_of
 
@@ -50,18 +50,29 @@ def use_workdir(folder: str, workdir: str, in_place: InPlace) -> None:
         return
     # Versions are compared, and not times: the clock of that disk may differ from all others.
     versions, marks = {}, in_place["own"]
+    files = []
     own_marks = {marks[at : at + MARK] for at in range(0, len(marks), MARK)}
     is_fetched = re.compile(in_place["fetched"]).search
     existing = list_outputs(workdir, in_place["outputs"], lambda path: is_fetched(f"/{path}/"))
     for entry in existing.entries:
         full = os.path.join(workdir, entry.path)
         if not os.path.isdir(full):
+            files.append(entry.path)
             with suppress(OSError):
                 if not (own_marks and mark_of(entry.path) in own_marks):
                     versions[entry.path] = version_of(full)
-    record = {"versions": versions, "fetched": in_place["fetched"], "outputs": in_place["outputs"]}
+    record = {
+        "versions": versions,
+        "fetched": in_place["fetched"],
+        "outputs": in_place["outputs"],
+        "absent": [] if existing.unreadable else _without_files(in_place["outputs"], files),
+    }
     write_atomically(os.path.join(folder, FOUND_FILE), encoded(record), sync=True)
     write_atomically(os.path.join(folder, WORKDIR_FILE), os.fsencode(workdir), sync=True)
+
+
+def _without_files(globs: list[str], files: list[str]) -> list[str]:
+    return [glob for glob in globs if not any(covers(glob, path) for path in files)]
 
 
 def check_workdir(workdir: str, inodes: dict[str, int]) -> None:

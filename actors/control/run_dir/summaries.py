@@ -470,5 +470,5 @@ def _read(
         began if group.workdir else None,
         is_growing=job.state != "succeeded",
         retried_at=began if job.restarts else None,
-        was_absent=name == absent,
+        was_absent=name == absent or bool(origin and origin.was_absent(name)),
     )

@@ -96,6 +96,7 @@ def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) ->
         "unreadable": _some(outputs.unreadable),
         "large_links": _some(outputs.large_links),
         "unchanged": [*_some(dict.fromkeys(outputs.unchanged))],
+        "absent_at_start": [*_some(dict.fromkeys(outputs.absent_at_start))],
         "is_cut": True,
     }
     with suppress(OSError):  # A failed check must not prevent the fetch.

@@ -278,6 +278,11 @@ class Transfer:
             raise ProviderError(cause, advice="stop what writes to them")
         return missing
 
+    def note_absent_at_start(self, globs: tuple[str, ...]) -> None:
+        """Record with the outputs which of them the job's `workdir` lacked before its start."""
+        if self._stamp:
+            self._stamp.absent_at_start = globs
+
     def warn_of_link(self, path: str, size: int) -> None:
         """Warn that the symbolic link `path` adds a large target, of `size` bytes, to the download.
         Each link gets one warning.

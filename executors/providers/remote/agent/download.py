@@ -76,6 +76,7 @@ class About(Struct, frozen=True):
     unreadable: dict[str, str] = {}
     large_links: dict[str, int] = {}
     unchanged: tuple[str, ...] = ()
+    absent_at_start: tuple[str, ...] = ()
     is_cut: bool | None = None
     """Whether the checkpoints may be incomplete, as after a kill during a save.  None if unknown.
     """
@@ -217,6 +218,7 @@ def _begin(reader: Reader, transfer: Transfer) -> About:
     transfer.trouble = None
     about = msgspec.json.decode(b"".join([*itertools.islice(reader.section(), 2)]), type=About)
     transfer.is_cut = UNSET if about.is_cut is None else about.is_cut
+    transfer.note_absent_at_start(about.absent_at_start)
     return about
 
 

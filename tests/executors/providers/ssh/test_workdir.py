@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from cluster_reconciler import connect
 from tests.kits.control.fixtures import user  # noqa: F401
 from tests.kits.ssh.outage_kit import write_project
 from tests.kits.waiting import until
@@ -36,6 +37,21 @@ def test_a_pipeline_of_ssh_jobs_can_be_run_twice_directly_in_the_project_folder(
 
         assert_ran_in_place(folder, before, user.out)
     assert not [path for host in hosts for path in host.home.glob("**/cr-*")]
+
+
+def test_all_folds_count_in_a_workdir_on_a_host_unless_the_file_was_there_before(user, lab, folder):
+    (there := lab.host().home / "there").mkdir()
+    (there / "rows").write_text("epoch,loss\n0,0.5\n1,0.2\n0,0.6\n1,0.4\n")
+    keys = {"workdir": "~/there", "summary": "m.csv", "command": "cat rows >>m.csv"}
+    write_project(folder, lab, {"w": {**keys, "restart": "never"}})
+
+    for least in 0.2, 0.8:
+        user("up -d")
+        user("wait")
+
+        assert connect().results(sort="loss.min").rows[0]["loss.min"] == least
+        assert connect().series()[0].series["loss"].min == least
+        (there / "rows").write_text("0,0.9\n1,0.8\n")
 
 
 def test_exec_cp_and_checkpoints_use_the_workdir_on_the_ssh_host(user, lab, folder):
