@@ -2,7 +2,7 @@
 
 A spec holds only a path and a digest.  The packed files stay in the memory of the process that has
 loaded the shape, so a task that starts hours later gets them as they were, whatever was edited.
-They are never stored here, because the URL of an index may hold a password.
+They are never stored in clear, because the URL of an index may hold a password.
 """
 
 import base64
@@ -73,7 +73,7 @@ class Packed(Struct, frozen=True):
 
 
 _remembered: dict[str, Packed] = {}
-_remembering = threading.Lock()
+_remembering = threading.RLock()
 
 
 def read(path: str) -> Packed:
@@ -99,10 +99,16 @@ def read(path: str) -> Packed:
         name = known.name if known else os.path.basename(path)
         data = known.data if known else _encoded(reader.files)
         packed = Packed(digest, name, (*reader.paths,), data, (*reader.passwords,), variables)
-        _remembered[digest] = packed
+        remember(packed)
+    return packed
+
+
+def remember(packed: Packed) -> None:
+    """Keep the files for `with_digest`.  They may come from an earlier process of the run."""
+    with _remembering:
+        _remembered[packed.digest] = packed
         if len(_remembered) > REMEMBERED_MAX:
             del _remembered[next(iter(_remembered))]
-    return packed
 
 
 def digest_of(path: str) -> str:
@@ -175,8 +181,9 @@ class _Reader:
             )
         text = self._text(lock)
         self.files[LOCK] = text.encode()
-        if os.path.exists(settings := os.path.join(self._folder, "uv.toml")):
-            self.files["uv.toml"] = self._text(settings).encode()
+        for name in "uv.toml", ".python-version":
+            if os.path.exists(settings := os.path.join(self._folder, name)):
+                self.files[name] = self._text(settings).encode()
         for kind, place in dict.fromkeys(_sources_in(text)):
             if place == "." or (kind in {"registry", "path"} and _OF_THE_NODE.match(place)):
                 continue

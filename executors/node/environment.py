@@ -4,7 +4,7 @@ script, with the node's shell, variables and Python.
     HOME/KEY            a link to the finished environment; nothing else marks it as complete
     HOME/KEY.HOST.ID    an environment, which is finished only if that link leads to it
     HOME/KEY.lock       locked during a build
-    HOME/KEY.failed     the error of the last build
+    HOME/KEY.failed     the error of the last build, without secrets
 
 KEY is the digest of the files and of the Python.  Each build has a folder of its own, so neither
 the installer of a killed build nor a disk whose locks exclude no other host can spoil one.
@@ -19,6 +19,10 @@ import sys
 import zlib
 from contextlib import suppress
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 # ruff: noqa: PLC0415  # Finding a finished environment must be quick.
 
 FRAMEWORKS = {"torch", "jax", "tensorflow"}
@@ -28,19 +32,30 @@ take gigabytes, and were chosen to fit the machine's GPUs.
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
 OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
 ERROR_LINES = 6
+_LACKS_A_PYTHON = "requires-python", "No interpreter found", "python-build-standalone"
+"""What uv's errors say if a Python does not fit, is not found, or cannot be downloaded."""
 
 
 class BuildFailed(Exception):
     """Raised with the installer's error, in one line."""
 
 
-def main(home: str, digest: str, packed: str, name: str, result: str, lends: str) -> None:
+def main(
+    home: str,
+    digest: str,
+    packed: str,
+    name: str,
+    result: str,
+    flags: str,
+    *hidden: str,
+) -> None:
     """Write the environment's path to the file `result`, or else exit with the reason.
 
-    `packed` is a file with the requirements, of which `name` is the first.  If `lends` is not
-    empty, the environment may use this Python's packages.
+    `packed` is a file with the requirements, of which `name` is the first.  With "lends" in
+    `flags`, the environment may use this Python's packages.  With "chosen", a project may not ask
+    for another Python.  The variables `hidden` hold secrets.
     """
-    lent = _installed() if lends else {}
+    lent = _installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
         lent = {}
     python = os.path.realpath(sys.executable), sys.version, lent and sys.prefix
@@ -49,7 +64,8 @@ def main(home: str, digest: str, packed: str, name: str, result: str, lends: str
     try:
         if not _is_complete(link):
             os.makedirs(home, 0o700, exist_ok=True)
-            _build_once(link, packed, name, lent)
+            secrets = [os.environ.get(variable, "") for variable in hidden]
+            _build_once(link, lambda at: _build(at, packed, name, lent, "chosen" in flags), secrets)
         with open(result, "wb") as file:
             file.write(os.fsencode(os.path.realpath(link)))
     except (BuildFailed, OSError) as error:
@@ -78,7 +94,7 @@ def _is_complete(link: str) -> bool:
     return os.path.exists(f"{link}/bin/python")
 
 
-def _build_once(link: str, packed: str, name: str, lent: dict[str, str]) -> None:
+def _build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> None:
     """Build the environment, unless another node does so first.  Then share its outcome."""
     import shutil
     import subprocess
@@ -100,7 +116,7 @@ def _build_once(link: str, packed: str, name: str, lent: dict[str, str]) -> None
             os.unlink(link)  # Its folder was removed.
         folder = prefix + os.urandom(4).hex()
         try:
-            _build(folder, packed, name, lent)
+            build(folder)
             with suppress(OSError):  # After a crash, the link must not lead to empty files.
                 subprocess.run(["sync", "-f", folder], stderr=subprocess.DEVNULL, check=False)
             with suppress(FileExistsError):
@@ -108,13 +124,27 @@ def _build_once(link: str, packed: str, name: str, lent: dict[str, str]) -> None
         except BuildFailed as error:
             # Without the folder's random name, equal failures read the same.
             text = str(error).replace(f"{folder}.files/", "").replace(folder, link)
-            text += OTHER_PYTHON if "requires-python" in text else ""
+            text = _masked(text, secrets)
+            if any(words in text for words in _LACKS_A_PYTHON):
+                text += OTHER_PYTHON
             failure.write_text(text, "utf-8")
             raise BuildFailed(text) from None
         finally:
             shutil.rmtree(f"{folder}.files", ignore_errors=True)
             if os.path.realpath(link) != os.path.realpath(folder):
                 shutil.rmtree(folder, ignore_errors=True)
+
+
+def _masked(text: str, secrets: list[str]) -> str:
+    """Hide the `secrets`, and the login and query of every URL."""
+    import re
+
+    # An installer quotes a URL in its own way, so a token in its path is also looked for alone.
+    tokens = (token for secret in secrets for token in re.findall(r"(?<=/)[\w-]{16,}", secret))
+    for secret in sorted(filter(None, {*secrets, *tokens}), key=len, reverse=True):
+        text = text.replace(secret, "***")
+    text = re.sub(r"://[^\s/]*@", "://***@", text)
+    return re.sub(r"(://[^\s?]*\?)[^\s`'\")]+", r"\1***", text)
 
 
 def _stamp(path: str) -> int | None:
@@ -137,7 +167,7 @@ def _lock(descriptor: int) -> bool:
     return True
 
 
-def _build(folder: str, packed: str, name: str, lent: dict[str, str]) -> None:
+def _build(folder: str, packed: str, name: str, lent: dict[str, str], is_chosen: bool) -> None:
     import shutil
 
     files = f"{folder}.files"
@@ -152,7 +182,11 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str]) -> None:
     uv = shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
     if name == "pyproject.toml":
         uv = uv or _install_uv(f"{files}/.uv")
-        _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+        if is_chosen or _keeps_this_python(uv, lent):
+            _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
+        else:
+            lent = {}
+            _run(uv, "venv", folder)  # It finds or downloads the Python that the project asks for.
         _run(uv, "sync", "--python", python, "--no-install-project", *_sync_options(lent))
         _lend(folder, lent)
     elif uv and not lent and not _has_editable():  # uv would download the lent packages again.
@@ -162,6 +196,23 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str]) -> None:
         pip = _make_with_pip(folder)
         _lend(folder, lent)
         _run(*pip, "-r", f"./{name}")
+
+
+def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:
+    """Return whether the project in the current folder is to be installed for this Python.
+
+    A Python that fits and lends its packages wins over `.python-version`, which saves gigabytes.
+    """
+    import subprocess
+
+    if os.path.exists(".python-version") and not lent:
+        return False
+    trial = uv, "sync", "--dry-run", "--frozen", "--no-install-project", "--python", sys.executable
+    _, *skipped = _sync_options(lent)  # The lock may have no wheel of a lent package for this host.
+    done = subprocess.run(
+        [*trial, *skipped], stdin=subprocess.DEVNULL, capture_output=True, check=False
+    )
+    return done.returncode == 0
 
 
 def _unpack(packed: str, name: str, folder: str) -> None:

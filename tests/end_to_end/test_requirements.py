@@ -163,6 +163,38 @@ def test_a_locked_project_is_installed_without_its_own_code(user):
     assert seen(user.folder) == {("1.0", str(*environments()))}
 
 
+def test_a_project_gets_the_python_of_its_python_version_unless_the_group_names_one(user):
+    # given a project that asks for a Python that no host has
+    (user.folder / "pyproject.toml").write_text(
+        '[project]\nname = "mine"\nversion = "1"\nrequires-python = ">=3.8"\n'
+        '[tool.uv]\nno-index = true\npython-downloads = "never"\n'
+    )
+    subprocess.run([UV, "lock", "--quiet", "--python", sys.executable], check=True)
+    (user.folder / ".python-version").write_text("3.99\n")
+    job = "requirements = 'pyproject.toml'\ncommand = 'true'\nrestart = 'never'\n"
+    write(user, job)
+
+    # then uv looks for that one, and the failure names the way out
+    said = " ".join(user("up", JOBS_FAILED).split())
+    assert "3.99" in said and "env.CLUSTER_RECONCILER_PYTHON" in said
+    write(user, f"{job}env.CLUSTER_RECONCILER_PYTHON = 'python3'")
+    user("up")
+
+
+def test_the_stored_error_of_a_build_has_no_secrets(user, monkeypatch):
+    monkeypatch.setenv("TOKEN", "of-the-variable")
+    error = "error: https://me:of-the-login@index/$TOKEN/tiny?sig=of-the-query is gone"
+    (user.folder / "bin/uv").unlink()
+    (user.folder / "bin/uv").write_text(f'#!/bin/sh\necho "{error}"\nexit 1\n')
+    (user.folder / "bin/uv").chmod(0o755)
+    write(user, f"{KEY}{JOB}env.TOKEN = 'env:TOKEN'")
+
+    user("up", JOBS_FAILED)
+
+    [stored] = default_state_dir().glob("environments/*.failed")
+    assert stored.read_text() == "error: https://***@index/***/tiny?*** is gone"
+
+
 def test_a_program_gives_the_key_to_a_group_and_to_an_executor(user):
     keys = {"command": REPORT, "restart": "never", "outputs": ["seen"]}
     up([Group("w", requirements="requirements.txt", **keys)], name="program").wait()
@@ -172,7 +204,16 @@ def test_a_program_gives_the_key_to_a_group_and_to_an_executor(user):
     assert seen(user.folder) == {found} == {("1.0", str(*environments()))}
 
 
-@pytest.mark.parametrize("command", ["python9 train.py", "python3 -c 'import tiny'"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "python9 train.py",
+        "python3 -c 'import tiny'",
+        "PATH=/absent; torchrun train.py",
+        "env python9 train.py",
+        "echo 'zsh:1: command not found: python' >&2; exit 127",
+    ],
+)
 def test_a_job_that_lacks_python_or_a_module_names_the_key(user, command):
     write(user, f"command = {json.dumps(command)}\nrestart = 'never'")
 

@@ -45,7 +45,15 @@ EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or
 PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
 LACKS_AN_ENVIRONMENT = 'requirements = "requirements.txt" gives nodes a `python` with your packages'
 LACKS_A_PACKAGE = "if it is a package, add it to the file that `requirements` names"
-_PYTHON_FAULT = r"No module named|\b(python[\d.]*|pip3?): (command )?not found"
+_OF_PYTHON = (
+    r"(i?python[\d.]*|pip3?|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest|ray"
+    r"|tensorboard|wandb|mlflow|hf|huggingface-cli|vllm|uvicorn|gunicorn|streamlit)"
+)
+_PYTHON_FAULT = (
+    rf"No module named|(?<![\w.-]){_OF_PYTHON}: ([Cc]ommand )?not found"
+    rf"|(command not found|Unknown command): {_OF_PYTHON}$"  # zsh and fish
+    rf"|env: \W?{_OF_PYTHON}\W?: No such file"
+)
 
 _KILL_COUNTS = {
     "memory": "/sys/fs/cgroup/memory{}/memory.oom_control",

@@ -58,8 +58,13 @@ def prepare_build(spec: Spec) -> str:
     state_dir = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
     home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)
-    lends = "lends" if wanted["may_borrow"] else ""
-    return shlex.join([python, program, home, _digest(spec), files, wanted["name"], result, lends])
+    flags = "lends," if wanted["may_borrow"] else ""
+    if python != "python3" or PYTHON_VARIABLE in spec["env"]:
+        flags += "chosen"
+    words = [python, program, home, _digest(spec), files, wanted["name"], result, flags]
+    secrets = spec["secrets"]
+    words += (name for name, value in spec["env"].items() if any(s in value for s in secrets))
+    return shlex.join(words)
 
 
 def remove_build(folder: str) -> None:
