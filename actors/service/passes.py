@@ -29,7 +29,7 @@ from cluster_reconciler.actors.control.client.launch import PROGRAM
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.control.run_dir.passes import job_of
-from cluster_reconciler.actors.service import run_identity
+from cluster_reconciler.actors.service import pass_requirements, run_identity
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -72,6 +72,8 @@ class Inheritance(Struct, frozen=True):
     environment: dict[str, str]
     secrets: handed_over.Secrets
     notify: tuple[NotifyTarget, ...]
+    requirements_key: bytes = b""
+    """The key of the saved `requirements`, if the run has any."""
 
     def seal(self, folder: RunFolder) -> str:
         """Add a new pad to the run's locked `folder`, and return the text for the batch script."""
@@ -146,6 +148,7 @@ class Passes:
         name = f"{prefix}.reconciler.{sha256(bytes(folder.path)).hexdigest()[:6]}"
         self._chain = Chain(record.pass_name or name, {}, self._job)
         self._environment = dict(os.environ)
+        self._requirements_key = os.urandom(32)
         self._marks = ExitStack()
         """The folders that the trial job looks for."""
         self._defined: object = None
@@ -172,7 +175,11 @@ class Passes:
         os.environ.clear()
         os.environ.update(inherited.environment | own)
         self._environment = inherited.environment
-        self._define(run_identity.stored_file(record) or loaded, inherited, sealed)
+        self._requirements_key = inherited.requirements_key or self._requirements_key
+        applied = run_identity.stored_file(record) or loaded
+        digests = pass_requirements.named_in(loaded) | pass_requirements.named_in(applied)
+        pass_requirements.restore(self._folder, self._requirements_key, digests)
+        self._define(applied, inherited, sealed)
         held = handed_over.HELD
         held.variables.update(inherited.secrets.variables)
         held.files.update(inherited.secrets.files | held.files)
@@ -259,7 +266,11 @@ class Passes:
             return False
         own = file.providers[groups[0].provider].settings.get("reconciler_sbatch", "")
         options = pass_options(own, SlurmOptions.of(groups[0].shape.options))
-        given = given or Inheritance(self._environment, deepcopy(handed_over.HELD), file.notify)
+        if given is None:
+            named = pass_requirements.named_in(file)
+            key = self._requirements_key if named else b""
+            pass_requirements.save(self._folder, key, named)
+            given = Inheritance(self._environment, deepcopy(handed_over.HELD), file.notify, key)
         if self._defined == (options, given):
             return False
         command = *PROGRAM, "up", "--service", f"--pass-of={self._folder.path}"

@@ -15,6 +15,7 @@ from tests.kits.schedulers.alice import PROGRAM, Alice
 from tests.kits.schedulers.box import HOME, HOST_LOCAL, UID
 from tests.kits.schedulers.slurm_cluster import CONFIG
 from tests.kits.waiting import until
+from tests.kits.wheels import UV, write_requirements
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(400)]
 proof = pytest.mark.proof
@@ -258,3 +259,19 @@ def test_the_slurm_example_runs_and_produces_outputs(alice, repository):
     alice("up")
     assert " on n" in (alice.folder / "outputs/trial-1/result.txt").read_text()
     assert alice.left() == []
+
+
+def test_a_later_task_gets_the_requirements_that_up_has_read(alice):
+    # given a second step, whose environment no host has yet
+    write_requirements(alice.folder)
+    shutil.copy(UV, alice.own_programs / "uv")
+    later = "provider = 'cluster'\nafter = ['t']\nrestart = 'never'\n"
+    later += "requirements = 'requirements.txt'"
+    up(alice, f"{TASKS.replace('count = 3', '')}[groups.u]\n{later}\ncommand = 'tiny >~/seen'\n")
+
+    # when the file is edited before a pass starts that step
+    write_requirements(alice.folder, "2.0")
+    (alice.cluster.home / "go").touch()
+    alice("wait")
+
+    assert (alice.cluster.home / "seen").read_text() == "tiny 1.0\n"
