@@ -14,7 +14,7 @@ import tarfile
 import tempfile
 import weakref
 import zlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -102,7 +102,9 @@ def frozen_tree_in(
     return fingerprint_in(path), tree
 
 
-def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None = None) -> Tree:
+def inputs_tree(
+    life: LifeSpec, *, only: Mapping[str, str] | None = None, stop: Event | None = None
+) -> Tree:
     """List the data files, as opposed to code, to upload to a node before it starts.
 
     There are four sources.  If several have the same path, the last in this list wins:
@@ -110,7 +112,7 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
     - the files saved when the node last ran;
     - the checkpoints that the nodes of its group share;
     - the outputs of jobs that it depends on, as `outputs/NODE`;
-    - the user's `inputs`, unless `are_linked` says that the caller will link those itself.
+    - the user's `inputs` and the task's own files, or `only` those that the caller does not link.
 
     The list identifies files by their metadata.  Their content is not hashed.
     """
@@ -161,9 +163,10 @@ def inputs_tree(life: LifeSpec, *, are_linked: bool = False, stop: Event | None 
         cause = f"the fetched outputs that it needs cannot be copied: {error}"
         raise ProviderError(f"{cause}; check that they can be read") from error
     try:
-        named_inputs.add_to(lister, {} if are_linked else life.named_inputs, stop)
+        named_inputs.add_to(lister, life.named_inputs if only is None else only, stop)
     except OSError as error:
-        raise ProviderError(f"one of its inputs cannot be read: {error}; check `inputs`") from error
+        remedy = "put it back, or check `inputs` and `files` and use `apply`"
+        raise ProviderError(f"one of its inputs cannot be read: {error}; {remedy}") from error
     return Tree([*map(fingerprints.writable, lister.tree.entries)], lister.tree.sources)
 
 

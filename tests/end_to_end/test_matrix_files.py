@@ -167,6 +167,21 @@ def test_a_changed_file_repeats_only_its_own_shard(user, folder, change):
 
 
 @pytest.mark.process
+def test_a_local_task_gets_regular_files_that_it_may_change(user, folder):
+    write_project(folder)
+    (folder / "cluster.toml").write_text(
+        "[groups.worker]\nmatrix = { text = { files = 'texts/*.txt', shards = 1 } }\n"
+        "command = 'echo x >> texts/gone.txt; gzip texts/* && find texts -type f | wc -l > n'\n"
+        "outputs = ['n']"
+    )
+
+    user("up")
+
+    assert int((folder / "outputs/worker-0/n").read_text()) == len(NAMES)
+    assert [(folder / "texts" / name).read_text() for name in NAMES] == [*NAMES]
+
+
+@pytest.mark.process
 def test_a_retry_that_lacks_a_new_file_of_its_shard_is_stale(user, folder):
     write_project(folder)
     (folder / "cluster.toml").write_text(

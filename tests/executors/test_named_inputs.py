@@ -11,7 +11,8 @@ from cluster_reconciler.executors.providers.process.working_folder import (
     ProcessOptions,
     WorkingFolder,
 )
-from cluster_reconciler.messages import BootSpec, BootstrapSessionSpec, LifeSpec
+from cluster_reconciler.messages import BootSpec, BootstrapSessionSpec, Lifecycle, LifeSpec
+from cluster_reconciler.messages.matrix import MatrixFiles
 
 
 def prepare_local(lease, life):
@@ -48,6 +49,35 @@ def test_restoring_a_checkpoint_does_not_overwrite_input_files_that_have_the_sam
 def test_a_node_fails_to_start_if_an_input_path_does_not_exist(tmp_path, prepare):
     with pytest.raises((OSError, ProviderError), match=r"No such file.*gone"):
         prepare(tmp_path, LifeSpec(1, named_inputs={"data": f"{tmp_path}/gone"}))
+
+
+def prepare_task(folder, **named):
+    """Prepare a local task that has the file `t/a` of `folder`, and the `inputs` in `named`."""
+    lifecycle = Lifecycle(inputs=named, matrix_files=MatrixFiles("f", str(folder), "t/*", 0))
+    life = LifeSpec(1, named_inputs={"t/a": f"{folder}/t/a", **named})
+    boot = BootSpec(lifecycle=lifecycle)
+    session = BootstrapSessionSpec(1, "w-0", "lease", None, boot, None, life=life)
+    WorkingFolder(folder / "lease", ProcessOptions()).prepare(session)
+
+
+@pytest.mark.parametrize("is_behind_a_link", [False, True])
+def test_a_local_task_links_its_inputs_and_never_replaces_its_original(tmp_path, is_behind_a_link):
+    (work := tmp_path / "lease/work").mkdir(parents=True)
+    (tmp_path / "t").mkdir()
+    (original := tmp_path / "t/a").write_text("mine")
+    if is_behind_a_link:
+        (work / "t").symlink_to(tmp_path / "t")
+
+    prepare_task(tmp_path, data=f"{tmp_path}/t")
+
+    assert (work / "data").is_symlink()
+    assert (work / "t/a").samefile(original) == is_behind_a_link
+    assert (work / "t/a").read_text() == original.read_text() == "mine"
+
+
+def test_a_task_whose_file_is_gone_names_it_and_the_way_out(tmp_path):
+    with pytest.raises(ProviderError, match=r"t/a'; put it back, or .*`files` and use `apply`"):
+        prepare_task(tmp_path)
 
 
 def test_linking_an_input_refuses_to_replace_an_existing_workdir_file(tmp_path):

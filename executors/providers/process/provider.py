@@ -23,7 +23,6 @@ from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.fleet import Demand
 from cluster_reconciler.executors.inside import Request, Sync
 from cluster_reconciler.executors.live import AskedSource, LiveSource
-from cluster_reconciler.executors.matrix_files import own_inputs
 from cluster_reconciler.executors.node.agent.usage import measure
 from cluster_reconciler.executors.node.exec.records import end_commands
 from cluster_reconciler.executors.node.files import note_fetched
@@ -254,10 +253,7 @@ class ProcessProvider:
         if old and new and old != new:
             record = replace(record, options=record.options | {"workdir": new})
             self._leases.write(path, record)
-        inputs = spec.boot.lifecycle.inputs
-        with suppress(OSError):  # A shard whose files are gone has no link to repair.
-            inputs = inputs | own_inputs(spec)
-        WorkingFolder(path, ProcessOptions.of(record.options)).relink(inputs)
+        WorkingFolder(path, ProcessOptions.of(record.options)).relink(spec.boot.lifecycle.inputs)
 
     def prepare_lease(
         self,

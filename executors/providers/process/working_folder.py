@@ -107,8 +107,10 @@ class WorkingFolder:
         if self.workdir:  # It still has the files of `resumes`.
             life = replace(life, resumes="", shared=())
         if life.has_inputs and not delivered(self._lease, INPUTS):
-            link_in(self.path, life.named_inputs)
-            self._bring_inputs(life)
+            named = life.named_inputs
+            own = self._to_copy(named, lifecycle.inputs) if lifecycle.matrix_files else {}
+            link_in(self.path, {name: named[name] for name in named if name not in own})
+            self._bring_inputs(life, own)
         files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def relink(self, inputs: Mapping[str, str]) -> None:
@@ -181,8 +183,20 @@ class WorkingFolder:
     def _deliver(self, fingerprint: str, tree: Tree) -> None:
         deliver(tree, self._lease, self.path, fingerprint + code.SUFFIX)
 
-    def _bring_inputs(self, life: LifeSpec) -> None:
-        """Copy the command's input files into the working folder.
+    def _to_copy(self, named: Mapping[str, str], inputs: Mapping[str, str]) -> dict[str, str]:
+        """Return the task's own files among the `named` ones, which also include its `inputs`.
+
+        They are copied, because `find -type f` and `gzip` skip or refuse links, and a write through
+        one would change the original.  Behind a linked folder, a copy could replace the original.
+        """
+        work = os.path.realpath(self.path)
+        folders = {name: os.path.dirname(f"{work}/{name}") for name in named if name not in inputs}
+        real = {folder for folder in {*folders.values()} if os.path.realpath(folder) == folder}
+        return {name: named[name] for name, folder in folders.items() if folder in real}
+
+    def _bring_inputs(self, life: LifeSpec, own: Mapping[str, str]) -> None:
+        """Copy the command's input files into the working folder.  Of the named ones, only those in
+        `own` are copied.
 
         An input is skipped if its source is also its destination.  That happens when the node runs
         in the user's project folder, into which other jobs' outputs are fetched.
@@ -194,7 +208,7 @@ class WorkingFolder:
             if os.path.realpath(source)
             != os.path.realpath(os.path.join(here, os.path.basename(source)))
         ]
-        tree = partial(code.inputs_tree, replace(life, inputs=tuple(absent)), are_linked=True)
+        tree = partial(code.inputs_tree, replace(life, inputs=tuple(absent)), only=own)
         with _SHARED if self.workdir else nullcontext():
             code.until_steady(lambda: deliver(tree(), self._lease, self.path, "all", INPUTS))
 
