@@ -57,6 +57,9 @@ def judge_matrix(document: Document, path: Path, group: GroupTable) -> None:
     names = {name for row in group.matrix for name in row}
     if names:
         _judge_case(document, path, group, names)
+    if "PATH" in names and not all("/bin" in row.get("PATH", "/bin") for row in group.matrix):
+        cause = "PATH replaces the folders in which the task's shell looks for programs"
+        document.caution((*path, "matrix"), f"{cause}; give it another name", LoggedNotice)
     for number, word in enumerate(group.short.get("args", ()) if names else ()):
         match = re.fullmatch(r"[^\s$]*\$\{?(\w+)\S*", word)
         if match and match[1] in names:

@@ -136,4 +136,6 @@ def _why_no_match(document: Document, files: MatrixFiles) -> str:
         return f"a folder called {RESERVED} is never searched; a step gets results with after"
     if os.path.isdir(os.path.join(files.folder, files.pattern)):
         return "that is a folder; add /* for the files in it"
+    if "{" in files.pattern:
+        return 'braces are not expanded; use *, ? or [abc], or a folder of its own, as in "texts/*"'
     return f"a relative path begins at {document.folder_name}, and folders do not match"

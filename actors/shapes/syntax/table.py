@@ -8,7 +8,9 @@ import csv
 import io
 import os
 import re
+from collections import deque
 from collections.abc import Iterator
+from functools import partial
 
 from msgspec import Struct
 
@@ -44,7 +46,7 @@ class Table(Struct, frozen=True):
 def read_table(path: str) -> Table:
     """Read the table in the file `path`, whose first line names the variables.  Raises BadTable."""
     remarks: list[str] = []
-    lines = _lines_in(_text_of(path, remarks))
+    lines = _lines_in(_text_of(path, remarks), remarks)
     first, header = next(lines, (0, []))
     names = [name for name in header if name]
     rows: dict[frozenset[tuple[str, str]], tuple[int, Row]] = {}
@@ -108,15 +110,22 @@ def _text_of(path: str, remarks: list[str]) -> str:
     return text.removesuffix("\x1a")  # DOS ends a file with that.
 
 
-def _lines_in(text: str) -> Iterator[tuple[int, list[str]]]:
+def _lines_in(text: str, remarks: list[str]) -> Iterator[tuple[int, list[str]]]:
     """Yield the number and the cells of each line that is not empty."""
     # Names have no separator in them, so the first one in the first line that has text is it.
     stated = re.match(r'"?sep=(.)"?[,;]*[\r\n]', text)
     header = re.search(rf"[^\r\n]*[^\s\"{SEPARATORS}][^\r\n]*", text.lstrip()[:100_000])
     used = [mark for mark in SEPARATORS if header and mark in header[0].strip(" ")]
     separator = stated[1] if stated else next(iter(used), ",")
-    source = io.StringIO(text, newline=None)
-    reader = csv.reader(source, delimiter=separator, skipinitialspace=True, strict=True)
+    cells_in = partial(csv.reader, delimiter=separator, skipinitialspace=True, strict=True)
+    reader = cells_in(io.StringIO(text, newline=None))
+    if separator == "\t" and '"' in text:
+        # Spreadsheets quote cells between tabs too, but most programs write them as they are.
+        try:
+            deque(cells_in(io.StringIO(text, newline=None)), maxlen=0)
+        except csv.Error:
+            reader = cells_in(io.StringIO(text, newline=None), quoting=csv.QUOTE_NONE)
+            remarks.append("not all of its quotes enclose a cell, so all are kept as text")
     number = 1
     try:
         for cells in reader:
@@ -124,6 +133,10 @@ def _lines_in(text: str) -> Iterator[tuple[int, list[str]]]:
                 yield number, [cell.strip() for cell in cells]
             number = reader.line_num + 1
     except (csv.Error, ValueError) as error:
+        if "field limit" in str(error):
+            found = f"a cell of more than {csv.field_size_limit()} characters in line {number}"
+            hint = "keep long texts in files, and name those; or close a quote that is open"
+            raise BadTable(found, hint) from error
         raise BadTable(f"in line {number}: {error}", "check its quotes") from error
 
 

@@ -87,6 +87,7 @@ def test_files_combine_with_other_variables_and_empty_shards_get_no_row(project)
     ("keys", "expected"),
     [
         ("matrix = { f = { files = 'txts/*.txt' } }", "a pattern that matches a file"),
+        ("matrix = { f = { files = 'texts/*.{txt,md}' } }", "braces are not expanded"),
         ("matrix = { f = { files = 'texts' } }", "add /* for the files in it"),
         ("matrix = { f = { files = 'outputs/*/*.txt' } }", "is never searched"),
         ("matrix = { f = { files = '*' } }", "matches your scripts too"),
@@ -244,3 +245,25 @@ def test_a_table_that_was_written_for_people_gets_a_notice(project, content, exp
     (project / "rows.csv").write_text(content)
 
     assert expected in notices(project, "matrix = 'rows.csv'")
+
+
+@pytest.mark.parametrize(
+    ("cell", "expected"), [('"Hi" she said', '"Hi" she said'), ('"""Hi"" she"', '"Hi" she')]
+)
+def test_a_table_with_tabs_may_have_plain_quotes_or_those_of_a_spreadsheet(project, cell, expected):
+    (project / "r.tsv").write_text(f"id\ttext\n1\t{cell}\n")
+
+    assert rows(project, "matrix = 'r.tsv'") == [{"id": "1", "text": expected}]
+
+
+def test_a_cell_that_is_too_long_is_refused_with_the_limit(project):
+    (project / "r.csv").write_text(f"text\n{'x' * 140_000}\n")
+
+    assert "more than 131072 characters in line 2" in faults(project, "matrix = 'r.csv'")
+
+
+@pytest.mark.parametrize(("value", "is_noticed"), [("texts/a.txt", True), ("/a:/usr/bin", False)])
+def test_a_variable_that_hides_all_programs_gets_a_notice(project, value, is_noticed):
+    found = notices(project, f"matrix = {{ PATH = ['{value}'] }}")
+
+    assert ("give it another name" in found) == is_noticed
