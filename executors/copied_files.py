@@ -3,7 +3,7 @@
 Paths that match `left_out` are excluded.  Its entries are absolute paths, or globs relative to the
 folder, as in `outputs`.  A glob that matches every name, such as "." or "*", excludes nothing.  Of
 the remaining files, all that git tracks are copied.  Untracked files are copied unless they are
-generated or a `.gitignore` matches them.
+generated, belong to a program's state file, or a `.gitignore` matches them.
 
 The functions are thread-safe.  They raise ProviderError on failure, and soon after `stop` is set.
 """
@@ -11,9 +11,9 @@ The functions are thread-safe.  They raise ProviderError on failure, and soon af
 import os
 import re
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from threading import Event
 
@@ -61,10 +61,11 @@ def paths_in(
             tracked = _Tracked(here, tracked)
             if os.path.exists(f"{here}/{MIRRORED}"):  # The laptop has chosen, by rules of its own.
                 rules = None
+        of_stores = _of_stores({entry.name for entry in entries})
         for entry in entries:
             raise_if_set(stop)
             path = above + entry.name
-            if entry.name == ".git" or is_left_out(path):
+            if entry.name == ".git" or entry.name in of_stores or is_left_out(path):
                 continue
             is_dir = entry.is_dir(follow_symlinks=False)
             is_ignored = rules is None or _is_generated(entry) or gitignore.is_ignored(entry, rules)
@@ -105,6 +106,21 @@ def _entries_in(folder: str) -> list[os.DirEntry[str]]:
 def _is_generated(entry: os.DirEntry[str]) -> bool:
     is_file = entry.is_file(follow_symlinks=False)  # This saves a system call per file.
     return entry.name == "__pycache__" if is_file else is_generated(entry.path)
+
+
+def _of_stores(names: Collection[str]) -> set[str]:
+    """Return the names in a folder that a `Cluster` with a `store` there keeps rewriting.
+
+    A store is known by what lies beside it, so that every process leaves out the same files.  Its
+    empty lock file is still copied, because the listings of stored results have it.
+    """
+    stores = (name.removesuffix(".lock") for name in names if name.endswith(".lock"))
+    return {
+        store + suffix
+        for store in stores
+        if f"{store}.code" in names or f"{store}.logs" in names
+        for suffix in ("", ".changes", ".new", ".code", ".logs")
+    }
 
 
 def matcher(folder: str, left_out: Sequence[str]) -> Callable[[str], bool]:
@@ -228,7 +244,13 @@ def differences_from_git(folder: Folder, left_out: Sequence[str] = ()) -> Differ
 
     def is_meant(path: str) -> bool:
         parts = (path, *map(str, Path(path).parents[:-1]))
-        return any(is_left_out(part) or is_generated(f"{folder}/{part}") for part in parts)
+        return any(is_left_out(part) or is_skipped(f"{folder}/{part}") for part in parts)
+
+    of_stores_in = cache(lambda above: _of_stores(set(os.listdir(above))))
+
+    def is_skipped(path: str) -> bool:
+        above, name = os.path.split(path)
+        return is_generated(path) or name in of_stores_in(above)
 
     unjudged = set(ours)
     for top in sorted(tops, reverse=True):

@@ -88,3 +88,11 @@ def test_copying_code_ignores_the_git_fsmonitor_hook_and_the_git_index_file_vari
 
     assert "logging.py" in files_in(app) and differences_from_git(app) == NONE
     assert not (tmp_path / "ran").exists()
+
+
+def test_the_store_of_a_program_is_not_copied_but_other_locks_and_logs_are(tmp_path):
+    ours = ["s.json", "s.json.changes", "s.json.code/trees/a", "s.json.logs/runs/run/status.json"]
+    theirs = ["s.json.lock", "train", "train.logs/a", "uv", "uv.lock"]
+    write(tmp_path, dict.fromkeys([*ours, *theirs], ""))
+
+    assert files_in(tmp_path) == theirs
