@@ -76,6 +76,8 @@ class Wanted(Struct, frozen=True, gc=False):
     """The paths by which the user knows the group's inputs, by their keys."""
     code_gaps: CodeGaps = CodeGaps()
     own_files: tuple[tuple[TaskKey, OwnFiles], ...] = ()
+    new_files: tuple[str, ...] = ()
+    """The files that `files` in a `matrix` matches now, but that belong to none of the tasks."""
 
     @property
     def is_matrix(self) -> bool:
@@ -119,6 +121,7 @@ class _Step(Struct, frozen=True, gc=False):
 
     gives: EarlierStep
     is_stale: bool
+    lacks_tasks: bool = False
 
 
 _GONE = OutputsGone()
@@ -128,6 +131,8 @@ _ALTERED: dict[Condition, Reason] = {
     "edited": OutputsEdited(),
 }
 _NEVER_RUN = NotDone()
+DEALT_ANEW = SettingChanged("shards")
+"""Such work is never kept.  Beside the new shards, it would count some files twice or never."""
 _OF_THE_PRESENT = frozenset({"not_done", "stale"})
 """The reasons that describe an earlier step as it is now, and not what a job has got from it."""
 
@@ -195,7 +200,7 @@ def assess(
             # What was made from such a result still holds, even if its repeat was interrupted.
             results = {task: records[task] for task in own if task in records} | same
             is_stale = any(type(own[task]) is Stale for task in own.keys() - same.keys())
-            steps[name] = _Step(earlier_step(group.tasks, results), is_stale)
+            steps[name] = _Step(earlier_step(group.tasks, results), is_stale, bool(group.new_files))
     return Assessment(groups, verdicts, reproducible)
 
 
@@ -289,7 +294,9 @@ def is_due(verdict: Verdict, mode: Mode, groups: Mapping[str, Wanted]) -> bool:
     """Return whether a start in this mode runs a task for its own sake."""
     if not isinstance(verdict, Stale):
         return isinstance(verdict, NotDone)
-    return mode is Mode.STALE or any(
+    if mode is Mode.STALE or DEALT_ANEW in verdict.reasons:
+        return True
+    return any(
         type(reason) is AfterStep
         and reason.why not in {"altered", "stale", "dropped"}
         and groups[reason.group].is_matrix
@@ -460,7 +467,7 @@ class _Present(NamedTuple):
             got = EarlierStep(step.gives.tasks) if after is None else after.get(name)
             if got is None:
                 yield AfterStep(name, "added")
-            elif got.tasks != step.gives.tasks:
+            elif got.tasks != step.gives.tasks or step.lacks_tasks:
                 yield AfterStep(name, "other_tasks")
             elif step.gives.results is None:
                 yield AfterStep(name, "not_done")
@@ -529,7 +536,7 @@ def _verdicts(
 
 
 def _changed_settings(old: Settings, new: Settings) -> Iterator[Change]:
-    for key in ("count", "together", "shell"):
+    for key in ("count", "together", "shell", "shards"):
         if getattr(old, key) != getattr(new, key):
             yield SettingChanged(key)
     for name, digest in new.env.items():

@@ -24,6 +24,8 @@ from cluster_reconciler.messages.records import STAMPED
 
 SKIPPED = frozenset({".git", "__pycache__", ".results", ".origins", ".live"})
 """The folders that are not hashed, because merely using the data changes them."""
+UNREADABLE = "?"
+"""Stands for the hash of an unreadable file, in a listing of the files of all tasks."""
 SAVED_BYTES_MIN, OPENING_BYTES = 2**20, 2**14
 """Hashes are saved once this much has been read.  Opening a file counts as OPENING_BYTES."""
 SAVE_S, UNUSED_S = 30.0, 90 * 86400
@@ -201,7 +203,14 @@ class HashedInput:
         if digest := self._known.get(key, info):
             return digest, info
         began = time.monotonic()
-        digest = self._known.read(key, path, info)
+        try:
+            digest = self._known.read(key, path, info)
+        except OSError as error:
+            is_of_all_tasks = self._source.matched and not self._source.value
+            if not is_of_all_tasks or isinstance(error, FileNotFoundError):
+                raise
+            raise_if_set(self._stop)
+            digest = UNREADABLE  # The other tasks can still be checked.
         self._reading_s += time.monotonic() - began
         return digest, os.stat(path)
 

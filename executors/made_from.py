@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.executors import code, fingerprints, listings, workdir_code
 from cluster_reconciler.executors.input_hashes import (
+    UNREADABLE,
     HashedInput,
     InputFiles,
     KnownHashes,
@@ -175,6 +176,7 @@ def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
         env={name: _variable_digest(name, value) for name, value in passed_on.items()},
         outputs=tuple(boot.lifecycle.outputs) if boot.lifecycle else (),
         has_mounts=bool(boot.mounts),
+        shards=boot.matrix_files.shards if boot.matrix_files else 0,
     )
 
 
@@ -308,10 +310,11 @@ class Fingerprinter:
             return scan
         return None
 
-    def of_tasks(self, files: MatrixFiles, wait_s: float | None) -> dict[str, str] | None:
+    def of_tasks(self, files: MatrixFiles, wait_s: float | None) -> dict[str, str | None] | None:
         """Return the fingerprint of each task's own files by the task's value, as `scan` would.
 
-        Return None if the files cannot be read within `wait_s` seconds.
+        A task with an unreadable file has None.  Return None if the files cannot be listed, or not
+        be read within `wait_s` seconds.
         """
         scan = self.scan(InputFiles(files.folder, matched=files), wait_s)
         if scan is None:
@@ -322,7 +325,8 @@ class Fingerprinter:
         found = {value: fingerprint_of(listing) for value, listing in by_value.items()}
         for value in found if files.shards else ():
             self._remember(found[value], by_value[value])
-        return found
+        unreadable = (value for value, own in by_value.items() if UNREADABLE in own.values())
+        return {**found, **dict.fromkeys(unreadable)}
 
     def last_scan(self, source: InputFiles) -> Scan | None:
         """Hash the input `source` as a run ends, or only its files' metadata if reading is slow."""

@@ -26,6 +26,10 @@ RESERVED = "outputs"
 """The folder that is never searched.  Results arrive there, at home and on the nodes."""
 SETTLED_NS = 2 * 10**9
 """A folder that has changed more recently may change again without getting another time."""
+REUSE_S, REUSE_FACTOR = 2.0, 20
+"""A search is reused for REUSE_S, plus REUSE_FACTOR times as long as it took.  There must be an
+end, because a mounted bucket does not change a folder's time for a new file.
+"""
 _ABSENT = 0, 0
 
 
@@ -49,7 +53,8 @@ class Matches(Struct, frozen=True):
 def matches_of(files: MatrixFiles) -> Matches:
     """Return the present matches.  Each shard asks, so unchanged folders are not read again."""
     last = _last_matches(files)
-    for known in last.copy():
+    began = time.monotonic()
+    for known in [known for known, until in last.copy() if began < until]:
         # A link's target can appear without any change in the searched folders.
         versions = known.folders | dict.fromkeys(known.broken, _ABSENT)
         if all(_version_of(files, path) == was for path, was in versions.items()):
@@ -57,7 +62,8 @@ def matches_of(files: MatrixFiles) -> Matches:
     settled = time.time_ns() - SETTLED_NS
     matches = _Search(files).matches()
     if all(changed < settled for _, changed in matches.folders.values()):
-        last[:] = [matches]
+        now = time.monotonic()
+        last[:] = [(matches, now + REUSE_S + REUSE_FACTOR * (now - began))]
     return matches
 
 
@@ -153,8 +159,8 @@ def _expression(part: str) -> re.Pattern[str]:
 
 
 @lru_cache(maxsize=8)
-def _last_matches(_files: MatrixFiles) -> list[Matches]:
-    """Return the place for a pattern's last result."""
+def _last_matches(_files: MatrixFiles) -> list[tuple[Matches, float]]:
+    """Return the place for a pattern's last result, with the monotonic time when it expires."""
     return []
 
 

@@ -58,6 +58,8 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     change without harm.
     """
     has_mounts: bool = False
+    shards: int = 0
+    """The number of tasks among which `files` in a `matrix` has dealt its files."""
 
 
 class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):

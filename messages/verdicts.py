@@ -15,6 +15,10 @@ class Difference(Struct, frozen=True, gc=False):
     """The files of a `workdir` that differ, but perhaps without an edit by the user."""
 
 
+REMOVED = Difference(removed=("",))
+"""An input that was a single file is gone."""
+
+
 class CodeGaps(Struct, frozen=True, gc=False):
     """What may be code in a `workdir`, but is not covered by its fingerprint."""
 

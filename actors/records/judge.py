@@ -6,6 +6,7 @@ driver's thread must not call it.  This module is slow to import.
 
 import os
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import cache
 from itertools import chain, groupby, tee
 from math import inf
@@ -25,9 +26,10 @@ from cluster_reconciler.executors.made_from import (
     settings_of,
     sources_of,
 )
+from cluster_reconciler.executors.matrix_files import paths_of
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
-from cluster_reconciler.executors.text import printable
+from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.executors.workdir_code import edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import MatrixFiles
@@ -38,7 +40,7 @@ from cluster_reconciler.messages.records import (
     JobRecord,
     TaskKey,
 )
-from cluster_reconciler.messages.verdicts import CodeGaps, Difference
+from cluster_reconciler.messages.verdicts import REMOVED, CodeGaps, Difference
 
 CLOCK_STEP_S = 0.02
 """How far the times of files may differ from the clock."""
@@ -126,7 +128,7 @@ class FreshnessJudge:
         self._folders = results_folders(homes)
         self._fingerprints: dict[str, Fingerprints] = {}
         self._gaps: dict[tuple[str, str | None], CodeGaps] = {}
-        self._of_tasks: dict[MatrixFiles, dict[str, str] | None] = {}
+        self._of_tasks: dict[MatrixFiles, dict[str, str | None] | None] = {}
 
     def assess(
         self,
@@ -172,6 +174,11 @@ class FreshnessJudge:
             now = Fingerprints(inputs={OWN_FILES: own_files[job.group][job.task].fingerprint})
             pairs.append((job.made_from, now))
         differences = self._fingerprinter.differences(self._folders, pairs)
+        for job in jobs:
+            had = (job.made_from.inputs or {}).get(OWN_FILES)
+            file = own_files.get(job.group, {}).get(job.task)
+            if had and file and file.fingerprint == NO_FILES and file.name != OWN_FILES:
+                differences[had, NO_FILES] = REMOVED
         for name, now in current.items():
             own = sources[name]
             for pair in (pair for pair in differences if pair[1] == now.any_code):
@@ -191,6 +198,7 @@ class FreshnessJudge:
                 named[name],
                 code_gaps=self._gaps_of(sources[name], current[name], is_edit),
                 own_files=(*own_files.get(name, {}).items(),),
+                new_files=self._new_files(wanted[name], sources[name].matrix_files),
             )
         elsewhere = {
             name: {at: self._now(there, deadline) for at, there in sources[name].elsewhere.items()}
@@ -217,10 +225,19 @@ class FreshnessJudge:
             self._of_tasks[files] = self._fingerprinter.of_tasks(files, self._time_until(deadline))
         found, own = self._of_tasks[files], {}
         for task in group.tasks:
-            value = "" if isinstance(task[1], str) else dict(task[1]).get(files.variable, "")
+            value = _value_in(task, files)
             fingerprint = None if found is None else found.get(value, NO_FILES)
             own[task] = OwnFiles(fingerprint, OWN_FILES if files.shards else printable(value))
         return own
+
+    def _new_files(self, group: Wanted, files: MatrixFiles | None) -> tuple[str, ...]:
+        """Return the present matches that belong to none of the group's tasks."""
+        if files is None or not (found := self._of_tasks[files]):
+            return ()
+        values = found.keys() - {_value_in(task, files) for task in group.tasks}
+        with suppress(OSError):
+            return tuple(sorted(path for value in values for path in paths_of(files, value)))
+        return ()
 
     def _time_until(self, deadline: float) -> float | None:
         # Huge data must not cost the whole wait again for each group that uses it.
@@ -234,6 +251,22 @@ class FreshnessJudge:
         return replace(
             self._fingerprints[files], command=sources.command, settings=sources.settings
         )
+
+
+def notices_of(assessment: Assessment) -> list[str]:
+    """Return a notice for each group that has no task for some of the files that it matches."""
+    return [
+        printable(
+            f"{name} has no task yet for {some(group.new_files, 3)}; "
+            "`up --stale` adds tasks for new files, as does `apply` while the run is up"
+        )
+        for name, group in assessment.groups.items()
+        if group.new_files
+    ]
+
+
+def _value_in(task: TaskKey, files: MatrixFiles) -> str:
+    return "" if isinstance(task[1], str) else dict(task[1]).get(files.variable, "")
 
 
 def _successes_of_steps(

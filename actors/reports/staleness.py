@@ -7,6 +7,7 @@ from typing import assert_never
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.records import OWN_FILES, Outcome
 from cluster_reconciler.messages.verdicts import (
+    REMOVED,
     AfterStep,
     Along,
     Cancelled,
@@ -62,6 +63,8 @@ def reason_text(reason: Reason | Along) -> str:  # noqa: PLR0912 - one arm for e
             return "env_file has changed"
         case InputChanged(name, files) if name == OWN_FILES:
             return _have_changed(_paths(files) or ["one of its files"])
+        case InputChanged(name, files) if files == REMOVED:
+            return f"{name} was removed"
         case InputChanged(name, files):
             # An input that is a single file has no path below its name.
             paths = [f"{name}/{path}" for path in _paths(files) if path not in {"", "."}]

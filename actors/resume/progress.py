@@ -24,6 +24,7 @@ from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider.freshness import (
+    DEALT_ANEW,
     Assessment,
     Running,
     presumptions,
@@ -102,9 +103,9 @@ class Progress(Struct, frozen=True):
 
         def is_dropped(task: TaskKey) -> bool:
             verdict = self.assessment.verdicts[task]
-            return not isinstance(verdict, NotDone) or (
-                mode is Mode.STALE and bool(verdict.reasons)
-            )
+            if not isinstance(verdict, NotDone) or DEALT_ANEW in verdict.reasons:
+                return True
+            return mode is Mode.STALE and bool(verdict.reasons)
 
         return self.nodes_of(filter(is_dropped, self.to_run(mode)))
 

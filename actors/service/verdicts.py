@@ -9,7 +9,7 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.records.contents import Checker
-from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
+from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
@@ -53,6 +53,8 @@ def judged(
     judge = FreshnessJudge(fingerprinter, recorder.homes(), condition_of)
     past = (job for run in {job.run for job in done.values()} for job in records().jobs_of(run))
     assessment = judge.assess(wanted_in(shape), sources_by_group(shape, file.elsewhere), done, past)
+    if not before:  # The results of an ending run are saved, and the notices would outlive it.
+        status = replace(status, warnings=(*status.warnings, *notices_of(assessment)))
     return with_assessment(status, assessment)
 
 

@@ -190,7 +190,7 @@ def load(
     """
     document = read_document(file)
     document.is_from_options, document.default_provider = is_from_options, provider or ""
-    document.samples_grids = samples_grids
+    document.samples_grids, document.may_take_over = samples_grids, starts
     loaded, files, nodes = None, list[str](), 0
     if document.tree is not None:
         document, checked = with_chosen_kinds(document, judge, _stored_kinds)

@@ -506,3 +506,22 @@ def test_a_task_is_stale_only_by_its_own_files(provider):
         TWO: stale(InputChanged("b.txt")),
         NEW: Done(("inputs",)),
     }
+
+
+def test_even_a_resume_repeats_a_task_of_another_number_of_shards():
+    now = replace(NOW, settings=Settings(shards=3))
+    records = {ONE: success(ONE, given(shards=2)), TWO: success(TWO, given(shards=3))}
+
+    found = assess({"trial": Wanted((ONE, TWO))}, {"trial": now}, records)
+
+    assert to_run(found, Mode.RESUME) == {ONE: None}
+
+
+def test_a_step_is_stale_while_a_new_file_has_no_task_before_it():
+    records = {ONE: success(ONE, made())}
+    records[BEST] = success(BEST, made(after={"trial": earlier_step((ONE,), records)}))
+    wanted = {"trial": Wanted((ONE,), new_files=("b.txt",)), "best": Wanted((BEST,), ("trial",))}
+
+    found = assess(wanted, dict.fromkeys(wanted, NOW), records)
+
+    assert found.verdicts == {ONE: Done(), BEST: stale(AfterStep("trial", "other_tasks"))}

@@ -100,6 +100,10 @@ def test_local_tasks_run_again_only_for_edited_and_new_files(user, folder):
     assert "stale" not in user("results")
     (folder / "texts/new.txt").write_text("newer")
     assert user("results").count("stale: texts/new.txt has changed") == 1
+    (folder / "texts/new.txt").rename(folder / "texts/renamed.txt")
+    shown = user("results")
+    assert "stale: texts/new.txt was removed" in shown
+    assert "worker has no task yet for texts/renamed.txt" in shown
 
 
 @pytest.mark.server
@@ -182,6 +186,42 @@ def test_a_local_task_gets_regular_files_that_it_may_change(user, folder):
 
 
 @pytest.mark.process
+def test_resuming_with_another_number_of_shards_merges_each_file_once(user, folder):
+    write_project(folder, [f"{number}.txt" for number in range(6)])
+    (folder / "cluster.toml").write_text(f"[groups.worker]{SHARDS.replace('= 4', '= 2')}{MERGE}")
+    user("up")
+
+    (folder / "cluster.toml").write_text(f"[groups.worker]{SHARDS.replace('= 4', '= 3')}{MERGE}")
+    user("up --resume")
+
+    assert len(tries_by_file(folder)) == 6
+
+
+@pytest.mark.process
+def test_a_takeover_keeps_the_rows_whose_files_are_away(user, folder):
+    # given a killed reconciler, whose files and table are on a disk that is no longer mounted
+    write_project(folder, ["a.txt"])
+    (folder / "texts/rows.csv").write_text("lr\n1\n")
+    waits = f"echo >> {user.folder}/$name; until test -e {user.folder}/go; do sleep 0.05; done"
+    (folder / "cluster.toml").write_text(
+        f"[groups.f]\nmatrix.t.files = 'texts/*.txt'\ncommand = 'name=f; {waits}'\n"
+        f"[groups.r]\nmatrix = 'texts/rows.csv'\ncommand = 'name=r; {waits}'"
+    )
+    user("up -d")
+    until(lambda: (user.folder / "f").exists() and (user.folder / "r").exists())
+    user.kill()
+    (folder / "texts").rename(folder / "away")
+
+    # when another takes over
+    (user.folder / "go").touch()
+    said = user("up")
+
+    # then both jobs end, and neither has started again
+    assert "2 of 2 jobs succeeded" in said
+    assert [(user.folder / name).read_text() for name in "fr"] == ["\n", "\n"]
+
+
+@pytest.mark.process
 def test_a_retry_that_lacks_a_new_file_of_its_shard_is_stale(user, folder):
     write_project(folder)
     (folder / "cluster.toml").write_text(
@@ -229,6 +269,8 @@ def test_apply_adds_the_task_of_a_new_file_and_repeats_the_merge(user, folder):
 
     (folder / "texts/new.txt").write_text("new")
     (folder / "texts/gone.txt").unlink()
+    assert "after worker, which has other tasks now" in user("status")
+    assert "no task yet for texts/new.txt" in user("results")
     user("apply --yes")
     user("wait")
 

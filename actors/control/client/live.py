@@ -63,7 +63,9 @@ class LiveSource:
             return Judged(status)
         status = unchecked(status)
         try:
-            return Judged(with_verdicts_of(self._run.status(verdicts=True), status))
+            answer = self._run.status(verdicts=True)
+            notices = tuple(text for text in answer.warnings if text not in status.warnings)
+            return Judged(with_verdicts_of(answer, status), warnings=notices)
         except ControlError:
             return Judged(status)
 

@@ -19,7 +19,7 @@ from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.logs.scalars import Printed
 from cluster_reconciler.actors.records.groups import sources_in
-from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
+from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.live import NOT_FETCHED
 from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, summary_of
@@ -76,9 +76,12 @@ class StartJudge:
         is_last = self._last.get((start.record.run, start.record.file)) == start.record.id
         past = self._records.jobs_of(start.record.run) if is_last else []
         try:
-            verdicts = self._judge.assess(wanted, sources, latest, past).verdicts
+            assessment = self._judge.assess(wanted, sources, latest, past)
         except ValueError:  # Only an edited record can have a cycle in `after`.
             return dict.fromkeys(start.jobs, _UNKNOWN)
+        verdicts = assessment.verdicts
+        if is_last:
+            self.warnings += (text for text in notices_of(assessment) if text not in self.warnings)
         had_steps = any(group.after for group in start.record.groups)
         if shape and (had_steps or any(group.after for group in shape.groups)):
             # A later step is also stale if its `after`, or the matrix before it, has been edited.

@@ -157,6 +157,10 @@ def _table(document: Document, path: Path, written: str) -> Rows:
     try:
         table = read_table(file)
     except BadTable as bad:
+        from cluster_reconciler.actors.shapes.checks.stored_rows import stored_rows
+
+        if not os.access(file, os.R_OK) and (rows := stored_rows(document, path, file)):
+            return rows
         document.fault(path, f"a CSV table in {quoted(written)}", bad.found, hint=bad.hint)
         return ()
     for remark in table.remarks:

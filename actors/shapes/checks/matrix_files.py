@@ -42,13 +42,16 @@ def values_in(document: Document, path: Path, table: dict[str, object]) -> list[
         document.fault(at, "fewer files", printable(f"that {error}"), hint=hint)
         return []
     except OSError as error:
-        document.fault(at, "folders that can be read", printable(str(error)))
-        return []
+        if not (values := _stored_values(document, path, files)):
+            document.fault(at, "folders that can be read", printable(str(error)))
+        return values
     if matches.broken:
         named = printable(some([*map(quoted, matches.broken)], 3))
         text = f"no task gets the links that lead nowhere: {named}; fetch their targets first"
         document.caution(at, text, LoggedNotice)
     if not (by_value := matches.by_value):
+        if values := _stored_values(document, path, files):
+            return values
         hint = _why_no_match(document, files)
         document.fault(at, "a pattern that matches a file", quoted(written), hint=hint)
     try:
@@ -104,6 +107,16 @@ def clashes_of(
     if fetched := fetched or copied_files.matching(paths, outputs):
         remedy = 'write the results to a folder of their own, and name that, such as "runs"'
         yield f"outputs would also fetch {quoted(fetched[0])}", remedy
+
+
+def _stored_values(document: Document, path: Path, files: MatrixFiles) -> list[str]:
+    """Return the variable's values in the run that is to be taken over, if there is one."""
+    from cluster_reconciler.actors.shapes.checks.stored_rows import stored_rows  # noqa: PLC0415  # slow
+
+    rows = stored_rows(document, (*path, "files"), files)
+    if rows:
+        document.matrix_files[path[:-2]] = files
+    return [*dict.fromkeys(row[files.variable] for row in rows)]
 
 
 def _located(document: Document, name: str, pattern: str, shards: int) -> MatrixFiles:

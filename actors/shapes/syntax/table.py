@@ -25,6 +25,7 @@ _NUMBER = re.compile(r"[-+]?\d[\d.,eE+-]*")
 _TOTAL = re.compile(r"(?:grand )?(?:totals?|sum):?", re.IGNORECASE)
 _SAVE = 'save it as "CSV UTF-8"'
 _HEADER = "the first line must name every column; remove any title above it"
+_INDEX = f"{_HEADER}, or in pandas write it with index=False"
 
 
 class BadTable(Exception):
@@ -50,7 +51,11 @@ def read_table(path: str) -> Table:
     first, header = next(lines, (0, []))
     names = [name for name in header if name]
     rows: dict[frozenset[tuple[str, str]], tuple[int, Row]] = {}
+    # pandas and R write the rows' numbers into a first column that has no name.
+    has_index = bool(header) and not header[0]
     for number, cells in lines:
+        if has_index and cells[0].isdecimal():
+            cells[0] = ""
         _check_cells(number, cells, first, header)
         if not rows:
             _check_names(first, names)
@@ -157,7 +162,8 @@ def _check_cells(number: int, cells: list[str], first: int, header: list[str]) -
     for column, cell in enumerate(cells):
         if cell and not (column < len(header) and header[column]):
             found = f"{quoted(cell)} in line {number}, in a column that line {first} does not name"
-            raise BadTable(found, f"{_HEADER}, and put a value with a separator in quotes")
+            hint = f"{_HEADER}, and put a value with a separator in quotes"
+            raise BadTable(found, _INDEX if column == 0 else hint)
     if any(header[len(cells) :]):
         found = f"fewer values in line {number} than names in line {first}"
         raise BadTable(found, "complete that line, or remove it")

@@ -2,6 +2,8 @@
 
 import json
 import os
+from contextlib import closing
+from types import SimpleNamespace
 
 import jsonschema
 import pytest
@@ -10,8 +12,10 @@ from cluster_reconciler import Group, load_shape
 from cluster_reconciler.actors.shapes.schema.json_schema import json_schema
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.actors.shapes.syntax import table
-from cluster_reconciler.executors import copied_files, matrix_files
+from cluster_reconciler.executors import copied_files, fingerprints, matrix_files
+from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.named_inputs import left_out_of
+from cluster_reconciler.messages.matrix import MatrixFiles
 
 JOB = 'command = "train"\nrestart = "never"'
 FILES = (
@@ -137,6 +141,35 @@ def test_too_many_files_are_refused_with_a_hint_at_shards(project, monkeypatch):
     assert "shards = 16" in faults(project, "matrix = { f = { files = 'texts/*' } }")
 
 
+def test_a_remembered_search_expires_where_folders_keep_their_times(project, monkeypatch):
+    now = [0.0]
+    clock = SimpleNamespace(monotonic=lambda: now[0], time_ns=lambda: 10**18)
+    monkeypatch.setattr(matrix_files, "time", clock)
+    monkeypatch.setattr(matrix_files, "_version_of", lambda *_: (1, 1))
+    assert len(rows(project, TEXTS)) == 1
+
+    (project / "texts/new.txt").touch()
+    now[0] += matrix_files.REUSE_S
+
+    assert len(rows(project, TEXTS)) == 2
+
+
+def test_an_unreadable_file_leaves_only_its_own_task_unchecked(project, monkeypatch):
+    def refusing(path, stop):
+        if path.endswith("b.md"):
+            raise PermissionError(path)
+        return digest_of(path, stop)
+
+    digest_of = fingerprints.digest_of
+    monkeypatch.setattr(fingerprints, "digest_of", refusing)
+
+    with closing(Fingerprinter()) as fingerprinter:
+        found = fingerprinter.of_tasks(MatrixFiles("f", str(project), "texts/*"), None)
+
+    assert found["texts/a.txt"]
+    assert found["texts/b.md"] is None
+
+
 def test_a_remembered_search_notices_a_new_file(project, monkeypatch):
     monkeypatch.setattr(matrix_files, "SETTLED_NS", 0)
     assert len(rows(project, TEXTS)) == 1
@@ -192,6 +225,7 @@ def test_python_and_the_json_schema_take_files_and_tables(project, monkeypatch):
         "\ufefflr;note;\r\n1e-3;é, b;\r\n;;\r\n0.10;;\r\n".encode(),
         "lr\tnote\r\n1e-3\té, b\r\n0.10\t".encode("utf-16"),
         'sep=;\rlr;note\r"1e-3";"é, b"\r0.10;\r'.encode("cp1252"),
+        ',lr,note\n0,1e-3,"é, b"\n7,0.10,\n'.encode(),
         '\n,,\n,lr , note\n,1e-3, "é, b"\n\n,0.10,\n'.encode(),
     ],
 )
@@ -218,6 +252,7 @@ def test_a_replacement_character_is_text_but_an_unreadable_byte_is_refused(proje
         ("Trials,\nlr,seed\n1,2\n", "remove any title"),
         ("lr,seed\n1,2\nTotal\n", "fewer values in line 3"),
         ("learning rate\n1\n", 'the name "learning rate" in line 1'),
+        (",lr\nsmall,1\n", "index=False"),
         ("a,a\n1,2\n", "twice in line 1"),
         ("a\n1\n1\n", "line 3 repeats line 2"),
         ("a\n1\na\n", "repeats the names"),
