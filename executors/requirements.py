@@ -15,6 +15,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
+from urllib.parse import unquote
 
 import msgspec
 from msgspec import Struct
@@ -30,15 +31,21 @@ UNREADABLE = "unreadable"
 _PACKAGES = ".whl", ".tar.gz", ".zip"
 _WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
 _INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
-_FIND_LINKS = re.compile(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
+_FIND_LINKS = re.compile(rf"(?:\s*|\s*-.*?\s)(?:-f\s*|--find-links[\s=]+){_WORD}")
+"""Matches only a line of options.  After a package, `-f` can only begin some option's value."""
 _EDITABLE = re.compile(r"\s*(?:-e|--editable)")
 _REPOSITORY = re.compile(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
 _OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
 _LOGIN = re.compile(r"://([^\s/]+)@")
+_QUERY = re.compile(r"""://[^\s?]*\?([^\s#"']+)""")
+_SECRET_PARAMETER = re.compile(r"(?i)token|key|secret|sig|pass|auth|credential")
 _TOKEN_LENGTH_MIN = 16
-"""A user's name in a URL that is this long counts as a token."""
+"""A user's name or a parameter in a URL that is this long counts as a token."""
+_INSTALLS = re.compile(
+    r"\bpip[\d.]*( +-\S+)* +(install|uninstall|sync)\b|\bsetup\.py +(inst|devel)"
+)
 _VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
 """Matches the login of a URL, which is skipped, or a variable."""
 _OWN_CODE = "remove it, and send your own code with `copy`"
@@ -135,6 +142,11 @@ def with_digest(digest: str, path: str) -> Packed | None:
     return _remembered.get(digest)
 
 
+def installs_packages(command: str) -> bool:
+    """Return whether a shell command plainly changes the packages of the active environment."""
+    return bool(_INSTALLS.search(command))
+
+
 def _encoded(files: dict[str, bytes]) -> str:
     return base64.b64encode(zlib.compress(msgspec.json.encode(files), 1)).decode()
 
@@ -197,7 +209,7 @@ class _Reader:
         if _EDITABLE.match(line) and not _REPOSITORY.search(line):
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
             raise UnusableRequirements(cause, _OWN_CODE)
-        match = _INCLUDE.match(line) or _FIND_LINKS.search(line) or _PACKAGE.match(line)
+        match = _INCLUDE.match(line) or _FIND_LINKS.match(line) or _PACKAGE.match(line)
         if match is None:
             return line
         written = re.sub(r"^file:(?!/)", "", match["path"].strip("\"'"))
@@ -259,6 +271,11 @@ class _Reader:
             user, _, password = login.partition(":")
             secrets = password, user if len(user) >= _TOKEN_LENGTH_MIN else ""
             self.passwords += (secret for secret in secrets if secret and "${" not in secret)
+        for parameter in (part for query in _QUERY.findall(text) for part in query.split("&")):
+            name, _, value = parameter.partition("=") if "=" in parameter else ("", "", parameter)
+            is_secret = _SECRET_PARAMETER.search(name) or len(value) >= _TOKEN_LENGTH_MIN
+            if is_secret and value and "${" not in value:
+                self.passwords += dict.fromkeys([value, unquote(value)])
         return text
 
     def _content(self, path: str) -> bytes:

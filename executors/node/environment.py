@@ -7,7 +7,8 @@ script, with the node's shell, variables and Python.
     HOME/KEY.failed     the error of the last build, without secrets
 
 KEY is the digest of the files and of the Python.  Each build has a folder of its own, so neither
-the installer of a killed build nor a disk whose locks exclude no other host can spoil one.
+the installer of a killed build nor a disk whose locks exclude no other host can spoil one.  If a
+job has added or removed a package, the next node builds another.  The old one stays in use.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ FRAMEWORKS = {"torch", "jax", "tensorflow"}
 """A remote machine's Python that has one of these lends the environment all its packages.  They
 take gigabytes, and were chosen to fit the machine's GPUs.
 """
+BUILT_FILE = "packages.list"
+"""The file in an environment that names the packages which it had at the end of its build."""
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
 OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
 ERROR_LINES = 6
@@ -53,7 +56,7 @@ def main(
 
     `packed` is a file with the requirements, of which `name` is the first.  With "lends" in
     `flags`, the environment may use this Python's packages.  With "chosen", a project may not ask
-    for another Python.  The variables `hidden` hold secrets.
+    for another Python.  With "pip", it gets a pip of its own.  The variables `hidden` hold secrets.
     """
     lent = _installed() if "lends" in flags else {}
     if not FRAMEWORKS.intersection(lent):
@@ -65,7 +68,7 @@ def main(
         if not _is_complete(link):
             os.makedirs(home, 0o700, exist_ok=True)
             secrets = [os.environ.get(variable, "") for variable in hidden]
-            _build_once(link, lambda at: _build(at, packed, name, lent, "chosen" in flags), secrets)
+            _build_once(link, lambda at: _build(at, packed, name, lent, flags), secrets)
         with open(result, "wb") as file:
             file.write(os.fsencode(os.path.realpath(link)))
     except (BuildFailed, OSError) as error:
@@ -91,7 +94,18 @@ def _installed() -> dict[str, str]:
 
 
 def _is_complete(link: str) -> bool:
-    return os.path.exists(f"{link}/bin/python")
+    """Return whether the environment was finished, and still has exactly those packages."""
+    with suppress(OSError), open(f"{link}/{BUILT_FILE}", "rb") as built:
+        return os.path.exists(f"{link}/bin/python") and built.read() == _packages_in(link)
+    return False
+
+
+def _packages_in(folder: str) -> bytes:
+    """Return the names and versions of an environment's packages."""
+    sites = (f"{folder}/lib/{python}/site-packages" for python in os.listdir(f"{folder}/lib"))
+    names = (name for path in filter(os.path.isdir, sites) for name in os.listdir(path))
+    endings = ".dist-info", ".egg-info", ".egg-link", ".egg"
+    return os.fsencode("\n".join(sorted(name for name in names if name.endswith(endings))))
 
 
 def _build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> None:
@@ -110,13 +124,16 @@ def _build_once(link: str, build: Callable[[str], None], secrets: list[str]) -> 
         if _stamp(f"{link}.failed") not in (None, earlier_failure):
             raise BuildFailed(failure.read_text("utf-8"))
         for path in failure.parent.iterdir():
-            if is_locked and str(path).startswith(prefix):  # A killed build has left it.
-                shutil.rmtree(path, ignore_errors=True)
+            if is_locked and str(path).startswith(prefix) and not (path / BUILT_FILE).exists():
+                shutil.rmtree(path, ignore_errors=True)  # A killed build has left it.
+        if os.path.exists(f"{link}/bin/python"):
+            _say(f"the packages in {os.path.realpath(link)} have changed since it was built")
         with suppress(FileNotFoundError):
-            os.unlink(link)  # Its folder was removed.
+            os.unlink(link)  # Its folder was removed or changed.
         folder = prefix + os.urandom(4).hex()
         try:
             build(folder)
+            Path(folder, BUILT_FILE).write_bytes(_packages_in(folder))
             with suppress(OSError):  # After a crash, the link must not lead to empty files.
                 subprocess.run(["sync", "-f", folder], stderr=subprocess.DEVNULL, check=False)
             with suppress(FileExistsError):
@@ -167,7 +184,7 @@ def _lock(descriptor: int) -> bool:
     return True
 
 
-def _build(folder: str, packed: str, name: str, lent: dict[str, str], is_chosen: bool) -> None:
+def _build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str) -> None:
     import shutil
 
     files = f"{folder}.files"
@@ -182,7 +199,7 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str], is_chosen:
     uv = shutil.which("uv", path=os.pathsep.join([*os.get_exec_path(), *usual]))
     if name == "pyproject.toml":
         uv = uv or _install_uv(f"{files}/.uv")
-        if is_chosen or _keeps_this_python(uv, lent):
+        if "chosen" in flags or _keeps_this_python(uv, lent):
             _run(uv, "venv", "--no-project", "--python", sys.executable, folder)
         else:
             lent = {}
@@ -196,6 +213,9 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str], is_chosen:
         pip = _make_with_pip(folder)
         _lend(folder, lent)
         _run(*pip, "-r", f"./{name}")
+    if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
+        with suppress(BuildFailed):  # Debian may lack ensurepip, and `uv pip` works without it.
+            _run(python, "-m", "ensurepip", "--default-pip")
 
 
 def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:

@@ -95,6 +95,8 @@ class Environment(TypedDict):
     python: str
     state_dir: str
     """The state directory that keeps it, or "" for the one two levels above the node's folder."""
+    is_private: bool
+    """Whether it is kept in the node's folder instead, because the setup installs into it."""
     may_borrow: bool
     """Whether it may use the packages of the machine's Python."""
     seconds: float

@@ -91,6 +91,31 @@ def test_tasks_and_later_runs_share_one_environment_until_the_file_changes(user)
     assert seen(user.folder) == {("2.0", str(second))}
 
 
+def test_an_environment_that_a_job_has_changed_is_kept_but_not_used_again(user):
+    (user.folder / "change").write_text("uv pip install --no-index -f ~/wheels tiny==2.0")
+    write(user, f"{KEY}{JOB}setup = 'sh ~/change'")
+    user("up")
+    [changed] = environments()
+    assert seen(user.folder) == {("2.0", str(changed))}
+
+    write(user, f"{KEY}{JOB}")
+    user("up")
+
+    [anew] = environments() - {changed}
+    assert seen(user.folder) == {("1.0", str(anew))} and changed in environments()
+
+
+@pytest.mark.server
+def test_a_setup_that_installs_packages_gets_an_environment_of_its_own(user, lab):
+    setup = "setup = 'pip install --no-index -f ~/wheels tiny==2.0'\n"
+    write(user, f"{KEY}{JOB}{setup}count = 2\nreuse = true\nparallel = 1\nprovider = 'lab'\n{lab}")
+
+    assert "an environment of its own" in " ".join(user("up").split())
+
+    assert [version for version, _ in seen(user.folder)] == ["2.0"]
+    assert not environments(user.folder / "far")
+
+
 def test_a_failed_build_shows_the_error_of_the_installer_once(user):
     (user.folder / "requirements.txt").write_text(f"{OFFLINE}absent\n")
     write(user, f"{KEY}command = 'true'\nrestart = 'on-failure'\nretries = 1\ncount = 2")

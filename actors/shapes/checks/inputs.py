@@ -14,6 +14,7 @@ from cluster_reconciler.actors.shapes.checks.jobs import (
     output_entries,
 )
 from cluster_reconciler.actors.shapes.checks.values import Checked
+from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of, requirements_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
@@ -93,6 +94,16 @@ def judge_requirements(document: Document, checked: Checked, *, is_needed: bool)
             remedy = "install the packages in the image or in `setup`, and remove requirements"
             document.conflict(key_path, "on Docker the image is the environment", remedy)
             continue
+        if requirements.installs_packages(group.of_lifecycle("setup") or ""):
+            text = "setup installs packages, so each node builds an environment of its own"
+            remedy = "to share one, list them in this file, and send your own code with `copy`"
+            document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
+        elif requirements.installs_packages(
+            group.short.get("command") or group.boot.start_swactor_command
+        ):
+            text = "the command installs packages into the environment, which other jobs use too"
+            remedy = "list them in this file, or install them in `setup`"
+            document.caution(key_path, f"{text}; {remedy}", LoggedNotice)
         try:
             requirements.read(file)
         except requirements.UnusableRequirements as unusable:

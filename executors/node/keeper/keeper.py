@@ -35,6 +35,7 @@ from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.keeper.python_environment import (
     activate,
     forget,
+    inherit,
     is_at_hand,
     prepare_build,
     remove_build,
@@ -247,6 +248,10 @@ class Keeper:
     def _provide_environment(self) -> None:
         spec = self._spec
         if "environment" in spec:
+            try:
+                inherit(spec)
+            except OSError as error:
+                raise Over("start", not_built(None, str(error))) from None
             if not is_at_hand(spec):
                 self._build_environment(spec["environment"]["seconds"])
             activate(self._shell, spec["folder"])

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from cluster_reconciler.executors.node.keeper.command import LACKS_A_PACKAGE, Shell
 from cluster_reconciler.executors.node.keeper.logs import write_atomically
+from cluster_reconciler.executors.node.keeper.presence import TASK_PREFIX
 from cluster_reconciler.executors.node.machine import (
     ENVIRONMENT_FILE,
     activated,
@@ -39,6 +40,17 @@ def _digest(spec: Spec) -> str:
     return wanted["digest"] + (f"_{zlib.crc32(ascii(values).encode()):08x}" if values else "")
 
 
+def inherit(spec: Spec) -> None:
+    """Give a task on a reused machine the environment that the machine's setup has worked in.
+
+    The task's folder lies in the machine's.  Raises OSError.
+    """
+    folder = spec["folder"]
+    machine, name = os.path.split(folder)
+    if name.startswith(TASK_PREFIX) and (of_machine := environment_of(machine)):
+        write_atomically(os.path.join(folder, ENVIRONMENT_FILE), os.fsencode(of_machine))
+
+
 def is_at_hand(spec: Spec) -> bool:
     """Return whether the node's setup has found the environment, and it is still there."""
     found = os.path.basename(environment_of(spec["folder"]))
@@ -55,10 +67,12 @@ def prepare_build(spec: Spec) -> str:
     program, files = os.path.join(folder, _PROGRAM), os.path.join(folder, _FILES)
     write_atomically(program, wanted["program"].encode())
     write_atomically(files, wanted["files"].encode())
-    state_dir = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
+    shared = wanted["state_dir"] or os.path.realpath(f"{folder}/../..")
+    state_dir = folder if wanted.get("is_private") else shared
     python = os.path.expanduser(spec["env"].get(PYTHON_VARIABLE) or wanted["python"])
     home, result = os.path.join(state_dir, "environments"), os.path.join(folder, ENVIRONMENT_FILE)
     flags = "lends," if wanted["may_borrow"] else ""
+    flags += "pip," if wanted.get("is_private") else ""
     if python != "python3" or PYTHON_VARIABLE in spec["env"]:
         flags += "chosen"
     words = [python, program, home, _digest(spec), files, wanted["name"], result, flags]

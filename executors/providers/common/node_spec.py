@@ -151,6 +151,7 @@ def _add_environment(spec: Spec, lifecycle: Lifecycle) -> None:
         "program": source_of("environment"),
         "python": "python3",
         "state_dir": "",
+        "is_private": requirements.installs_packages(lifecycle.setup),
         "may_borrow": True,
         "seconds": lifecycle.time_to_set_up.total_seconds(),
     }

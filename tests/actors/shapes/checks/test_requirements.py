@@ -128,6 +128,20 @@ def test_the_secret_of_a_login_is_hidden_in_the_output(project, login, hidden):
     assert requirements.read("requirements.txt").passwords == hidden
 
 
+def test_a_token_in_the_query_of_a_url_is_hidden_in_the_output(project):
+    (project / "requirements.txt").write_text("a @ http://example.org/a.whl?v=1&token=s%2Bt#x=y\n")
+
+    assert requirements.read("requirements.txt").passwords == ("s%2Bt", "s+t")
+
+
+def test_the_value_of_an_option_of_a_package_is_not_taken_for_find_links(project):
+    (project / "requirements.txt").write_text("a --global-option -fno-x\n--no-index -f wheels\n")
+
+    found = sent(project / "requirements.txt")["requirements.txt"]
+
+    assert found == b"a --global-option -fno-x\n--no-index -f ./packages-1\n"
+
+
 def test_a_package_of_the_host_stands_in_only_for_the_one_release_that_is_locked(project):
     locked = [
         ("torch", "2.5", "registry"),
