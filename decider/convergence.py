@@ -9,18 +9,23 @@ from cluster_reconciler.decider.state import ClusterState
 from cluster_reconciler.messages import ClusterShape
 
 
-def is_converged(observed: ClusterState, desired: ClusterShape | ExpandedShape) -> bool:
+def is_converged(
+    observed: ClusterState, desired: ClusterShape | ExpandedShape, groups: Groups | None = None
+) -> bool:
     """Return whether the cluster has reached its desired state, so that there is nothing to do.
 
     Exactly the desired nodes must exist.  Each must be ready, use its latest configuration, and
     know the current addresses of the nodes that it refers to.  None may have a provider call in
     progress or a restart pending.  A job may be queued or finished instead of ready.
 
+    A caller that has counted the `groups` of the same `observed` and `desired` can pass them, which
+    saves counting them again.  The time of that count does not matter.
+
     `observed.observed_generation` is ignored.  Raises ShapeError if `desired` is invalid.
     """
     expanded = desired if isinstance(desired, ExpandedShape) else expand_shape(desired)
     nodes, specs = observed.nodes, expanded.nodes
-    if groups := Groups.of(observed, expanded, END_OF_TIME):
+    if groups := groups or Groups.of(observed, expanded, END_OF_TIME):
         if not groups.are_settled(expanded):
             return False
         nodes = {node_id: node for node_id, node in nodes.items() if node_id not in groups}

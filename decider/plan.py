@@ -21,7 +21,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.addresses import Addresses, References
 from cluster_reconciler.messages.pools import served_by
-from cluster_reconciler.messages.shape import node_name
+from cluster_reconciler.messages.shape import node_name, specs_by_id
 
 UNASSIGNED = NodeAttemptId(0)
 """A placeholder for a new attempt's id, which `reconcile` replaces by the next free id."""
@@ -276,13 +276,13 @@ def expand_shape(shape: ClusterShape, previous: ExpandedShape | None = None) -> 
     `previous` is the result for the preceding configuration.  Nodes that have not changed keep
     their spec objects from it, which makes later comparisons fast.
     """
-    nodes = shape.expand()
+    shape = shape.canonical()
+    nodes = specs_by_id(shape)
     if previous is not None:
         for node_id, spec in nodes.items():
             before = previous.nodes.get(node_id)
             if before is not None and before == spec:
                 nodes[node_id] = before
-    shape = shape.canonical()
     groups = shape.with_pools()
     pools = {served_by(pool.group_id): pool.group_id for pool in groups[len(shape.groups) :]}
     members: dict[NodeGroupId, list[LogicalNodeId]] = {g.group_id: [] for g in groups}

@@ -235,17 +235,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
     def expand(self) -> dict[LogicalNodeId, LogicalNodeSpec]:
         """Return the nodes by id, also the stopped ones.  Raises `ShapeError`."""
-        shape = self.canonical()
-        nodes: dict[LogicalNodeId, LogicalNodeSpec] = {}
-        for group in shape.with_pools():
-            for spec in shape.specs_of(group):
-                if spec.logical_node_id in nodes:
-                    raise ShapeError(
-                        f"group {group.group_id!r}: node id {spec.logical_node_id!r} is already "
-                        f"taken by group {nodes[spec.logical_node_id].group_id!r}; rename one"
-                    )
-                nodes[spec.logical_node_id] = spec
-        return nodes
+        return specs_by_id(self.canonical())
 
     def with_pools(self) -> tuple[RunNodeGroupSpec, ...]:
         """Return the user's groups, followed by the internal groups that own shared machines.
@@ -386,6 +376,22 @@ class ClusterShape(Struct, frozen=True, gc=False):
         copy = copy.with_rows({})
         has_orders = copy.stopped or copy.cancelled or copy.restarts or copy.code or copy.closed
         return _without_old_orders(copy) if has_orders else copy
+
+
+def specs_by_id(canonical: ClusterShape) -> dict[LogicalNodeId, LogicalNodeSpec]:
+    """Return the nodes of a shape that `ClusterShape.canonical` has returned, without checking it
+    again.  Raises `ShapeError` if two groups give a node the same id.
+    """
+    nodes: dict[LogicalNodeId, LogicalNodeSpec] = {}
+    for group in canonical.with_pools():
+        for spec in canonical.specs_of(group):
+            if spec.logical_node_id in nodes:
+                raise ShapeError(
+                    f"group {group.group_id!r}: node id {spec.logical_node_id!r} is already "
+                    f"taken by group {nodes[spec.logical_node_id].group_id!r}; rename one"
+                )
+            nodes[spec.logical_node_id] = spec
+    return nodes
 
 
 def _without_old_orders(shape: ClusterShape) -> ClusterShape:

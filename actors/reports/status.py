@@ -333,7 +333,7 @@ def cluster_status(
         run_id=desired.shape.run_id,
         generation=desired.shape.generation,
         observed_generation=state.observed_generation,
-        converged=is_converged(state, desired),
+        converged=is_converged(state, desired, lives.groups),
         counts=_counts(nodes),
         nodes=nodes,
         requeue_at=requeue_at,

@@ -23,6 +23,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import Life
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.providers.common.outputs import move_to_earlier, unprotected
+from cluster_reconciler.executors.providers.state_dir import private
 from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.records import JobRecord
 
@@ -201,10 +202,37 @@ def _link(source: str, target: str) -> None:
 
 
 def _copy_log(source: Path, target: Path) -> None:
-    def links(folder: str, names: list[str]) -> list[str]:
-        return [name for name in names if os.path.islink(f"{folder}/{name}")]
-
     # Missing logs are no reason to refuse the run.  A colleague's links could lead anywhere.
     with suppress(OSError):
         if not any(map(os.path.islink, (source, source.parent, target))):
-            shutil.copytree(source, target, ignore=links, dirs_exist_ok=True)
+            _copy_plain_files(str(source), str(target))
+
+
+def _copy_plain_files(source: str, target: str) -> None:
+    """Copy the folders and regular files in `source`, for this user alone.
+
+    A start does this for each job that it keeps, so it leaves out the times and attributes on which
+    `shutil.copytree` spends most of its system calls.
+    """
+    with os.scandir(source) as listing:
+        entries = [*listing]
+    try:
+        os.mkdir(target, 0o700)
+    except (FileExistsError, FileNotFoundError):
+        os.makedirs(target, 0o700, exist_ok=True)
+    for entry in entries:
+        path = f"{target}/{entry.name}"
+        with suppress(OSError):  # The other files may be readable.
+            if entry.is_dir(follow_symlinks=False):
+                _copy_plain_files(entry.path, path)
+            elif entry.is_file(follow_symlinks=False):
+                _copy_privately(entry.path, path)
+
+
+def _copy_privately(source: str, target: str) -> None:
+    with open(source, "rb", buffering=0) as old:
+        try:
+            with open(target, "xb", opener=private) as new:
+                shutil.copyfileobj(old, new)
+        except FileExistsError:  # It may be a hard link to `source`, which this does not truncate.
+            shutil.copyfile(source, target)

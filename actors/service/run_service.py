@@ -322,7 +322,8 @@ class RunService:
         # A service manager would answer an end with a new start, which rents again.
         is_managed = settings.in_program or (settings.background and not settings.is_detached)
         desired.provisioning.goes_on = is_managed or bool(desired.cluster.found) or self._has_worked
-        if settings.mode.resumes and not self._is_sealed and has_jobs(desired.cluster.shape):
+        shape = desired.cluster.internals.shape
+        if settings.mode.resumes and not self._is_sealed and has_jobs(shape):
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         if self._run is not None:
             desired.cluster.internals.hosts.serve(self.hint, self._run.folder.is_hurried)
@@ -353,8 +354,9 @@ class RunService:
 
     def _note_change(self, desired: DesiredShape) -> None:
         cluster = desired.cluster
-        if cluster.shape.groups:  # The budget may have drained it already.
-            lasts = machines_last(cluster.shape, cluster.internals.providers)
+        shape = cluster.internals.shape
+        if shape.groups:  # The budget may have drained it already.
+            lasts = machines_last(shape, cluster.internals.providers)
             self.machines_last = in_seconds(lasts)
         if self._run is not None:
             if desired.file.file:
@@ -389,7 +391,8 @@ class RunService:
         """
         cluster, providers = desired.cluster, desired.cluster.internals.providers
         has_prices = any(Capabilities.of(provider).prices == "known" for provider in providers)
-        needs_report = has_results(cluster.shape) or has_prices or desired.provisioning.refusal
+        shape = cluster.internals.shape
+        needs_report = has_results(shape) or has_prices or desired.provisioning.refusal
         if self._is_sealed or not (needs_report or desired.is_spent):
             return
         with desired.lock:

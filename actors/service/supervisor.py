@@ -481,7 +481,7 @@ class Supervisor:
                     self._tasks.put(self._jobs_may_be_gone)
 
     def _await_convergence(self) -> None:
-        is_of_jobs = has_jobs(self._cluster.shape)
+        is_of_jobs = has_jobs(self._cluster.internals.shape)
         self._limit.begin(for_jobs=is_of_jobs)
         self._converging = None
         if not is_of_jobs:
@@ -530,7 +530,7 @@ class Supervisor:
     def _end_if_finished(self, *, is_news: bool) -> RunEnd | None:
         desired, cluster = self._desired, self._cluster
         with desired.lock:  # A restart may have come since the event.
-            if not has_jobs(cluster.shape) or not cluster.status(details=False).finished:
+            if not has_jobs(cluster.internals.shape) or not cluster.status(details=False).finished:
                 return None
             is_warm = desired.stays_warm and warm_machines(self.service.status(desired))
             if desired.ends_with_jobs and not is_warm:
@@ -726,7 +726,7 @@ class Supervisor:
             return
         if self._settings.drain_timeout is DRAIN_TIMEOUT:
             most += ", or longer while outputs arrive"
-            budget = self._cluster.shape.budget
+            budget = self._cluster.internals.shape.budget
             if budget and budget.total is not None:
                 most += " and budget.total lasts"
         self._listener.inform(f"stopping all nodes and fetching their outputs, {most}")
