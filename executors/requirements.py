@@ -31,8 +31,7 @@ UNREADABLE = "unreadable"
 _PACKAGES = ".whl", ".tar.gz", ".zip"
 _WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
 _INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
-_FIND_LINKS = re.compile(rf"(?:\s*|\s*-.*?\s)(?:-f\s*|--find-links[\s=]+){_WORD}")
-"""Matches only a line of options.  After a package, `-f` can only begin some option's value."""
+_FIND_LINKS = re.compile(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
 _EDITABLE = re.compile(r"\s*(?:-e|--editable)")
 _REPOSITORY = re.compile(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
@@ -48,7 +47,9 @@ _INSTALLS = re.compile(
 )
 _VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
 """Matches the login of a URL, which is skipped, or a variable."""
-_OWN_CODE = "remove it, and send your own code with `copy`"
+_OWN_CODE = (
+    'remove it, and send your own code with `copy`; if that is in src/, set env.PYTHONPATH = "src"'
+)
 
 
 class UnusableRequirements(Exception):
@@ -205,13 +206,19 @@ class _Reader:
             self._add_packages(os.path.join(self._folder, place), os.path.normpath(place))
 
     def _line(self, line: str, file: str) -> str:
-        """Add the file or folder that a line names, and return the line with its new path."""
+        """Add the files and folders that a line names, and return the line with their new paths."""
         if _EDITABLE.match(line) and not _REPOSITORY.search(line):
             cause = f"`{line.strip()}` would tie the shared environment to one folder"
             raise UnusableRequirements(cause, _OWN_CODE)
-        match = _INCLUDE.match(line) or _FIND_LINKS.match(line) or _PACKAGE.match(line)
-        if match is None:
-            return line
+        is_of_options = line.lstrip().startswith("-")  # After a package, `-f` begins some value.
+        if match := (_INCLUDE if is_of_options else _PACKAGE).match(line):
+            return self._with_new_path(line, match, file)
+        for match in reversed([*_FIND_LINKS.finditer(line)]):  # The earlier paths then do not move.
+            line = self._with_new_path(line, match, file)
+        return line
+
+    def _with_new_path(self, line: str, match: re.Match[str], file: str) -> str:
+        """Add what one path in a line names, if it is local, and rewrite that path."""
         written = re.sub(r"^file:(?!/)", "", match["path"].strip("\"'"))
         is_path = written.startswith(".") or "/" in written or written.endswith(_PACKAGES)
         is_by_name = match.re is _PACKAGE and (not is_path or "://" in written)

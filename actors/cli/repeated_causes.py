@@ -4,8 +4,12 @@ import re
 
 from cluster_reconciler.executors.node.reasons import NOT_BUILT
 
-_EXIT = re.compile(r"(exited with code [1-9]\d*: )(.{30,}?)( \(restart \d+ in [^()]*\))?$")
-"""Matches the report of an exit whose quoted line is longer than a reference to it would be."""
+_EXIT = re.compile(
+    r"(exited with code [1-9]\d*: )(.{30,}?)((?: \(on [^()]*\))?(?: \(restart \d+ in [^()]*\))?)$"
+)
+"""Matches the report of an exit whose quoted line is longer than a reference to it would be.  The
+host is no part of the cause.
+"""
 REMEMBERED_MAX = 1000
 REFERENCES_MAX = 20
 """Limits how often a repeated error is shortened to "same as NODE".
@@ -32,7 +36,7 @@ class RepeatedCauses:
         # An installer's error is long, and the same in each try.
         if left and (first != node or NOT_BUILT in text):
             self._printed[match[2]] = first, time, left - 1
-            return f"{text[: match.start(2)]}same as {first}{time}{match[3] or ''}"
+            return f"{text[: match.start(2)]}same as {first}{time}{match[3]}"
         if len(self._printed) >= REMEMBERED_MAX:
             self._printed.clear()
         self._printed[match[2]] = node, when, REFERENCES_MAX

@@ -33,8 +33,11 @@ take gigabytes, and were chosen to fit the machine's GPUs.
 BUILT_FILE = "packages.list"
 """The file in an environment that names the packages which it had at the end of its build."""
 NO_INSTALLER = "{} has no pip and the machine no uv; install uv or python3-venv there"
+NO_PIP = "the environment of `requirements` has no pip; add pip or the package to that file"
 OTHER_PYTHON = "; name a fitting Python of the host in env.CLUSTER_RECONCILER_PYTHON"
 ERROR_LINES = 6
+_ASIDE = "ERROR: Ignored the following"
+"""Begins pip's long lists of yanked or unfit versions, which come before its real error."""
 _LACKS_A_PYTHON = "requires-python", "No interpreter found", "python-build-standalone"
 """What uv's errors say if a Python does not fit, is not found, or cannot be downloaded."""
 
@@ -216,6 +219,29 @@ def _build(folder: str, packed: str, name: str, lent: dict[str, str], flags: str
     if "pip" in flags and not os.path.exists(f"{folder}/bin/pip"):
         with suppress(BuildFailed):  # Debian may lack ensurepip, and `uv pip` works without it.
             _run(python, "-m", "ensurepip", "--default-pip")
+    _cover_pip(folder, uv if uv and not uv.startswith(files) else None)
+
+
+def _cover_pip(folder: str, uv: str | None) -> None:
+    """Give an environment without pip programs of that name, which work on it or else fail.
+
+    Otherwise `pip install` would find the next pip on the PATH, and change another environment.
+    """
+    import shlex
+    from pathlib import Path
+
+    python = f"{folder}/bin/python"
+    if os.path.exists(link := f"{folder}/.pip/pip"):
+        line = f'exec {shlex.join([python, link])} "$@"'
+    elif uv:
+        line = f'UV_PYTHON={shlex.quote(python)} exec {shlex.quote(uv)} pip "$@"'
+    else:
+        line = f"echo {shlex.quote(NO_PIP)} >&2; exit 1"
+    for name in [path.name for path in Path(folder, "bin").glob("python*")]:
+        program = Path(folder, "bin", name.replace("python", "pip"))
+        if not program.exists():
+            program.write_text(f"#!/bin/sh\n{line}\n")
+            program.chmod(0o755)
 
 
 def _keeps_this_python(uv: str, lent: dict[str, str]) -> bool:
@@ -347,7 +373,8 @@ def _run(*words: str) -> None:
     ) as process:
         for line in process.stdout or ():
             _say(line.rstrip())
-            lines += filter(None, [line.strip()])
+            if line.strip() and not line.startswith(_ASIDE):
+                lines.append(line.strip())
     if process.returncode:
         starts = (n for n, line in enumerate(lines) if re.match("(?i)error|\u00d7", line))
         error = lines[next(starts, -1) :][:ERROR_LINES]

@@ -72,7 +72,10 @@ def activated(env: dict[str, str], environment: str) -> dict[str, str]:
     if not environment:
         return env
     path = os.pathsep.join([f"{environment}/bin", *os.get_exec_path(env)])
-    return {**env, "PATH": path, "VIRTUAL_ENV": environment}
+    # With these, `uv run` takes the active environment as it is, whatever `.python-version` says.
+    # UV_PROJECT_ENVIRONMENT would also let a job's `uv sync` change it under the other jobs.
+    of_uv = {"UV_NO_PROJECT": "1", "UV_PYTHON": "python"}
+    return {**of_uv, **env, "PATH": path, "VIRTUAL_ENV": environment}
 
 
 def path_prelude(shell: list[str]) -> str:

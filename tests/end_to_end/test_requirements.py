@@ -116,6 +116,21 @@ def test_a_setup_that_installs_packages_gets_an_environment_of_its_own(user, lab
     assert not environments(user.folder / "far")
 
 
+def test_pip_and_uv_run_use_the_environment_and_a_missing_module_names_pythonpath(user):
+    # given a project that uv would install, for a Python that no host has
+    (user.folder / "code").mkdir()
+    (user.folder / "code/pyproject.toml").write_text('[project]\nname = "mine"\nversion = "1"\n')
+    (user.folder / "code/.python-version").write_text("3.99\n")
+    command = f"pip freeze >~/frozen && uv run --offline {REPORT} && cp seen ~ && python -m mine"
+    write(user, f"{KEY}command = '{command}'\nrestart = 'never'\ncopy = 'code'")
+
+    said = " ".join(user("up", JOBS_FAILED).split())
+
+    assert (user.folder / "frozen").read_text() == "tiny==1.0\n"
+    assert (user.folder / "seen").read_text().split() == ["1.0", str(*environments())]
+    assert 'env.PYTHONPATH = "src"' in said
+
+
 def test_a_failed_build_shows_the_error_of_the_installer_once(user):
     (user.folder / "requirements.txt").write_text(f"{OFFLINE}absent\n")
     write(user, f"{KEY}command = 'true'\nrestart = 'on-failure'\nretries = 1\ncount = 2")

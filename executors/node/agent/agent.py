@@ -89,7 +89,7 @@ from cluster_reconciler.executors.node.sync import in_node, serve
 from cluster_reconciler.executors.node.task_directories import begin_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import INPUTS, delivered
 from cluster_reconciler.executors.node.trees.shared_code import drop, share
-from cluster_reconciler.executors.node.workdirs import use_workdir
+from cluster_reconciler.executors.node.workdirs import check_workdir, use_workdir
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -496,6 +496,15 @@ class Agent:
         folder = self._directories.folder(request["name"])
         use_workdir(folder, request["workdir"], request["in_place"])
         return {}
+
+    def on_check_workdir(self, request: Message) -> None:
+        """Check, without a node, that jobs could run in the folder that `workdir` names."""
+
+        def in_child() -> Message:
+            check_workdir(os.path.expanduser(request["workdir"]), request["inodes"])
+            return {}
+
+        self._in_child(request, in_child)
 
     def on_hold_cache(self, request: Message) -> Message:
         """Protect a run's upload cache from removal for as long as this agent runs."""

@@ -44,7 +44,10 @@ KILLED = 128 + signal.SIGKILL
 EMPTY_FOLDER = "a node starts in an empty folder, unless its group has `copy` or `workdir`"
 PARTIAL_COPY = "`copy` leaves out what git ignores and what matches `outputs`"
 LACKS_AN_ENVIRONMENT = 'requirements = "requirements.txt" gives nodes a `python` with your packages'
-LACKS_A_PACKAGE = "if it is a package, add it to the file that `requirements` names"
+LACKS_A_PACKAGE = (
+    "if it is a package, add it to the file that `requirements` names; "
+    'for your own code in src/, set env.PYTHONPATH = "src"'
+)
 _OF_PYTHON = (
     r"(i?python[\d.]*|pip3?|torchrun|accelerate|deepspeed|jupyter(-\w+)?|papermill|pytest|ray"
     r"|tensorboard|wandb|mlflow|hf|huggingface-cli|vllm|uvicorn|gunicorn|streamlit)"

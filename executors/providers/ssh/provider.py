@@ -1,6 +1,7 @@
 """Runs nodes on a list of SSH hosts, and serves the subcommands that manage those hosts."""
 
 import asyncio
+import os
 import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -25,6 +26,7 @@ from cluster_reconciler.executors.providers.common.abandoned import (
     nodes_by_host,
     what_next,
 )
+from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.executors.providers.common.ownership import NODE, OWNER, Ownership
 from cluster_reconciler.executors.providers.extras import require
 from cluster_reconciler.executors.providers.gpus.choice import choose, requirement_of
@@ -425,7 +427,25 @@ async def _findings_of_hosts(
         if not names:
             text = f'no host matches hosts = "{SshOptions.of(group.shape.options).hosts}"'
             findings.append(Finding(f"hosts of {group.group_id}", "error", text, "change `hosts`"))
+        if workdir := group.shape.options.get("workdir"):
+            links = [link for name in names if (link := pool.hosts[name].link).up.is_set()]
+            checks = (_about_workdir(link, group, workdir) for link in links)
+            findings += filter(None, await asyncio.gather(*checks))
     return findings
+
+
+async def _about_workdir(link: Link, group: RunNodeGroupSpec, workdir: str) -> Finding | None:
+    """Warn if the host cannot use the group's `workdir`.  An earlier step may still create it."""
+    inodes = {}
+    if workdir.endswith(SAME_FOLDER):
+        with suppress(OSError):
+            inodes[""] = os.stat(workdir).st_ino
+    try:
+        await link.ask_within(LOGIN_S, "check_workdir", workdir=workdir, inodes=inodes)
+    except ProviderError as error:
+        said = split_advice(str(error))
+        return Finding(f"workdir of {group.group_id}", "warning", said.cause, said.advice)
+    return None
 
 
 async def _about_host(link: Link) -> Finding:

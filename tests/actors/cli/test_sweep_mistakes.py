@@ -90,6 +90,15 @@ def test_a_repeated_cause_refers_to_its_first_line_and_another_cause_is_quoted()
     assert lines == [*texts[:2], "exited with code 1: same as t-0 (restart 1 in 2 s)"]
 
 
+def test_the_same_cause_on_another_host_is_not_quoted_again():
+    causes, failure = RepeatedCauses(), f"exited with code 1: {ERROR}"
+    causes.shortened(f"{failure} (on gpu1)", "t-0")
+
+    line = causes.shortened(f"{failure} (on gpu2) (restart 1 in 2 s)", "t-1")
+
+    assert line == "exited with code 1: same as t-0 (on gpu2) (restart 1 in 2 s)"
+
+
 def test_a_cause_never_refers_to_its_own_node():
     causes, failure = RepeatedCauses(), f"exited with code 1: {ERROR}"
 

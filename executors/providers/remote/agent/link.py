@@ -476,7 +476,9 @@ _WORK = {
         "the nodes' folder (state_dir) cannot be used",
     ),
     **dict.fromkeys(("upload", "hold_cache"), "the folder cannot be copied"),
-    **dict.fromkeys(("start", "attach", "use_workdir"), "the command cannot be started"),
+    **dict.fromkeys(
+        ("start", "attach", "use_workdir", "check_workdir"), "the command cannot be started"
+    ),
     **dict.fromkeys(("stop", "remove"), "the command cannot be stopped"),
     "live": "its files cannot be read",
     "renew": "its timer cannot be renewed",

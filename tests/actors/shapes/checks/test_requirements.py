@@ -11,7 +11,7 @@ from cluster_reconciler import ClusterShape, Group, ShapeFileError, load_shape
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.store.file import Stored, version_of
 from cluster_reconciler.executors import requirements
-from cluster_reconciler.executors.node.environment import _sync_options
+from cluster_reconciler.executors.node.environment import BuildFailed, _run, _sync_options
 from tests.kits.wheels import wheel, write_requirements
 
 
@@ -52,7 +52,7 @@ def test_relative_paths_are_sent_along_and_others_are_left_to_the_host(project):
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("-e .", "send your own code with `copy`"),
+        ("-e .", 'with `copy`; if that is in src/, set env.PYTHONPATH = "src"'),
         ("-e file:///srv/me/project", "send your own code with `copy`"),
         ("mine @ file://{project}", "send your own code with `copy`"),
         (".[train]", "send your own code with `copy`"),
@@ -140,6 +140,26 @@ def test_the_value_of_an_option_of_a_package_is_not_taken_for_find_links(project
     found = sent(project / "requirements.txt")["requirements.txt"]
 
     assert found == b"a --global-option -fno-x\n--no-index -f ./packages-1\n"
+
+
+def test_each_folder_of_a_line_with_several_find_links_is_sent(project):
+    own = wheel(project / "dist", "own").name
+    (project / "requirements.txt").write_text("-f wheels -f /shared --find-links=dist\n")
+
+    files = sent(project / "requirements.txt")
+
+    assert files["requirements.txt"] == b"-f ./packages-2 -f /shared --find-links=./packages-1\n"
+    assert {f"packages-1/{own}", "packages-2/tiny-1.0-py3-none-any.whl"} < files.keys()
+
+
+@pytest.mark.process
+def test_the_error_of_pip_leaves_out_the_versions_that_it_has_ignored(capfd):
+    said = "ERROR: Ignored the following yanked versions: 1.0", "ERROR: No matching distribution"
+
+    with pytest.raises(BuildFailed, match=f"^{said[1]}$"):
+        _run("sh", "-c", 'printf "%s\\n" "$@"; exit 1', "pip", *said)
+
+    assert capfd.readouterr().out.splitlines() == [*said]
 
 
 def test_a_package_of_the_host_stands_in_only_for_the_one_release_that_is_locked(project):

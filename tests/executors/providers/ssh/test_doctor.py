@@ -1,4 +1,4 @@
-"""What `doctor` says about the slots of SSH hosts."""
+"""What `doctor` says about the slots and folders of SSH hosts."""
 
 import pytest
 
@@ -31,3 +31,14 @@ def test_doctor_command_warns_of_too_few_ssh_slots_for_services_but_not_for_queu
 
     findings = *report.findings, *report.providers[0].findings
     assert sum("slots" in one.advice for one in findings) == warnings
+
+
+def test_doctor_warns_of_a_workdir_that_a_host_lacks(lab, tmp_path):
+    lab.host()
+    groups = {"a": {**JOB, "workdir": "."}, "b": {**JOB, "workdir": f"{tmp_path}/absent"}}
+    write_project(tmp_path, lab, groups)
+
+    report = diagnose(load_shape(next(tmp_path.glob("cluster.*"))))
+
+    [found] = [one for one in report.providers[0].findings if one.topic.startswith("workdir")]
+    assert found.topic == "workdir of b" and "use copy" in found.advice
