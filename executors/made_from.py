@@ -79,6 +79,8 @@ class Sources(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The `workdir`, if its code is to be looked for on this machine."""
     scripts: tuple[str, ...] = ()
     """The paths, relative to `workdir`, at which the command may find a script."""
+    arguments: tuple[str, ...] = ()
+    """The other paths that the command may name, such as those of its settings and data."""
     env_file: tuple[str, ...] = ()
     env_names: tuple[str, ...] = ()
     """The variables that override those of `env_file`."""
@@ -149,6 +151,7 @@ def sources_of(
         has_workdir=bool(workdir),
         workdir=workdir,
         scripts=workdir_code.scripts_named(boot) if workdir else (),
+        arguments=workdir_code.arguments_named(boot) if workdir else (),
         env_file=tuple(boot.env_file),
         matrix_files=boot.matrix_files,
         env_names=tuple(sorted(boot.env)) if boot.env_file else (),
@@ -275,13 +278,14 @@ class Fingerprinter:
         )
 
     def gaps_of(
-        self, sources: Sources, now: Fingerprints, is_edit: Callable[[float], bool]
+        self, sources: Sources, now: Fingerprints, times: workdir_code.JobTimes
     ) -> CodeGaps:
         """Return what `now`, the result of the method of that name, misses of a `workdir`."""
         if not now.workdir:
             return CodeGaps()
         listing = self._listings.get(now.workdir, {})
-        return workdir_code.gaps_of(sources.workdir, listing, sources.left_out, is_edit)
+        left_out = (*sources.left_out, *_checked_apart(sources))
+        return workdir_code.gaps_of(sources.workdir, listing, left_out, sources.arguments, times)
 
     def scan(
         self, source: InputFiles, wait_s: float | None, *, may_reuse: bool = False
@@ -439,11 +443,12 @@ class Fingerprinter:
     def _code_in_workdir(self, sources: Sources) -> str | None:
         if not sources.workdir:
             return None
-        no_code = (*sources.inputs.values(), *sources.env_file, sources.outputs_to)
         with suppress(OSError, ValueError):
             started_files.recall()
-            left_out = [*filter(None, no_code)]
-            if listing := workdir_code.listing_of(sources.workdir, sources.scripts, left_out):
+            listing = workdir_code.listing_of(
+                sources.workdir, sources.scripts, _checked_apart(sources), sources.arguments
+            )
+            if listing:
                 name = workdir_code.fingerprint_of(listing)
                 self._remember(name, listing)
                 return name
@@ -477,6 +482,11 @@ class Fingerprinter:
             while len(kept) > 256 or sum(map(len, kept.values())) > REMEMBERED_FILES_MAX:
                 del kept[next(iter(kept))]
             self._listings = kept | {name: listing}
+
+
+def _checked_apart(sources: Sources) -> list[str]:
+    """Return the paths that are no code of a `workdir`, because they have checks of their own."""
+    return [*filter(None, (*sources.inputs.values(), *sources.env_file, sources.outputs_to))]
 
 
 def _listing_of(tree: Tree, folder: str) -> Listing:

@@ -1,7 +1,7 @@
 """Finds and hashes the code in a `workdir` on this machine, to tell later if a result is stale.
 
-Such a folder also holds data and whatever jobs have written.  So only the scripts that the command
-names, and the files that Git tracks, count as code.  Functions that read files raise OSError.
+Such a folder also holds data and whatever jobs have written.  So only the files that the command
+names, and those that Git tracks, count as code.  Functions that read files raise OSError.
 """
 
 import hashlib
@@ -14,8 +14,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import islice
+from itertools import filterfalse, islice
 from pathlib import Path
+from typing import NamedTuple
 
 from cluster_reconciler.executors import fingerprints
 from cluster_reconciler.executors.copied_files import matcher, run_git
@@ -27,9 +28,9 @@ from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 
 GIT_S = 2.0
 FILES_MAX = 10_000
-"""With more tracked files, only the scripts count, because every start of a job looks at each."""
+"""With more tracked files, only the named count, because every start of a job looks at each."""
 IGNORED_MAX = 1000
-"""An ignored folder with more files is named as not checked, without a look at them."""
+"""An untracked folder with more files is named as not checked, without a look at them."""
 BYTES_MAX = 16 * 2**20
 """A larger file is compared by its size, so that tracked data does not delay a job's start."""
 
@@ -37,7 +38,7 @@ _SOURCE_SUFFIXES = (
     ".py", ".pyx", ".sh", ".bash", ".R", ".r", ".jl", ".js", ".ts", ".lua", ".pl", ".rb", ".m",
     ".c", ".cc", ".cpp", ".cu", ".h", ".hpp", ".go", ".rs", ".java", ".scala", ".sql",
 )  # fmt: skip
-_SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin", ".json")
+_SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 _OF_TOOLS = {"__pycache__", "node_modules", ".git", ".idea", ".vscode", ".ipynb_checkpoints"}
 _INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh|source|perl|ruby|node|julia|Rscript")
 _REDIRECTION = re.compile(r"\d*>+&?\s*[^\s;&|]+")
@@ -46,30 +47,44 @@ _BY_SIZE = "size "
 
 def scripts_named(boot: BootSpec) -> tuple[str, ...]:
     """Return the paths at which the command and its setup may find a script.  No file is read."""
+    return tuple(path for path, is_script in _paths_named(boot) if is_script)
+
+
+def arguments_named(boot: BootSpec) -> tuple[str, ...]:
+    """Return the other words of the command and its setup as paths.  Most of them name no file."""
+    return tuple(path for path, is_script in _paths_named(boot) if not is_script)
+
+
+def _paths_named(boot: BootSpec) -> list[tuple[str, bool]]:
     setup = boot.lifecycle.setup if boot.lifecycle else ""
     command = f"{boot.start_swactor_command} {shlex.join(boot.args)}"
-    return tuple(sorted({*_scripts_in(setup), *_scripts_in(command)}))
+    return sorted(_paths_in(setup) | _paths_in(command))
 
 
 @lru_cache(maxsize=64)  # The tasks of a sweep share their command.
-def _scripts_in(line: str) -> frozenset[str]:
-    scripts: set[str] = set()
+def _paths_in(line: str) -> frozenset[tuple[str, bool]]:
+    """Return each path that a line of shell code may name, and whether that would be a script."""
+    paths: set[tuple[str, bool]] = set()
     folders = ["."]
     previous = ";"
     for word in _words_of(line):
-        names = []
+        scripts, arguments = [], []
         if previous == "cd":
             folders.append(os.path.join(folders[-1], word))
         elif previous == "-m":
             module = word.replace(".", "/")
-            names = [f"{module}.py", f"{module}/__main__.py"]
+            scripts = [f"{module}.py", f"{module}/__main__.py"]
         elif _is_script(word, previous):
-            names = [word]
-        scripts.update(os.path.normpath(os.path.join(at, name)) for at in folders for name in names)
+            scripts = [word]
+        elif not (_starts_command(previous) or _INTERPRETER.fullmatch(os.path.basename(word))):
+            arguments = [word, word.partition("=")[2]]  # As in `--config=params.json`.
+        for name in filter(None, (*scripts, *arguments)):
+            places = (os.path.join(at, os.path.expanduser(name)) for at in folders)
+            paths.update((os.path.normpath(place), bool(scripts)) for place in places)
         if re.search(r"\s", word) and word != line:  # As in `bash -c "python train.py"`.
-            scripts |= _scripts_in(word)
+            paths |= _paths_in(word)
         previous = word
-    return frozenset(scripts)
+    return frozenset(paths)
 
 
 def _words_of(line: str) -> list[str]:
@@ -88,29 +103,42 @@ def _is_script(word: str, previous: str) -> bool:
         return True
     if word.startswith(("-", "/")) or _INTERPRETER.fullmatch(os.path.basename(word)):
         return False
-    if previous == "exec" or previous.endswith((";", "&", "|", "(")):
+    if _starts_command(previous):
         return "/" in word
     return bool(_INTERPRETER.fullmatch(os.path.basename(previous)))
 
 
-def listing_of(folder: str, scripts: Iterable[str], left_out: Sequence[str]) -> Listing:
+def _starts_command(previous: str) -> bool:
+    return previous == "exec" or previous.endswith((";", "&", "|", "("))
+
+
+def listing_of(
+    folder: str, scripts: Iterable[str], left_out: Sequence[str], arguments: Iterable[str] = ()
+) -> Listing:
     """Return the hash of each file of code, in the form of the listings of `copy`.
 
     `left_out` has the absolute paths of data and outputs, which are no code even if Git has them.
     """
     real = os.path.realpath(folder)
     listing: Listing = {}
+    others = [*arguments]
     for path in _tracked(real, tuple(left_out)):
         full_path = f"{real}/{path}"
         with suppress(FileNotFoundError, NotADirectoryError):
             file_stat = os.lstat(full_path)
             if stat.S_ISLNK(file_stat.st_mode):
                 listing[path] = f"-> {os.readlink(full_path)}"
+                others.append(os.path.relpath(os.path.realpath(full_path), real))
             elif full_path in fingerprints.shape_files:
                 listing[path] = NOT_COUNTED
             elif stat.S_ISREG(file_stat.st_mode):
                 listing[path] = _hash_of(full_path, file_stat)
-    for path in scripts:
+    others = [path for path in others if os.path.isfile(os.path.join(real, path))]
+    if others:
+        is_left_out = _matcher(real, [*left_out, *fingerprints.shape_files])
+        targets = {path: os.path.realpath(os.path.join(real, path)) for path in others}
+        others = [path for path in others if not is_left_out(os.path.relpath(targets[path], real))]
+    for path in (*scripts, *others):
         if os.path.isfile(full_path := os.path.join(real, path)):
             listing[path] = _hash_of(full_path, os.stat(full_path))
     return listing
@@ -121,53 +149,102 @@ def fingerprint_of(listing: Listing) -> str:
     return hashlib.sha256(ascii(sorted(listing.items())).encode()).hexdigest()[:16]
 
 
-def gaps_of(
-    folder: str, listing: Listing, left_out: Sequence[str], is_edit: Callable[[float], bool]
-) -> CodeGaps:
-    """Return what may be code in the folder, but is missing from `listing` or was not read.
+class JobTimes(NamedTuple):
+    """When the jobs of a run were running.  Nothing else tells their writes from a user's edits."""
 
-    Any other file that Git does not track is named too, if `is_edit` takes the time of its last
-    change for that of an edit by the user.
+    began: float
+    """The start of the oldest job whose result is being checked."""
+    ran_at: Callable[[float], bool]
+
+    def may_have_written(self, path: str) -> bool:
+        """Return whether the file was last changed while a job ran.  False if it is missing."""
+        with suppress(OSError):
+            file_stat = os.stat(path)
+            # A download or `cp -p` sets an older time of modification.
+            return self.ran_at(file_stat.st_mtime) or self.ran_at(file_stat.st_ctime)
+        return False
+
+    def is_edited(self, path: str) -> bool:
+        """Return whether the file has changed since the jobs began, and none of them did that."""
+        with suppress(OSError):
+            if os.stat(path).st_ctime > self.began:
+                return path.endswith(_SOURCE_SUFFIXES) or not self.may_have_written(path)
+        return False
+
+
+def gaps_of(
+    folder: str,
+    listing: Listing,
+    left_out: Sequence[str],
+    arguments: Iterable[str],
+    times: JobTimes,
+) -> CodeGaps:
+    """Return what a job may have read, but is missing from `listing` or was too large to hash.
+
+    That is code and settings in the folder, and any other file that the user has edited since the
+    jobs began: in the folder, in the rest of its repository, or in a linked or named folder.
     """
     real = os.path.realpath(folder)
-    unread = [path for path, digest in listing.items() if digest.startswith(_BY_SIZE)]
-    if not _tracked(real, ()):
-        return CodeGaps(tuple(unread), lacks_git=True)
-    untracked = "ls-files", "-z", "--others", "--exclude-standard"
-    try:
-        others = _git_paths(real, *untracked)
-        ignored = _git_paths(real, *untracked, "--ignored", "--directory")
-    except OSError:
-        return CodeGaps(tuple(unread), lacks_git=True)
     is_left_out = _matcher(real, left_out)
-    is_environment = lru_cache(None)(lambda top: _is_environment(f"{real}/{top}"))
+    is_environment = lru_cache(None)(lambda top: _is_environment(os.path.join(real, top)))
 
     def counts(path: str) -> bool:
-        if path in listing or f"{real}/{path}" in fingerprints.shape_files:
+        if path in listing or os.path.normpath(f"{real}/{path}") in fingerprints.shape_files:
             return False
         path = path.removesuffix("/")
         return not (is_left_out(path) or any(map(is_environment, (*above(path), path))))
 
-    def is_gap(path: str, suffixes: tuple[str, ...]) -> bool:
-        with suppress(OSError):
-            if path.endswith(suffixes) or is_edit(os.lstat(f"{real}/{path}").st_mtime):
-                return counts(path)
-        return False
-
-    def has_gap(top: str) -> bool:
+    def is_gap(path: str, suffixes: tuple[str, ...] = ()) -> bool:
+        """Return whether to name the file or folder.  With one of `suffixes`, it needs no edit."""
+        if path.startswith("../"):
+            suffixes = ()  # Most of what lies outside belongs to other experiments.
+        full_path = f"{real}/{path}"
+        if path.endswith(suffixes):
+            return counts(path)
+        if not os.path.isdir(full_path):
+            return times.is_edited(full_path) and counts(path)
+        top = path.removesuffix("/") + "/"
         paths = [*islice(_files_below(real, top, counts), IGNORED_MAX + 1)]
-        return len(paths) > IGNORED_MAX or any(is_gap(path, _SOURCE_SUFFIXES) for path in paths)
+        if len(paths) > IGNORED_MAX:
+            return True
+        files = (file for file in paths if not os.path.isdir(f"{real}/{file}"))  # Links may loop.
+        return any(is_gap(file, _SOURCE_SUFFIXES) for file in files)
 
-    # Git names a nested repository as a folder, and a submodule's files not at all.
-    suffixes = (*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/")
-    unread += (path for path in others if is_gap(path, suffixes))
+    large = (path for path, digest in listing.items() if digest.startswith(_BY_SIZE))
+    unread = {path for path in large if not times.may_have_written(os.path.join(real, path))}
+    links = (path for path, digest in listing.items() if digest.startswith("-> "))
+    for path in (*arguments, *links):
+        target = os.path.realpath(os.path.join(real, path))
+        is_apart = os.path.commonpath([real, target]) not in {real, target}
+        if is_apart and os.path.isdir(target) and is_gap(os.path.relpath(target, real)):
+            unread.add(f"{path}/")
+    try:
+        in_git = _git_paths(real, "ls-files", "-z", "--cached", ":/") if _is_in_git(real) else []
+        untracked = "ls-files", "-z", "--others", "--exclude-standard"
+        others = _git_paths(real, *untracked, ":/") if in_git else []
+        ignored = _git_paths(real, *untracked, "--ignored", "--directory") if in_git else []
+    except OSError:
+        return CodeGaps(_printable(unread), lacks_git=True)
+    outside = (path for path in (*in_git, *others) if path.startswith("../"))
+    unread.update(path for path in outside if is_gap(path))
+    if not _tracked(real, ()):
+        return CodeGaps(_printable(unread), lacks_git=True)
+    for path in (path for path in others if not path.startswith("../")):
+        # JSON holds results as often as settings.
+        is_settings = path.endswith(".json") and not times.may_have_written(f"{real}/{path}")
+        # Git names a nested repository as a folder, and a submodule's files not at all.
+        suffixes = (*_SOURCE_SUFFIXES, *_SETTINGS_SUFFIXES, "/")
+        if (is_settings and counts(path)) or is_gap(path, suffixes):
+            unread.add(path)
     # Settings that Git ignores are mostly those that a job has saved beside its results.
-    for path in ignored:
-        if has_gap(path) if path.endswith("/") else is_gap(path, _SOURCE_SUFFIXES):
-            unread.append(path)
+    unread.update(path for path in ignored if is_gap(path, _SOURCE_SUFFIXES))
     absent = (path for path in _tracked(real, ()) if path not in listing)
-    unread += (f"{path}/" for path in absent if os.path.exists(f"{real}/{path}/.git"))
-    return CodeGaps(tuple(path if path.isprintable() else ascii(path) for path in sorted(unread)))
+    unread.update(f"{path}/" for path in absent if os.path.exists(f"{real}/{path}/.git"))
+    return CodeGaps(_printable(unread))
+
+
+def _printable(paths: Iterable[str]) -> tuple[str, ...]:
+    return tuple(path if path.isprintable() else ascii(path) for path in sorted(paths))
 
 
 def _is_environment(folder: str) -> bool:
@@ -194,7 +271,7 @@ def edits_among(
     folder: str,
     scripts: Sequence[str],
     left_out: Sequence[str],
-    job_ran_at: Callable[[float], bool],
+    times: JobTimes,
 ) -> Difference:
     """Keep those changes of `files` that are the user's edits, and mark the doubtful as unchecked.
 
@@ -206,20 +283,23 @@ def edits_among(
     def counted(paths: Iterable[str]) -> Iterator[str]:
         return (path for path in paths if path in scripts or not is_left_out(path))
 
-    changed = []
-    removed = []
-    unchecked = [*files.unchecked, *counted(files.added)]  # They may have been untracked before.
-    for path in counted(files.changed):
+    def is_of_a_job(path: str) -> bool:
         full_path = os.path.join(folder, path)
-        is_doubtful = False
         with suppress(OSError):
             is_source = path.endswith(_SOURCE_SUFFIXES) or (path in scripts and _is_text(full_path))
-            is_doubtful = not is_source and job_ran_at(os.lstat(full_path).st_mtime)
-        if is_doubtful:
+            return not is_source and times.may_have_written(full_path)
+        return False
+
+    changed = []
+    removed = []
+    # An added file may have been untracked before.
+    unchecked = [*files.unchecked, *filterfalse(is_of_a_job, counted(files.added))]
+    for path in counted(files.changed):
+        if is_of_a_job(path):
             unchecked.append(path)
         else:
             changed.append(path)
-    for path in counted(files.removed):
+    for path in filterfalse(is_of_a_job, counted(files.removed)):
         is_source = path.endswith(_SOURCE_SUFFIXES) or path in scripts
         # A file that is still there has only left Git, as in a copy of the project without it.
         if is_source and not os.path.lexists(os.path.join(folder, path)):
@@ -261,10 +341,14 @@ def _tracked(folder: str, left_out: tuple[str, ...]) -> tuple[str, ...]:
 
     Git runs again only when its index has changed, and not for each task of a sweep.
     """
-    if any(os.path.lexists(top / ".git") for top in (Path(folder), *Path(folder).parents)):
+    if _is_in_git(folder):
         with suppress(OSError):
             return _tracked_in_index(folder, left_out, version_of(os.stat(_index_of(folder))))
     return ()
+
+
+def _is_in_git(folder: str) -> bool:
+    return any(os.path.lexists(top / ".git") for top in (Path(folder), *Path(folder).parents))
 
 
 @lru_cache(maxsize=32)

@@ -24,7 +24,7 @@ class CodeGaps(Struct, frozen=True, gc=False):
 
     files: tuple[str, ...] = ()
     lacks_git: bool = False
-    """Whether Git lists no files there, so that only the command's scripts are covered."""
+    """Whether Git lists no files there, so that only those in the command are covered."""
 
 
 class CodeChanged(Struct, frozen=True, gc=False, tag=True):

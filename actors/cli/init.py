@@ -55,6 +55,7 @@ workdir = "."                # runs in this folder, so its results stay here
 # outputs = ["model.pt"]     # fetched to outputs/worker-0/
 
 # requirements = "requirements.txt"   # a Python environment, built once on each host
+# inputs = {{ data = "data" }}   # what it reads: after an edit there, `up --stale` runs it again
 # time_limit = "12h"         # of one try
 # Beside PATH, HOME and the like, a node gets only the variables that are named here:
 # env = {{ BATCH = "32", API_KEY = "env:MY_API_KEY" }}

@@ -60,6 +60,8 @@ class GroupRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
     scripts: tuple[str, ...] = ()
     """The scripts that the command names, relative to `workdir`."""
+    arguments: tuple[str, ...] = ()
+    """The other files and folders that it names, as far as they existed at the start."""
 
 
 class StartRecord(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -268,7 +270,7 @@ def _checked_start(start: StartRecord) -> StartRecord:
         if summary_path.is_absolute() or ".." in summary_path.parts:
             raise BadLine
         paths += group.summary, group.workdir, *group.left_out, *group.left_out_paths
-        paths += group.scripts
+        paths += *group.scripts, *group.arguments
     if not _ID.fullmatch(start.id) or "/" in start.file or "\0" in "".join(paths):
         raise BadLine
     return start

@@ -27,6 +27,7 @@ def group_record(
     # The other words of the command stay out of this record, since they may be secrets.
     workdir = os.path.join(project, sources.workdir)
     scripts = (path for path in sources.scripts if os.path.isfile(os.path.join(workdir, path)))
+    arguments = (path for path in sources.arguments if os.path.exists(os.path.join(workdir, path)))
     return GroupRecord(
         name=group.group_id,
         provider=group.provider,
@@ -42,6 +43,7 @@ def group_record(
         copy=sources.copy,
         workdir=relative(group.shape.options.get("workdir", ""), project),
         scripts=tuple(scripts),
+        arguments=tuple(arguments),
         left_out=sources.left_out,
         left_out_paths=sources.left_out_paths,
         env_file=sources.env_file,
@@ -64,6 +66,7 @@ def sources_in(group: GroupRecord, project: str) -> Sources:
         has_workdir=bool(group.workdir) or not group.command,
         workdir=os.path.expanduser(group.workdir),
         scripts=group.scripts,
+        arguments=group.arguments,
         env_file=group.env_file,
         env_names=group.env_names,
         inputs=group.inputs,

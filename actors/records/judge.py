@@ -30,7 +30,7 @@ from cluster_reconciler.executors.matrix_files import paths_of
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.text import printable, some
-from cluster_reconciler.executors.workdir_code import edits_among
+from cluster_reconciler.executors.workdir_code import JobTimes, edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import (
@@ -127,7 +127,7 @@ class FreshnessJudge:
         self._waits = waits
         self._folders = results_folders(homes)
         self._fingerprints: dict[str, Fingerprints] = {}
-        self._gaps: dict[tuple[str, str | None], CodeGaps] = {}
+        self._gaps: dict[tuple[str | None, ...], CodeGaps] = {}
         self._of_tasks: dict[MatrixFiles, dict[str, str | None] | None] = {}
 
     def assess(
@@ -179,24 +179,21 @@ class FreshnessJudge:
             file = own_files.get(job.group, {}).get(job.task)
             if had and file and file.fingerprint == NO_FILES and file.name != OWN_FILES:
                 differences[had, NO_FILES] = REMOVED
+        began = min((job.began_at.timestamp() for job in jobs if job.began_at), default=inf)
+        times = JobTimes(began, job_ran_at)
         for name, now in current.items():
             own = sources[name]
             for pair in (pair for pair in differences if pair[1] == now.any_code):
                 files = differences[pair]
                 if now.workdir:
-                    files = edits_among(files, own.workdir, own.scripts, own.left_out, job_ran_at)
+                    files = edits_among(files, own.workdir, own.scripts, own.left_out, times)
                 differences[pair] = _without_outputs(files, own)
         paths = _input_paths(jobs, sources)
         named = {name: replace(wanted[name], input_paths=paths.get(name, {})) for name in wanted}
-        began = min((job.began_at.timestamp() for job in jobs if job.began_at), default=inf)
-
-        def is_edit(at: float) -> bool:
-            return at > began and not job_ran_at(at)
-
         for name in named.keys() & current.keys():
             named[name] = replace(
                 named[name],
-                code_gaps=self._gaps_of(sources[name], current[name], is_edit),
+                code_gaps=self._gaps_of(sources[name], current[name], times),
                 own_files=(*own_files.get(name, {}).items(),),
                 new_files=self._new_files(wanted[name], sources[name].matrix_files),
             )
@@ -206,15 +203,13 @@ class FreshnessJudge:
         }
         return assess(named, current, records, outputs, differences, successes, elsewhere=elsewhere)
 
-    def _gaps_of(
-        self, sources: Sources, now: Fingerprints, is_edit: Callable[[float], bool]
-    ) -> CodeGaps:
-        key = sources.workdir, now.workdir
+    def _gaps_of(self, sources: Sources, now: Fingerprints, times: JobTimes) -> CodeGaps:
+        key = sources.workdir, now.workdir, *sources.arguments, *sources.inputs.values()
         if key not in self._gaps:
             # A `workdir` such as the home folder holds the state of the runs too.
             state = os.path.realpath(default_state_dir())
             sources = replace(sources, left_out=(*sources.left_out, state))
-            self._gaps[key] = self._fingerprinter.gaps_of(sources, now, is_edit)
+            self._gaps[key] = self._fingerprinter.gaps_of(sources, now, times)
         return self._gaps[key]
 
     def _own_files(

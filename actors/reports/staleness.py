@@ -102,7 +102,7 @@ def unchecked_text(done: Done) -> str:
     words = {
         "after": "earlier steps",
         "code_files": some(done.code_files, NAMED_MAX),
-        "untracked": "files that Git does not list, other than the command's script",
+        "untracked": "files that Git does not list, other than those that the command names",
     }
     return f"{UNCHECKED}: {', '.join(words.get(part, part) for part in done.unknown)}"
 

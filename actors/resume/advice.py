@@ -192,11 +192,15 @@ def _unchecked_lines(progress: Progress, mode: Mode) -> Iterator[str]:
         return
     running = progress.to_run(mode)
     alike: dict[str, list[TaskKey]] = {}
+    parts: set[str] = set()
     for task, verdict in progress.assessment.verdicts.items():
         if isinstance(verdict, Done) and verdict.unknown and task not in running:
             alike.setdefault(unchecked_text(verdict), []).append(task)
+            parts.update(verdict.unknown)
     for text, tasks in alike.items():
         yield f"it keeps {counted(len(tasks), 'job')} ({text}): {_names(progress, tasks)}"
+    if parts & {"code_files", "untracked"}:
+        yield "to have a file or folder checked that a job reads, list it in the group's `inputs`"
 
 
 def _cancelled_lines(progress: Progress) -> Iterator[str]:

@@ -3,6 +3,7 @@
 import pytest
 
 from cluster_reconciler.executors import workdir_code
+from cluster_reconciler.executors.workdir_code import JobTimes
 from cluster_reconciler.messages import BootSpec
 from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 
@@ -39,7 +40,7 @@ def test_a_large_file_is_named_as_a_gap(tmp_path, monkeypatch):
 
     listing = workdir_code.listing_of(str(tmp_path), ["run"], ())
 
-    gaps = workdir_code.gaps_of(str(tmp_path), listing, (), bool)
+    gaps = workdir_code.gaps_of(str(tmp_path), listing, (), (), JobTimes(0, lambda _: False))
     assert gaps == CodeGaps(("run",), lacks_git=True)
 
 
@@ -53,7 +54,9 @@ def test_only_source_code_counts_as_edited_while_a_job_ran(tmp_path):
         removed=("gone.py", "gone.txt", "untracked.py"),
     )
 
-    found = workdir_code.edits_among(files, str(tmp_path), ["run", "built"], ["*.pt"], bool)
+    found = workdir_code.edits_among(
+        files, str(tmp_path), ["run", "built"], ["*.pt"], JobTimes(0, bool)
+    )
 
     assert (found.changed, found.removed) == (("a.py", "run"), ("gone.py",))
     assert found.unchecked == ("built", "gone.txt", "new.py", "table.csv", "untracked.py")

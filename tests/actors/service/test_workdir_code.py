@@ -76,7 +76,7 @@ def test_settings_that_git_does_not_track_are_named_but_the_shape_file_is_not(us
 
 def test_ignored_code_and_edited_files_are_named_but_what_the_job_writes_is_not(user):
     Path(".gitignore").write_text("local.py\nvendor\nruns\n.venv\n")
-    Path("train.sh").write_text("mkdir runs; touch model.pt runs/saved.yaml")
+    Path("train.sh").write_text("mkdir runs; touch model.pt metrics.json runs/saved.yaml")
     subprocess.run("git init -q . && git add train.sh", shell=True, check=True)
     for name in [
         "config.json",
@@ -97,6 +97,50 @@ def test_ignored_code_and_edited_files_are_named_but_what_the_job_writes_is_not(
     Path("rate.txt").write_text("2")
 
     assert "(not checked for changes: config.json, rate.txt, vendor/): t-0" in user("up --stale")
+
+
+def test_a_file_that_the_command_names_is_checked_unless_the_job_writes_it(user):
+    # given a job without Git that reads two named files and writes a third
+    Path("train.sh").write_text("cat train.csv params.json >> model")
+    Path("train.csv").write_text("1")
+    Path("params.json").write_text("1")
+    Path("cluster.toml").write_text(JOB.replace(".sh", ".sh train.csv --set=params.json -o model"))
+    user("up")
+    assert "model" not in user("results")
+
+    # when either is edited, then the result is stale
+    Path("params.json").write_text("2")
+    assert "stale: params.json has changed" in user("results")
+    Path("train.csv").write_text("2")
+    assert "runs 1 of 1 job" in user("up --stale")
+
+    # when only the job has rewritten its file, then nothing runs
+    said = user("up --stale")
+    assert "runs 0 of 1 job" in said
+    assert "list it in the group's `inputs`" in said
+
+
+def test_edits_outside_the_workdir_are_named_and_the_target_of_a_link_is_code(user):
+    # given a workdir that is a part of a repository
+    for name in "exp/train.sh", "lib/m.py", "lib/same.py", "lib/linked.py", "data/a", "exp/in/a":
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text("true")
+    Path("exp/m.py").symlink_to("../lib/linked.py")
+    Path(".gitignore").write_text("data\nin\n")
+    subprocess.run("git init -q . && git add exp lib", shell=True, check=True)
+    job = JOB.replace('"."', '"exp"').replace(".sh", ".sh ../data")
+    Path("cluster.toml").write_text(job)
+    user("up")
+    assert "not checked" not in user("results")
+
+    # when a module beside it, a named folder and an ignored one are edited, then they are named
+    for name in "lib/m.py", "data/a", "exp/in/a":
+        Path(name).write_text("edited")
+    assert "(not checked for changes: ../data/, ../lib/m.py, in/)" in user("results")
+
+    # when the target of a tracked link is edited, then the result is stale
+    Path("lib/linked.py").write_text("edited")
+    assert "stale: ../lib/linked.py has changed" in user("results")
 
 
 def test_an_edit_while_the_job_runs_makes_it_stale_but_apply_restarts_nothing(user):
