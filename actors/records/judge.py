@@ -167,18 +167,7 @@ class FreshnessJudge:
         current = {name: self._now(sources[name], deadline) for name in sources if name in begun}
         fetched = (job for job in jobs if job.outcome == "succeeded" and job.outputs)
         outputs = {job.id: self._condition_of(job) for job in fetched}
-        compared = (job for job in (*jobs, *older) if job.group in current)
-        alike = groupby((job.made_from, current[job.group]) for job in compared)
-        pairs = [pair for pair, _ in alike]
-        for job in (job for job in jobs if job.task in own_files.get(job.group, ())):
-            now = Fingerprints(inputs={OWN_FILES: own_files[job.group][job.task].fingerprint})
-            pairs.append((job.made_from, now))
-        differences = self._fingerprinter.differences(self._folders, pairs)
-        for job in jobs:
-            had = (job.made_from.inputs or {}).get(OWN_FILES)
-            file = own_files.get(job.group, {}).get(job.task)
-            if had and file and file.fingerprint == NO_FILES and file.name != OWN_FILES:
-                differences[had, NO_FILES] = REMOVED
+        differences = self._differences(jobs, older, current, own_files)
         began = min((job.began_at.timestamp() for job in jobs if job.began_at), default=inf)
         times = JobTimes(began, job_ran_at)
         for name, now in current.items():
@@ -202,6 +191,28 @@ class FreshnessJudge:
             for name in current
         }
         return assess(named, current, records, outputs, differences, successes, elsewhere=elsewhere)
+
+    def _differences(
+        self,
+        jobs: list[JobRecord],
+        older: list[JobRecord],
+        current: Mapping[str, Fingerprints],
+        own_files: Mapping[str, Mapping[TaskKey, OwnFiles]],
+    ) -> dict[tuple[str, str], Difference]:
+        """Return which files differ, for each pair of a recorded and a present fingerprint."""
+        compared = (job for job in (*jobs, *older) if job.group in current)
+        alike = groupby((job.made_from, current[job.group]) for job in compared)
+        pairs = [pair for pair, _ in alike]
+        for job in (job for job in jobs if job.task in own_files.get(job.group, ())):
+            now = Fingerprints(inputs={OWN_FILES: own_files[job.group][job.task].fingerprint})
+            pairs.append((job.made_from, now))
+        differences = self._fingerprinter.differences(self._folders, pairs)
+        for job in jobs:
+            had = (job.made_from.inputs or {}).get(OWN_FILES)
+            file = own_files.get(job.group, {}).get(job.task)
+            if had and file and file.fingerprint == NO_FILES and file.name != OWN_FILES:
+                differences[had, NO_FILES] = REMOVED
+        return differences
 
     def _gaps_of(self, sources: Sources, now: Fingerprints, times: JobTimes) -> CodeGaps:
         key = sources.workdir, now.workdir, *sources.arguments, *sources.inputs.values()
