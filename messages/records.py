@@ -174,6 +174,8 @@ class JobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     outcome: Outcome
     is_outdated: bool = False
     """Whether this failed job was to run again, after a change, a restart or a resume."""
+    never_ran: bool = False
+    """Whether the job failed before its command could start, for example in its setup."""
     cause: str = ""
     exit_code: int | None = None
     began_at: datetime | None = None

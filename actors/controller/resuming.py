@@ -63,7 +63,7 @@ def lacking(run: str, homes: Iterable[str]) -> tuple[list[str], list[str]]:
     """
     records = read(homes)
     starts = [start for start in records.starts if start.record.run == run]
-    jobs = standing_in(starts).records.values()
+    jobs = standing_in(starts, past_false_starts=True).records.values()
     saves = (save for job in jobs for save in with_each_checkpoint(job))
     return (
         [job.id for job in jobs if job.outputs and not records.outputs_of(job)],

@@ -279,6 +279,7 @@ class JobRecords:
         is_last_try = job and job.began_at and self._is_open(job) and not life.has_succeeded
         if job is None or not (is_last_try or self._is_of(job, node)):
             job = self._new(node, life, self._known_of(node, life))
+            job = replace(job, never_ran=account.outcome == "failed" and not life.has_run)
         self._update(replace(job, is_outdated=False), node, account, is_over=True)
 
     def _without_result(self, node: ManagedNode, *, is_wanted: bool, is_over: bool) -> None:

@@ -21,13 +21,21 @@ class Standing(Struct, frozen=True):
     """The successes that a later start set out to repeat, without getting to them.  That start may
     have been a mistake, so they still count if they are known to be current.
     """
+    false_starts: dict[TaskKey, JobRecord] = {}
+    """The failures that were passed over.  Each stands unless an earlier success still counts."""
 
 
-def standing_in(starts: Sequence[RecordedStart], asked: Iterable[TaskKey] = ()) -> Standing:
+def standing_in(
+    starts: Sequence[RecordedStart],
+    asked: Iterable[TaskKey] = (),
+    *,
+    past_false_starts: bool = False,
+) -> Standing:
     """Choose, for each task, the earlier job whose result or files a resumed run can build on.
 
     `starts` has the records of each `up` command so far, oldest first.  The tasks in `asked` count
-    as requested by the last `up`, which puts their older results in doubt.
+    as requested by the last `up`, which puts their older results in doubt.  With
+    `past_false_starts`, a job that failed before its command began only puts them in doubt too.
     """
     standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
     anew: set[TaskKey] = set()
@@ -37,8 +45,14 @@ def standing_in(starts: Sequence[RecordedStart], asked: Iterable[TaskKey] = ()) 
         # A plain `up` of nothing but finished tasks is no mistake: the user wants new results.
         if all(task in latest and latest[task].is_settled for task in anew):
             closed |= anew
+        false_starts = _false_starts_in(start) if past_false_starts else set()
         for task, job in latest.items():
             if task in closed or not _has_left_something(job):
+                continue
+            if task in false_starts:
+                if task not in wanted_later:
+                    standing.false_starts[task] = job
+                wanted_later.add(task)
                 continue
             closed.add(task)
             if job.outcome == "cancelled" and has_begun_anew:
@@ -139,6 +153,16 @@ def with_lost_rows(shape: ClusterShape, start: RecordedStart) -> ClusterShape:
 def _number_of(node: str) -> int | None:
     digits = node.rpartition("-")[2]
     return int(digits) if digits.isdecimal() and len(digits) <= NUMBER_DIGITS_MAX else None
+
+
+def _false_starts_in(start: RecordedStart) -> set[TaskKey]:
+    """Return the tasks that only failed in this start, without running or saving anything."""
+    tasks, others = set[TaskKey](), set[TaskKey]()
+    for job in start.jobs.values():
+        has_files = job.outputs or job.checkpoint
+        is_false_start = job.outcome == "failed" and job.never_ran and not has_files
+        (tasks if is_false_start else others).add(job.task)
+    return tasks - others
 
 
 def _has_left_something(job: JobRecord) -> bool:

@@ -196,8 +196,9 @@ def progress_of(
     wanted = wanted_in(with_recorded_rows(shape, history))
     tasks = {task for group in wanted.values() for task in group.tasks}
     # `--failed` continues the last start, so it keeps no older result that may be out of date.
-    standing = standing_in(history.starts, tasks if mode is Mode.FAILED else ())
-    records, found = standing.records, history.found
+    asked = tasks if mode is Mode.FAILED else ()
+    standing = standing_in(history.starts, asked, past_false_starts=mode is Mode.STALE)
+    records, found = standing.false_starts | standing.records, history.found
     sources = sources_by_group(shape, loaded.elsewhere)
     with closing(Fingerprinter(inform)) as fingerprinter:
         judge = FreshnessJudge(fingerprinter, found.homes(), found.condition_of, waits=True)
@@ -278,7 +279,9 @@ def still_counting(standing: Standing, assessment: Assessment) -> dict[TaskKey, 
         is_current = isinstance(verdict, Done) and not verdict.unknown
         return is_current or task not in standing.asked_again
 
-    return {task: job for task, job in standing.records.items() if counts(task)}
+    counting = {task: job for task, job in standing.records.items() if counts(task)}
+    failures = {task: job for task, job in standing.false_starts.items() if task not in counting}
+    return counting | failures
 
 
 def _is_of(start: RecordedStart, loaded: LoadedShape, project: str) -> bool:

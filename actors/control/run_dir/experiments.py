@@ -81,6 +81,7 @@ def _rows(
                     and job.group not in written
                     and job.outcome not in {"stopped", "cancelled"}
                 )
+                fault = job.cause if job.never_ran else job.summary_fault * is_expected
                 rows.append(
                     JobRow(
                         job.node,
@@ -89,7 +90,7 @@ def _rows(
                         job.duration,
                         job.cost,
                         job.numbers,
-                        notes=(job.summary_fault * is_expected, *notes_on(job.outcome, verdict)),
+                        notes=(fault, *notes_on(job.outcome, verdict)),
                         is_stale=isinstance(verdict, Stale),
                         leading=(label, date, commit or None),
                         series=series_of(job.extremes) if with_series else {},
@@ -99,6 +100,7 @@ def _rows(
                     is_edited = job.group in edited and verdict and job.outcome != "started"
                     printed = _printed(records, job, patterns if is_edited else {})
                     is_due = bool(printed.series) or (job.group not in gangs and bool(job.printed))
+                    is_due = is_due and not job.never_ran
                     rows[-1] = _with_printed(rows[-1], printed, patterns, is_due)
     done = (job.values for _, jobs in experiments for job in jobs if job.outcome == "succeeded")
     return rows, [*judge.warnings, *unchecked_calls(done)]

@@ -230,10 +230,12 @@ class Summaries:
             summary, printed = summaries.get(job.node, _NONE), logs.get(job.node, Printed())
             is_excused = job.group in gangs_with_file or job.result in {None, "cancelled"}
             fault = "" if is_excused and not summary.version else summary.fault
-            notes = [_failure_of_call(job) or fault, *printed.doubts]
+            early_failure = None if printed.series else _failure_before_command(job)
+            notes = [_failure_of_call(job) or early_failure or fault, *printed.doubts]
             if patterns := groups[job.group].scalars if job.group in groups else {}:
                 summary = printed.added_to(summary, patterns)
                 is_due = job.node in logs and (_is_over(job) or job.state == "running")
+                is_due = is_due and not early_failure
                 if printed.series or (is_due and job.group not in gangs_with_lines):
                     notes.append(printed.unmatched(patterns, is_over=_is_over(job)))
             at = min(filter(None, (times.get(job.node), printed.at)), default=None)
@@ -242,7 +244,7 @@ class Summaries:
                 notes.append("newer numbers need a reconciler")
             duration = durations.get(job.node) or job.duration
             facts = job.node, job.values, job.state, duration, job.cost, summary.numbers
-            notes += notes_of(job)
+            notes += () if early_failure else notes_of(job)
             return JobRow(*facts, (*notes,), bool(job.stale), series=summary.series, age=age)
 
         return [*map(row, jobs)]
@@ -433,6 +435,11 @@ def unchecked_calls(rows: Iterable[dict[str, str]]) -> tuple[str, ...]:
 
 def _is_call(row: dict[str, str]) -> bool:
     return row.keys() == {"function", "call"}
+
+
+def _failure_before_command(job: NodeView) -> str | None:
+    """Return why the job failed, if its command did not get to run."""
+    return job.error if job.result == "failed" and job.duration is None else None
 
 
 def _failure_of_call(job: NodeView) -> str | None:

@@ -112,3 +112,27 @@ def test_the_jobs_of_a_killed_run_count_against_the_budget(resumed, total):
     kept, own = DONE | {"start": "earlier", "cost": 5}, DONE | {"start": "s", "cost": 2}
 
     assert spent_in([ended, start("ab", resumed=resumed, a=kept, b=own)]) == total
+
+
+NEVER_RAN = FAILED | {"never_ran": True}
+
+
+@pytest.mark.parametrize(
+    ("end", "verdict", "outcome"),
+    [
+        (NEVER_RAN, Done(), "succeeded"),
+        (NEVER_RAN, Done(unknown=("code",)), "failed"),
+        (NEVER_RAN, Stale((CodeChanged(),)), "failed"),
+        (NEVER_RAN | {"outputs": "t-0"}, Done(), "failed"),
+        (NEVER_RAN | {"outcome": "cancelled"}, Done(), "cancelled"),
+        (FAILED, Done(), "failed"),
+    ],
+)
+def test_a_failure_before_the_command_gives_way_only_to_a_current_success(end, verdict, outcome):
+    again = start("a", resumed=True, a=end)
+    standing = standing_in([FINISHED, again, again], past_false_starts=True)
+    assessment = Assessment({}, dict.fromkeys(standing.records, verdict))
+
+    records = still_counting(standing, assessment)
+
+    assert {job.id: job.outcome for job in records.values()} == {"a": outcome, "b": "succeeded"}

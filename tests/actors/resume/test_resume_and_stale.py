@@ -511,3 +511,29 @@ def test_the_refusal_of_stale_on_a_live_run_says_how_to_repeat_a_group(user):
     user("up -d --keep")
 
     assert "restart GROUP" in user("up --stale", code=2)
+
+
+def test_undoing_an_edit_that_broke_the_setup_repeats_nothing(user):
+    # given a finished sweep, and a repeat that failed before any command
+    def write(setup):
+        keys = f"setup = '{setup}'\nscalars.loss = 'loss {{}}'"
+        write_sweep(user, "ab", then="echo loss 0.25", keys=keys)
+
+    write("true")
+    user("up")
+    ran(user)
+    write("exit 7")
+    user("up --stale", code=5)
+    for table in user("results"), user("results --all"):
+        assert "`setup`" in table
+    assert "no line matches" not in user("results")
+    assert "1 failed" in user("plan --stale")
+
+    # when the edit is undone
+    write("true")
+    assert "1 failed" in user("plan --resume")
+    user("up --stale")
+
+    # then the first results are back
+    assert (ran(user), best()) == ([], ["a-old", "b-old"])
+    assert user("results").count("0.25") == 2
