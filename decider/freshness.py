@@ -413,7 +413,8 @@ class _Present(NamedTuple):
         if files is not None and (files.changed or files.removed or files == Difference()):
             yield CodeChanged(files)
         if _differs(self._command_of(old), now.command):
-            yield CommandChanged()
+            before, after = ((made.settings or Settings()).requirements for made in (old, now))
+            yield CommandChanged(has_new_requirements=before != after)
         if _differs(old.env_file, now.env_file):
             yield EnvFileChanged()
         if old.settings and now.settings:

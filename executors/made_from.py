@@ -180,6 +180,7 @@ def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
         outputs=tuple(boot.lifecycle.outputs) if boot.lifecycle else (),
         has_mounts=bool(boot.mounts),
         shards=boot.matrix_files.shards if boot.matrix_files else 0,
+        requirements=boot.lifecycle.requirements_digest if boot.lifecycle else "",
     )
 
 

@@ -60,6 +60,8 @@ class Settings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     has_mounts: bool = False
     shards: int = 0
     """The number of tasks among which `files` in a `matrix` has dealt its files."""
+    requirements: str = ""
+    """The digest of `requirements`.  The command's digest covers it, but cannot name the cause."""
 
 
 class EarlierStep(Struct, frozen=True, omit_defaults=True, gc=False):

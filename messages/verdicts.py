@@ -36,6 +36,8 @@ class CodeChanged(Struct, frozen=True, gc=False, tag=True):
 class CommandChanged(Struct, frozen=True, gc=False, tag=True):
     """The command has changed, or its setup, requirements, image or variables."""
 
+    has_new_requirements: bool = False
+
 
 class EnvFileChanged(Struct, frozen=True, gc=False, tag=True):
     """A non-secret variable in a job's `env_file` has changed."""

@@ -122,7 +122,8 @@ def returning_to(
         verdict = progress.assessment.verdicts[task]
         if isinstance(verdict, Cancelled):
             continue  # Removing its whole group has undone that.
-        if mode.resumes or not (isinstance(verdict, Stale) and CommandChanged() in verdict.reasons):
+        reasons = verdict.reasons if isinstance(verdict, Stale) else ()
+        if mode.resumes or not any(isinstance(reason, CommandChanged) for reason in reasons):
             kept.append(progress.records[task])
     if not kept:
         return None

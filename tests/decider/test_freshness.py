@@ -135,6 +135,11 @@ class Pipeline:
         (made(inputs={"data": "added"}), NOW, stale(InputChanged("data", ADDED))),
         (made(inputs={"data": "~metadata"}), NOW, Done(("inputs",))),
         (made(command="with paths", inputs=None), NOW, Done(("command", "inputs"))),
+        (
+            made(command="old", settings=Settings(requirements="old")),
+            replace(NOW, settings=Settings(requirements="new")),
+            stale(CommandChanged(has_new_requirements=True)),
+        ),
         (made(BARE, command="old", inputs=None), BARE, stale(CommandChanged())),
         (made(checkpoint=(NOW,)), NOW, Done()),
         (made(checkpoint=(made(code="added"),)), NOW, Done()),
