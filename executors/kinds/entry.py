@@ -7,7 +7,7 @@ import msgspec
 from cluster_reconciler.executors.kinds import ONCE_FREE, PLUG_IN, kind_of
 from cluster_reconciler.executors.kinds.kind import Values
 from cluster_reconciler.executors.redaction.secret_references import is_reference
-from cluster_reconciler.executors.redaction.secret_words import without_secrets
+from cluster_reconciler.executors.redaction.secret_words import without_evident_secrets
 
 
 class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
@@ -92,7 +92,8 @@ class ProviderEntry:  # noqa: PLW1641  # its tables have no hash either
         arguments = {
             name: value
             for name, value in self.arguments.items()
-            if not is_reference(str(value)) and without_secrets(str(value), name) == str(value)
+            if not is_reference(str(value))
+            and without_evident_secrets(str(value), name) == str(value)
         }
         return {"kind": self.kind, **settings, **arguments}
 

@@ -7,6 +7,7 @@ narrower than those for commands, which would take `tokenizer = load()` for a se
 import re
 from collections.abc import Iterable
 
+from cluster_reconciler.executors.redaction.logins import keys_in
 from cluster_reconciler.executors.redaction.secret_references import (
     looks_like_secret,
     parts_to_hide,
@@ -68,6 +69,7 @@ def _may_show_secret(name: str, changes: str) -> bool:
         _SECRET_FILE.search(f"/{name}")
         or _IN_ANY_FILE.search(text)
         or (not name.endswith(".py") and _UNQUOTED.search(text))
+        or keys_in(text)
         or looks_like_secret(text)
         or any(
             looks_like_secret(word) and not _CLASS_NAME.fullmatch(word)

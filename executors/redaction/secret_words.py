@@ -10,12 +10,14 @@ from functools import lru_cache
 from typing import Any
 
 from cluster_reconciler.executors.redaction.handed_over import environment
+from cluster_reconciler.executors.redaction.logins import keys_among, keys_in
 from cluster_reconciler.executors.redaction.secret_references import (
     LITERAL,
     MASK,
     MASKED_LENGTH_MIN,
     is_reference,
     looks_like_secret,
+    mask,
 )
 from cluster_reconciler.messages import BootSpec
 
@@ -107,6 +109,7 @@ def secrets_of(boot: BootSpec, env: Mapping[str, str]) -> tuple[str, ...]:
     }
     if boot.env_file:
         named |= secrets_among({name: env[name] for name in env.keys() - boot.env.keys()})
+    named |= keys_among(env, "\n".join((*_commands_of(boot), *boot.args)))
     return tuple(sorted(named.union(literal_secrets(boot))))
 
 
@@ -129,10 +132,13 @@ def secrets_among(
 
 def literal_secrets(boot: BootSpec) -> tuple[str, ...]:
     """Return what looks like a secret in the commands and arguments."""
+    return _literal_secrets(_commands_of(boot), tuple(boot.args))
+
+
+def _commands_of(boot: BootSpec) -> tuple[str, ...]:
     check = (boot.ready.command or boot.ready.http) if boot.ready is not None else ""
     setup = boot.lifecycle.setup if boot.lifecycle is not None else ""
-    commands = (*boot.verify_commands, boot.start_swactor_command, check, setup, boot.before_stop)
-    return _literal_secrets(commands, tuple(boot.args))
+    return (*boot.verify_commands, boot.start_swactor_command, check, setup, boot.before_stop)
 
 
 @lru_cache(maxsize=64)
@@ -143,6 +149,7 @@ def _literal_secrets(commands: tuple[str, ...], args: tuple[str, ...]) -> tuple[
         *zip(args, words_without_secrets(args), strict=True),
     ]
     parts = {part for text, shown in plain_and_masked for part in _hidden_parts(text, shown)}
+    parts |= keys_in("\n".join((*commands, " ".join(args))))
     passwords = {password for part in parts for password in _PASSWORD.findall(part)}
     return tuple(sorted(parts | passwords))
 
@@ -152,6 +159,14 @@ def without_secrets(text: str, name: str = "") -> str:
     `env:NAME` stay visible.
 
     `name` is the variable or option whose value the text is.
+    """
+    return mask(without_evident_secrets(text, name), keys_in(text, name))
+
+
+def without_evident_secrets(text: str, name: str = "") -> str:
+    """Mask the text as `without_secrets` does, except for the keys that `keys_in` finds.
+
+    Use this for what is compared with a stored value, which a better guess must not change.
     """
     named = name and not _PATH_NAME.search(name) and not _VARIABLE.fullmatch(text)
     if named and looks_like_secret(text, name.lstrip("-")):
@@ -211,7 +226,8 @@ def words_without_secrets(words: Sequence[str]) -> tuple[str, ...]:
     for number in range(client + 1, len(words)):
         if words[number].startswith("-p") and words[number] != "-p":
             shown[number] = f"-p{MASK}"
-    return tuple(shown)
+    keys = keys_in(" ".join(words))
+    return tuple(mask(word, keys) for word in shown)
 
 
 def value_without_secrets(values: Mapping[KeyPath, Any], key_path: KeyPath) -> Any:  # noqa: ANN401

@@ -12,6 +12,7 @@ from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import full_path, full_reference
+from cluster_reconciler.executors.redaction.logins import keys_among
 from cluster_reconciler.executors.redaction.secret_references import (
     LITERAL,
     ReferenceUnresolved,
@@ -104,11 +105,14 @@ def _judge_secrets(document: Document, path: Path, group: GroupTable) -> None:
     Such a value cannot be masked in the records, because it identifies its task.
     """
     secrets = parts_to_hide(_secrets_of(document, group))
+    command = group.short.get("command") or group.boot.start_swactor_command
+    commands = f"{group.short.get('setup') or ''}\n{command}"
     names = {
         name
         for name, value in _written_values(group)
         if any(secret in value for secret in secrets)
         or looks_like_secret(LITERAL + value, HARMLESS_NAME.sub("", name))
+        or keys_among({name: value}, commands)
     }
     cause = "this seems to hold a secret, and matrix values are never masked in results and records"
     for name in sorted(names):

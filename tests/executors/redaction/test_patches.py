@@ -24,6 +24,7 @@ def patch(name, line):
         ("a.ipynb", r'"token = \"hunter2\""'),
         ("a.yaml", "password: hunter2"),
         ("a.sh", "login --token hunter2"),
+        ("cluster.toml", f'setup = "wandb login {"a1" * 20}"'),
         ("a.txt", "-----BEGIN RSA PRIVATE KEY-----"),
     ],
 )
@@ -42,6 +43,7 @@ def test_a_file_that_may_contain_a_secret_is_omitted_from_a_git_patch(name, line
         ("a.py", "pad_token = '<pad>'"),
         ("a.py", "model = T5ForConditionalGeneration(config)"),
         ("a.py", "token = os.environ['HF_TOKEN']"),
+        ("cluster.toml", f'setup = "git checkout {"a1" * 20}"'),
         ("a.yaml", "max_tokens: 4096"),
         ("a.toml", 'env.HF_TOKEN = "env:HF_TOKEN"'),
     ],
