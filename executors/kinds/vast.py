@@ -29,7 +29,8 @@ from cluster_reconciler.messages.addresses import group_of, named_node, named_po
 
 def _check_image(findings: Findings, key_path: Path, image: str) -> None:
     if image and (image.split() != [image] or len(image) > requirements.IMAGE_MAX):
-        findings.fault(key_path, 'the name of an image, such as "pytorch/pytorch"', quoted(image))
+        expected = f'the name of an image, such as "{requirements.EXAMPLE_IMAGE}"'
+        findings.fault(key_path, expected, quoted(image))
     elif prefixed := re.fullmatch(r"docker:(?!\d+/)(.*[:/].*)", image):  # "docker:24" is an image.
         hint = f"write {quoted(prefixed[1])}"
         findings.fault(key_path, "the name of an image without `docker:`", quoted(image), hint=hint)
@@ -121,7 +122,11 @@ class GroupKeys(login.ChoiceKeys, total=False):
 class _ContainerKeys:
     image: Annotated[
         str | None,
-        Key('The image, such as "pytorch/pytorch".', to="shape.image", check=_check_image),
+        Key(
+            f'The image, such as "{requirements.EXAMPLE_IMAGE}".',
+            to="shape.image",
+            check=_check_image,
+        ),
     ]
     ports: Annotated[
         Texts | NumbersToo | None,
@@ -184,7 +189,7 @@ class _Vast(login.CloudKind):
     also_reads = ("shape.gpu_name", "shape.provider_labels")
     extras = {"vast": "httpx", "ssh": "asyncssh"}
     unread = "a vast provider does not read this; remove it"
-    example_image = "pytorch/pytorch"
+    example_image = requirements.EXAMPLE_IMAGE
 
     def make(self, request: Request) -> Provider:
         from cluster_reconciler.executors.providers.vast import VastProvider

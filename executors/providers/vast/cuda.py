@@ -10,7 +10,11 @@ OLDEST_GPUS = (13.0, 750, "Turing"), (12.0, 500, "Maxwell")
 """Each release that dropped GPUs, newest first, with the oldest architecture that it kept."""
 NEW_GPUS = (11.0, 800, "Ampere"), (11.8, 900, "Hopper"), (12.8, 1000, "Blackwell")
 """The first release for each architecture, oldest first.  Ada is missing: it runs Ampere's code."""
+OLDEST_FOR_PYTORCH = 12.8, 750, "Turing"
+"""PyTorch's builds drop GPUs before CUDA does: those for 12.8 lack Pascal, and since 2.11 Volta."""
 
+_UNTAGGED_PYTORCH = re.compile(r"(docker\.io/)?pytorch/pytorch(:latest)?")
+"""Matches the names of an image that has stayed at PyTorch 2.2.1 with CUDA 12.1."""
 _RELEASE = re.compile(
     r"(?<![a-z])(?:cuda[-_:]?|cu)(?P<major>1[0-9])(?:[._]?(?P<minor>[0-9]))?(?![0-9])"
 )
@@ -21,8 +25,15 @@ def release_in(image: str) -> tuple[float, float] | None:
 
     The two differ only for a name without a minor version, such as "jax:cuda12".
     """
+    if _UNTAGGED_PYTORCH.fullmatch(image):
+        return 12.1, 12.1
     found = _RELEASE.search(image.rpartition("/")[2].lower())
     if found is None:
         return None
     major, minor = found["major"], found["minor"]
     return float(f"{major}.{minor or 0}"), float(f"{major}.{minor or 9}")
+
+
+def is_pytorch(image: str) -> bool:
+    """Return whether the image is named after PyTorch, as "vastai/pytorch:cuda-12.8.1-auto" is."""
+    return "pytorch" in image.rpartition("/")[2].lower()

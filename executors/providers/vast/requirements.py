@@ -23,6 +23,7 @@ DURATION_S, FINISH_DURATION_S = 24 * 3600.0, 7 * 24 * 3600.0
 """The default seconds for which an offered machine must stay available.  FINISH_DURATION_S applies
 to jobs that finish without a reconciler, whose results may wait on the machine for days.
 """
+EXAMPLE_IMAGE = "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime"
 PORTS_MAX = 63
 """The most ports that a group may open.  An instance has at most 64, and SSH takes one."""
 NO_GANG = (
@@ -147,7 +148,7 @@ def requirements_of(shape: DesiredNodeShape, *, finishes_jobs: bool = False) -> 
     if not gpus:
         raise _wrong("gpu", EXPECTED, options.gpu)
     if not shape.image:
-        raise _wrong("image", 'an image, such as "pytorch/pytorch"', "")
+        raise _wrong("image", f'an image, such as "{EXAMPLE_IMAGE}"', "")
     texts = options.ports.split()
     if not all(map(is_port, texts)) or len(texts) > PORTS_MAX:
         raise _wrong("ports", f"at most {PORTS_MAX} port numbers", options.ports)
@@ -265,10 +266,16 @@ def _image_requirements(image: str, options: VastOptions, model: str) -> Iterato
 
     if not options.min_cuda:
         yield needs(f"a driver for CUDA {lowest}", "cuda_max_good", "gte", lowest)
-    for since, capability, name in cuda.OLDEST_GPUS:
-        if lowest >= since:
-            yield needs(f"{name} or later", "compute_cap", "gte", capability)
-            break
+    oldest = [(capability, name) for since, capability, name in cuda.OLDEST_GPUS if lowest >= since]
+    since, capability, name = cuda.OLDEST_FOR_PYTORCH
+    # A user who names an older GPU may have a build of PyTorch that supports it.
+    if cuda.is_pytorch(image) and not model and lowest >= since and oldest[0][0] < capability:
+        what = f"{name} or later"
+        key = f"image (PyTorch for CUDA {lowest} needs {what}, unless gpu names a model)"
+        yield Requirement(key, "compute_cap", "gte", capability, for_image=what)
+    elif oldest:
+        capability, name = oldest[0]
+        yield needs(f"{name} or later", "compute_cap", "gte", capability)
     # A user who names a newer GPU may install the libraries for it in `setup`.
     for since, capability, name in () if model else cuda.NEW_GPUS:
         if highest < since:

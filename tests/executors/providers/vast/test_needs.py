@@ -182,6 +182,7 @@ GENERATIONS = [
     offer(4, gpu_name="RTX 5090", compute_cap=1200, cuda_max_good=13.1),
 ]
 CUDA_13 = "pytorch/pytorch:2.9.0-cuda13.0-cudnn9-runtime"
+TORCH_12_8 = "pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime"
 
 
 @pytest.mark.parametrize(
@@ -192,6 +193,16 @@ CUDA_13 = "pytorch/pytorch:2.9.0-cuda13.0-cudnn9-runtime"
         (CUDA_13, {"min_cuda": "13"}, "503 504"),
         ("nvcr.io/nvidia/cuda:13.1.0-base-ubuntu24.04", {}, "504"),
         ("vastai/base-image:cuda-12.8.1-auto", {}, "501 503 504"),
+        (TORCH_12_8, {}, "503 504"),
+        (TORCH_12_8, {"gpu": "16GB"}, "503 504"),
+        (TORCH_12_8, {"gpu": "P40"}, "501"),
+        (TORCH_12_8, {"min_cuda": "12.6"}, "501 503 504"),
+        ("vastai/pytorch:cuda-12.9.1-auto", {}, "503 504"),
+        ("pytorch/pytorch:2.8.0-cuda12.6-cudnn9-runtime", {}, "501 503"),
+        ("pytorch/pytorch", {}, "501 502 503"),
+        ("pytorch/pytorch:latest", {"gpu": "5090"}, "504"),
+        ("pytorch/pytorch:latest", {"min_cuda": "12.8"}, "501 503 504"),
+        ("vastai/pytorch", {}, "501 502 503 504"),
         ("lab:5000/a:v1-cu124", {}, "501 503"),
         ("a:cu124", {"min_cuda": "12.2"}, "501 502 503"),
         ("a:cu124", {"min_cuda": "12.8"}, "501 503 504"),
@@ -219,6 +230,18 @@ def test_the_error_says_why_the_only_offer_is_passed_over(fake, number, cause):
 
     with pytest.raises(ProviderError, match=cause):
         machines_of(fake).offers(DesiredNodeShape(CUDA_13))
+
+
+def test_the_error_and_offers_say_that_pytorch_needs_a_newer_gpu_than_its_cuda(fake):
+    machines, shape = machines_of(fake), DesiredNodeShape(TORCH_12_8)
+    fake.offers = [GENERATIONS[1]]
+    with pytest.raises(ProviderError, match=r"PyTorch for CUDA 12\.8 needs Turing.*names a model"):
+        machines.offers(shape)
+
+    fake.offers = GENERATIONS
+    first, *_ = machines_of(fake).offers(shape)
+
+    assert first.details["image needs"] == "a driver for CUDA 12.8, Turing or later"
 
 
 def test_offers_show_what_the_image_needs_and_a_low_min_reliability_admits_deverified_hosts(fake):
