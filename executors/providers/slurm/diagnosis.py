@@ -71,6 +71,7 @@ def findings(
         yield _state_dir(clients, python, state_dir)
     except ProviderError as error:
         yield _failed("state_dir", error)
+    yield _secrets(clients)
     for group in groups:
         topic = f"group {group.group_id}"
         try:
@@ -124,6 +125,32 @@ def _state_dir(clients: Clients, python: str, state_dir: str) -> Finding:
         f"on {clients.host_name}, {cause}",
         "set `state_dir` to a folder that you can write; if the compute nodes cannot write this "
         "one either, every node fails",
+    )
+
+
+def _secrets(clients: Clients) -> Finding:
+    """Say who can read the secrets in a job's environment, which Slurm stores in clear.
+
+    `PrivateData` makes no difference to that.  Neither does `job_script` alone, because no batch
+    script has a secret in clear.
+    """
+    try:
+        config = clients.output("scontrol", "show", "config")
+    except ProviderError as error:
+        text = f"it is unknown who can read those of your jobs: {error.cause_and_advice().cause}"
+        advice = "ask the site whether AccountingStoreFlags has job_env"
+        return Finding("secrets", "warning", text, advice)
+    if not re.search(r"(?mi)^AccountingStoreFlags\s*=.*\bjob_env\b", config):
+        text = "besides you, only the cluster's administrators can read those of your jobs"
+        return Finding("secrets", "ok", text)
+    return Finding(
+        "secrets",
+        "warning",
+        "Slurm's database keeps each job's environment (AccountingStoreFlags=job_env), so your "
+        "account's coordinators, Slurm's operators and the administrators can read the secrets in "
+        "it, also after the job has ended",
+        "keep a secret that they must not see in a file that only you can read, and let the "
+        "command read it there",
     )
 
 

@@ -15,7 +15,7 @@ __all__ = ["project"]
 pytestmark = pytest.mark.server
 JOB = 'command = "true"\nrestart = "never"'
 PARTITIONS = "PartitionName=wide Nodes=ALL MinNodes=2\nPartitionName=narrow Nodes=ALL MaxNodes=1"
-SLURM = {"hosts": 2, "accounting": True, "settings": PARTITIONS}
+SLURM = {"hosts": 2, "accounting": True, "settings": f"{PARTITIONS}\nAccountingStoreFlags=job_env"}
 
 
 def submit(slurm, *options):
@@ -203,3 +203,22 @@ def test_doctor_command_reports_a_slurm_partition_that_denies_the_users_account_
     assert "change `account` or `partition`" in said
     assert "change `qos` or `partition`" in said
     assert re.findall(r"group (\w): Slurm would accept", said) == ["w", "g", "h", "i"]
+
+
+def test_doctor_says_that_a_coordinator_can_read_the_secrets_of_jobs_and_one_can(project, slurm):
+    project.write(JOB)
+    job = submit(slurm, "--export=ALL,TOKEN=hunter2")
+    sacct = "sacct", "--allusers", f"--jobs={job}", "--env-vars"
+    slurm.until(lambda: "hunter2" in slurm.admin(*sacct))
+
+    def colleague_reads():
+        as_colleague = "setpriv", "--reuid=daemon", "--regid=daemon", "--clear-groups"
+        return "hunter2" in (slurm.admin(*as_colleague, *sacct, check=False) or "")
+
+    said = " ".join(project.run("doctor").split())
+
+    assert "(AccountingStoreFlags=job_env), so your account's coordinators" in said
+    with changed(slurm, "sacctmgr -i add user daemon account=lab", "sacctmgr -i del user daemon"):
+        assert not colleague_reads()
+        slurm.admin("sacctmgr", "-i", "add", "coordinator", "account=lab", "names=daemon")
+        slurm.until(colleague_reads)

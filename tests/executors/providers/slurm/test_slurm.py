@@ -188,6 +188,7 @@ def test_slurm_doctor_checks_each_group_without_submitting_jobs(project, slurm):
 
     assert "the login to login works" in said
     assert "state_dir: it can be written on login" in said
+    assert "secrets: besides you, only the cluster's administrators can read" in said
     assert "group w: Slurm would accept its jobs, and start one in partition p" in said
     assert "group long: time = 2h is above the partition's limit of 1:00:00" in said
     assert re.search("group big: Slurm refuses the job: .*(Memory|not available)", said)
