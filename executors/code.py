@@ -150,7 +150,7 @@ def inputs_tree(
             if not is_folder(sources.get("outputs", "")):
                 put("outputs", os.path.realpath(folder))  # Only its mode and time are used.
             top = f"outputs/{os.path.basename(given)}"
-            put(top, os.path.realpath(folder))
+            put(top, f"{folder}/")  # The slash follows a link.
             put_content(f"{top}/", folder)
         # A fetched file may be a hard link to that of a local node, which is removed meanwhile.
         lister = Lister(checks_ctime=False)

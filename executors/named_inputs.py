@@ -7,6 +7,7 @@ import glob
 import os
 import stat
 from collections.abc import Iterator, Mapping
+from functools import cache
 from threading import Event
 
 from cluster_reconciler.executors.matrix_files import left_out_for
@@ -42,16 +43,22 @@ def add_to(lister: Lister, inputs: Mapping[str, str], stop: Event | None = None)
     An input that is itself a symbolic link is followed.  Links inside a folder stay links.
     """
     folders = {entry.path for entry in lister.tree.entries if stat.S_ISDIR(entry.mode)}
+    real_folder = cache(os.path.realpath)  # A shard has many files in few folders.
     for name, source in sorted(inputs.items()):
-        source_stat = _stat_of_input(source)
-        for folder in (folder for folder in above(name) if folder not in folders):
+        source_stat = os.lstat(source)
+        if stat.S_ISREG(source_stat.st_mode):
+            parent, file = os.path.split(source)
+            real = os.path.join(real_folder(parent), file)
+        else:
+            source_stat, real = _stat_of_input(source), os.path.realpath(source)
+        parents = () if name.rpartition("/")[0] in folders else above(name)
+        for folder in (folder for folder in parents if folder not in folders):
             folders.add(folder)
             lister.tree.entries.append(
                 Entry(folder, stat.S_IFDIR | 0o755, 0, source_stat.st_mtime_ns)
             )
-        real = os.path.realpath(source)
         lister.add(name, real, source_stat)
-        for path, child in content_of(real):
+        for path, child in content_of(real) if stat.S_ISDIR(source_stat.st_mode) else ():
             if stop is not None and stop.is_set():
                 raise InterruptedError("it was stopped")
             lister.add(f"{name}/{path}", child.path, child.stat(follow_symlinks=False))

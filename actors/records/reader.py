@@ -67,18 +67,23 @@ class Content(Struct):
     faults: list[str] = []
 
 
-def read_file(path: str) -> Content:
+def read_file(path: str, kept: dict[bytes, JobRecord] | None = None) -> Content:
     """Parse a file of job records, listing unusable lines in the result's `faults`.
 
-    A missing file counts as empty.
+    A missing file counts as empty.  A start repeats the line of each job that it keeps.  Such lines
+    are collected in `kept`, so that they need no decoding in the next file.
     """
+    name = os.path.basename(path)
     content = Content()
     damaged = []
     newer = []
     try:
         for number, line in _without_conflicts(_lines(path)):
             try:
-                records = [decoded(line)]
+                record = (kept and kept.get(line)) or decoded(line)
+                if kept is not None and isinstance(record, JobRecord) and record.start not in name:
+                    kept[line] = record
+                records = [record]
             except NewerLine:
                 records = []
                 newer.append(str(number))
@@ -275,8 +280,10 @@ class Records:
 
     @cached_property
     def _by_fetch(self) -> list[JobRecord]:
-        jobs = (job for start in self.starts for job in start.jobs.values())
-        return sorted(jobs, key=lambda job: self.ordered_time(job.start, job.fetched_at))
+        jobs = [job for start in self.starts for job in start.jobs.values()]
+        # The starts that keep a job share its record, which is listed at its last place only.
+        once = reversed({id(job): job for job in reversed(jobs)}.values())
+        return sorted(once, key=lambda job: self.ordered_time(job.start, job.fetched_at))
 
     def ordered_time(self, start: str, at: datetime | None) -> datetime:
         """Return the time by which to sort an event that the start with this id has dated `at`.
@@ -352,12 +359,13 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     starts: dict[str, RecordedStart] = {}
     faults: list[str] = []
     job_homes: dict[str, str] = {}
+    kept: dict[bytes, JobRecord] = {}
     for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
         folder = f"{home}/{origins.RESULTS}"
         for name in _files_in(folder, faults):
             if only and not re.search(rf"\b{re.escape(only)}(\b|_)", name):
                 continue
-            content = read_file(f"{folder}/{name}")
+            content = read_file(f"{folder}/{name}", None if only else kept)
             faults += content.faults
             if not (content.start or content.jobs):
                 if not (content.faults or only):  # A run that is up may be about to fill its file.

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import stat
 import tempfile
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -118,10 +119,15 @@ class KeptFiles:
         """Copy the logs of these jobs to the new run's folder, as far as they still exist."""
         own = (past for past in ended_runs(folder) if past.origin().name in {self._loaded.name, ""})
         archived = {start_id(past.store): past.path for past in own}
+        beside_records: dict[tuple[str, str], Path | None] = {}
         for job in jobs:
             name = job.ran_as or job.node
-            runs = filter(None, (self._found.logs_of(job), archived.get(job.start)))
+            if (start := (self._found.home_of(job), job.start)) not in beside_records:
+                beside_records[start] = self._found.logs_of(job)
+            runs = filter(None, (beside_records[start], archived.get(job.start)))
             for source in (output_folder(run, name) for run in runs):
+                if job.outcome == "succeeded" and _is_blank(source):
+                    continue
                 _copy_log(source, output_folder(folder.path, job.node))
                 if parts(source):  # Otherwise only the numbers of the log were kept there.
                     break
@@ -199,6 +205,18 @@ def _link(source: str, target: str) -> None:
         os.link(source, target)
     except OSError:
         shutil.copy2(source, target)
+
+
+def _is_blank(log: Path) -> bool:
+    """Return whether the log is missing, or shows only that one try has printed nothing."""
+    try:
+        names = os.listdir(log)
+        if len(names) != 1:
+            return False
+        info = os.lstat(f"{log}/{names[0]}")
+        return stat.S_ISREG(info.st_mode) and not info.st_size
+    except OSError:
+        return True
 
 
 def _copy_log(source: Path, target: Path) -> None:

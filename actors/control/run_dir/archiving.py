@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from cluster_reconciler.actors.control.run_dir.archive import (
     leads_to_old_path,
 )
 from cluster_reconciler.actors.control.run_dir.folder import ENDED_RUNS, RunFolder
+from cluster_reconciler.executors.providers.state_dir import private
 
 RUNS_MAX = 50
 BYTES_MAX = 512 * 1024 * 1024
@@ -21,6 +23,8 @@ BYTES_MAX = 512 * 1024 * 1024
 never the latest one.
 """
 
+_SIZE = "size"
+"""The file in an archived run's folder that notes its bytes, so that they are counted once."""
 _KEPT = {
     "output",
     "events",
@@ -43,9 +47,9 @@ def archive(folder: RunFolder) -> None:
     # Do the slow pruning first: once the folder moves, clients assume that the reconciler has
     # exited.
     earlier = ended_runs(folder)
-    size = _size_of(folder.path) if earlier else 0
+    size = own_size = _size_of(folder.path, _KEPT) if earlier else 0
     for number, past in enumerate(earlier, 1):
-        size += _size_of(past.path)
+        size += _archived_size(past.path)
         is_due = number >= RUNS_MAX or size > BYTES_MAX or has_expired(past)
         if is_due and not leads_to_old_path(past) and _secure_results(past):
             shutil.rmtree(past.path, ignore_errors=True)
@@ -64,6 +68,8 @@ def archive(folder: RunFolder) -> None:
                 path.unlink()
         if record := RunFolder(target).record():  # Its files may spell out secrets.
             RunFolder(target).write_record(replace(record, version=1, files={}, providers={}))
+    if own_size:
+        _note_size(target, own_size)
 
 
 def _secure_results(folder: RunFolder) -> bool:
@@ -73,12 +79,26 @@ def _secure_results(folder: RunFolder) -> bool:
     return not intake.take_in_run(folder, skips_deleted=True)
 
 
-def _size_of(path: Path | str) -> int:
+def _archived_size(path: Path) -> int:
+    with suppress(OSError, ValueError):
+        return int((path / _SIZE).read_bytes())
+    size = _size_of(path, _KEPT)
+    _note_size(path, size)
+    return size
+
+
+def _note_size(path: Path, size: int) -> None:
+    with suppress(OSError), open(path / _SIZE, "wb", opener=private) as file:
+        file.write(b"%d" % size)
+
+
+def _size_of(path: Path | str, only: Container[str] | None = None) -> int:
     try:
         return sum(
             entry.stat(follow_symlinks=False).st_size
             + (_size_of(entry.path) if entry.is_dir(follow_symlinks=False) else 0)
             for entry in list(os.scandir(path))
+            if only is None or entry.name in only
         )
     except OSError:  # Another process is removing it.
         return 0

@@ -202,10 +202,12 @@ class WorkingFolder:
         in the user's project folder, into which other jobs' outputs are fetched.
         """
         here = os.path.join(self.path, "outputs")
+        is_new = not (self.workdir or os.path.lexists(here))
         absent = [
             source
             for source in life.inputs
-            if os.path.realpath(source)
+            if is_new
+            or os.path.realpath(source)
             != os.path.realpath(os.path.join(here, os.path.basename(source)))
         ]
         tree = partial(code.inputs_tree, replace(life, inputs=tuple(absent)), only=own)

@@ -7,13 +7,19 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control.run_dir import archiving
+from cluster_reconciler.actors.control.run_dir.archive import ended_runs
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs.journal import output_folder
+from cluster_reconciler.actors.records import reader
+from cluster_reconciler.actors.records.format import encoded
 from cluster_reconciler.actors.reports.status import cluster_status
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
 from cluster_reconciler.actors.testing.words import group, shape
 from cluster_reconciler.decider import ClusterState, expand_shape
 from cluster_reconciler.decider.lives.groups import Groups
+from cluster_reconciler.executors.named_inputs import add_to
+from cluster_reconciler.executors.node.trees.listing import Lister
 from cluster_reconciler.messages import ClusterShape, Lifecycle
 from cluster_reconciler.messages.records import JobRecord
 from tests.kits.decider.decider_words import T0
@@ -55,7 +61,7 @@ def test_a_kept_log_is_copied_privately_without_its_links_or_attributes(tmp_path
     (old / "lives/0.0").write_text("restart\n")
     (old / "2.0").symlink_to(old / "1.0")
     os.mkfifo(old / "3.0")
-    found = SimpleNamespace(logs_of=lambda _: tmp_path / "old")
+    found = SimpleNamespace(logs_of=lambda _: tmp_path / "old", home_of=lambda _: "")
     files = KeptFiles(SimpleNamespace(name="x"), found)
     job = JobRecord(id="a", run="x", group="t", node="t-0", outcome="succeeded")
     run = RunFolder(tmp_path / "runs/1")
@@ -72,3 +78,66 @@ def test_a_kept_log_is_copied_privately_without_its_links_or_attributes(tmp_path
     assert copied == {"1.0": "line\nmore\n", "lives/0.0": "restart\n"}
     assert [stat.S_IMODE(p.stat().st_mode) for p in (new, new / "1.0")] == [0o700, 0o600]
     assert times.call_count == 0
+
+
+def test_a_blank_log_of_a_success_is_not_copied(tmp_path):
+    for node in "t-0", "t-1":
+        output_folder(tmp_path / "old", node).mkdir(parents=True)
+        (output_folder(tmp_path / "old", node) / "1.0").touch()
+    found = SimpleNamespace(logs_of=lambda _: tmp_path / "old", home_of=lambda _: "")
+    good = JobRecord(id="a", run="x", group="t", node="t-0", outcome="succeeded")
+    bad = replace(good, id="b", node="t-1", outcome="failed")
+
+    KeptFiles(SimpleNamespace(name="x"), found).copy_logs([good, bad], RunFolder(tmp_path / "r/1"))
+
+    assert os.listdir(tmp_path / "r/1/output") == ["t-1"]
+
+
+def test_an_archived_run_is_measured_once_and_still_counts_for_the_limit(tmp_path):
+    def end_a_run():
+        run = RunFolder(tmp_path / "runs/1")
+        (run.path / "output").mkdir(parents=True)
+        (run.path / "output/log").write_bytes(bytes(100_000))
+        archiving.archive(run)
+        return len(ended_runs(run))
+
+    # given three archived runs
+    assert [end_a_run() for _ in range(3)] == [1, 2, 3]
+
+    # when a fourth ends, and there is room for only two
+    with patch.object(archiving, "BYTES_MAX", 290_000), counted(archiving, "_size_of") as walks:
+        left = end_a_run()
+
+    # then only its two folders were walked
+    assert (left, walks.call_count) == (2, 2)
+
+
+def test_a_job_that_many_starts_keep_is_decoded_once_for_them(tmp_path):
+    job = JobRecord(id="a", run="x", start="s0", group="t", node="t-0", outcome="succeeded")
+    (tmp_path / ".results").mkdir()
+    for number in range(5):
+        (tmp_path / f".results/s{number}.jsonl").write_bytes(encoded(job))
+
+    with counted(reader, "decoded") as decodings:
+        found = reader.read([str(tmp_path)])
+
+    assert [start.jobs for start in found.starts] == [{"a": job}] * 5
+    assert decodings.call_count == 2
+
+
+def test_the_files_of_a_shard_resolve_their_folder_once(tmp_path):
+    # given files behind a linked folder, of which one is a link itself
+    (tmp_path / "real").mkdir()
+    (tmp_path / "texts").symlink_to("real")
+    for name in "abc":
+        (tmp_path / "real" / name).write_text(name)
+    (tmp_path / "real/d").symlink_to("a")
+    lister = Lister()
+
+    with counted(os.path, "realpath") as lookups:
+        add_to(lister, {f"texts/{name}": f"{tmp_path}/texts/{name}" for name in "abcd"})
+
+    tree = lister.tree
+    sources = [tree.sources[entry.key].path for entry in tree.entries[1:]]
+    assert sources == [f"{tmp_path.resolve()}/real/{name}" for name in "abca"]
+    assert lookups.call_count == 2
