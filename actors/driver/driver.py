@@ -419,8 +419,11 @@ class Driver:
         """Return the time at which the driver last received a message or a new shape."""
         return self._now
 
-    def status(self, now: datetime) -> ClusterStatus:
-        """Return a snapshot of the cluster's status at this time."""
+    def status(self, now: datetime, *, is_own_thread: bool = False) -> ClusterStatus:
+        """Return a snapshot of the cluster's status at this time.
+
+        The driver's own thread may use the planner's counts, which saves a look at every job.
+        """
         warnings = (f"internal error: {self.defect}; please report it",) if self.defect else ()
         gangs, avoided = gang_warnings(self.state, self.desired), self.hosts.warnings(self.state)
         status = cluster_status(
@@ -432,6 +435,7 @@ class Driver:
             restarts=self._history.restarts,
             exit_codes=self._history.exit_codes,
             costs=self.costs,
+            groups=self.planning.groups(self.state, self.desired, now) if is_own_thread else None,
             requeue_at=self._wake,
             warnings=warnings + self.planning.warnings + gangs + avoided,
             retry=self._retry,
@@ -494,7 +498,7 @@ class Driver:
             case StatusQuery(jobs) if jobs is not None:
                 return self._tasks(jobs)
             case StatusQuery():
-                return self.status(self._now)
+                return self.status(self._now, is_own_thread=True)
             case _:
                 raise TypeError(f"no answer to {type(question).__name__}")
         return None

@@ -35,6 +35,7 @@ from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.allowances import IN_QUEUE, start_allowance
 from cluster_reconciler.decider.convergence import is_converged
 from cluster_reconciler.decider.life import Life
+from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.node import is_steady, row_of
 from cluster_reconciler.decider.retry import END_OF_TIME
 from cluster_reconciler.decider.state import needs_repair
@@ -285,6 +286,7 @@ def cluster_status(
     restarts: Mapping[LogicalNodeId, int] | None = None,
     exit_codes: Mapping[LogicalNodeId, int] | None = None,
     costs: Mapping[LogicalNodeId, float] | None = None,
+    groups: Groups | None = None,
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
@@ -293,12 +295,13 @@ def cluster_status(
 
     `plan` is the result of the latest reconcile pass, and helps to explain why nodes are waiting.
     `requeue_at` is the time of the next pass.  The four mappings give each node's history.
+    `groups` saves counting the jobs again.
     """
     held_back = frozenset(plan.held_back if plan is not None else ())
     exhausted = plan is not None and plan.allocator_exhausted
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
-    changes, lives = Changes(state, desired, now), Lives(state, desired, now, costs or {})
+    changes, lives = Changes(state, desired, now), Lives(state, desired, now, costs or {}, groups)
     order = StopOrder.of(state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:

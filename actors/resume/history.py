@@ -40,8 +40,12 @@ def standing_in(
     standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
     anew: set[TaskKey] = set()
     has_begun_anew = False
+    tasks: dict[int, TaskKey] = {}  # By `id`, because the starts that keep a job share its record.
+    listed, wanted = None, set[TaskKey]()
     for start in reversed(starts):
-        latest = start.latest()
+        jobs = start.jobs.values()
+        tasks |= {id(job): job.task for job in jobs if id(job) not in tasks}
+        latest = {tasks[id(job)]: job for job in jobs}
         # A plain `up` of nothing but finished tasks is no mistake: the user wants new results.
         if all(task in latest and latest[task].is_settled for task in anew):
             closed |= anew
@@ -62,8 +66,9 @@ def standing_in(
             elif job.outcome == "succeeded":
                 standing.records[task] = job
                 standing.asked_again.add(task)
-        wanted = tasks_of(start)
-        wanted_later.update(wanted, asked)
+        if (own := [(group.name, group.tasks) for group in start.record.groups]) != listed:
+            listed, wanted = own, tasks_of(start)
+            wanted_later.update(wanted, asked)
         anew = set() if start.record.is_continuation else wanted
         has_begun_anew |= not start.record.is_continuation
         if not any(group.rows for group in start.record.groups):  # No matrix can have grown.

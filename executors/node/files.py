@@ -707,8 +707,9 @@ def _made(folder: str, work: str, most: int, safe: Sequence[str]) -> list[str]:
         patterns = [*patterns, ".call-modules/**/*.py"]  # `call.py` unpacks these for a function.
         known = {*brought(folder, "code"), *brought(folder, "inputs"), *safe}
         known.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
+        prefix = len(os.path.join(work, ""))
         for _, entry in zip(range(100_000), _own_files(work)):
-            path = os.path.relpath(entry.path, work)
+            path = entry.path[prefix:]
             is_new = path not in known and entry.stat().st_mtime >= begun
             if is_new and not any(covers(pattern, path) for pattern in patterns):
                 created.append(path)

@@ -147,6 +147,19 @@ def test_only_tasks_that_never_began_are_withdrawn():
     assert world.states["g-2"] == "cancelled" and not world.commands("g-2")
 
 
+def test_a_status_query_uses_the_counts_of_the_planner(monkeypatch):
+    world = World(trials())
+    add(world, 1, 2, 3)
+    world.exit("g-0")
+    recounted = world.status()
+    monkeypatch.delattr("cluster_reconciler.decider.lives.groups.Groups.of")
+
+    world.cluster.tell(Asked(StatusQuery(), reply := Future()))
+    world.cluster.step()
+
+    assert reply.result(0) == recounted
+
+
 def test_a_row_for_a_pool_whose_setup_has_failed_is_skipped_with_the_cause():
     world = World(trials(restart="never", **POOL))
     add(world, 1)
