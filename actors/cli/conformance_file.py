@@ -8,6 +8,7 @@ from pathlib import Path
 
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.actors.trace.format import program_versions
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.redaction.secret_words import without_secrets
 
@@ -62,7 +63,7 @@ class ReportFile:
     def add(self, *lines: str) -> None:
         """Append the lines to the report file, with secrets and addresses redacted."""
         try:
-            self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private(self.path.parent)
             with self.path.open("a", encoding="utf-8") as file:
                 file.writelines(f"{anonymous(line)}\n" for line in lines)
         except OSError as error:

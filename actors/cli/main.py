@@ -8,9 +8,11 @@ from importlib import import_module
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options, Verb, make_parser
-from cluster_reconciler.actors.cli.controller.route import verb_for
+from cluster_reconciler.actors.cli.controller.route import report, verb_for
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
+from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
 
 _MODULES = {
     **dict.fromkeys(("ps", "status", "logs", "events", "wait", "down", "fetch"), "running.command"),
@@ -29,6 +31,8 @@ _MODULES = {
 
 Only the chosen subcommand's module is imported, so that the program starts quickly.
 """
+_WITHOUT_STATE = {"schema", "validate", "trace", "replay"}
+"""The subcommands that also work if the state directory is foreign."""
 
 
 def main(
@@ -99,6 +103,8 @@ def _run(
         parser.error(f"expected a verb: {', '.join(parser.verbs)}")
     elif options.verb in {"up", "run"} and options.no_wait and not options.detach:
         parser.error("--no-wait needs -d, which keeps the run in the background")
+    elif options.verb not in _WITHOUT_STATE and (refusal := foreign_state_refusal()):
+        return report(RequestRefused(refusal), options, output)
     else:
         verb = choose(options) or _own_verb(options.verb, options)
         imported()

@@ -33,6 +33,7 @@ from cluster_reconciler.actors.controller.login import (
 )
 from cluster_reconciler.actors.controller.release_files import own_files
 from cluster_reconciler.actors.controller.requests import MARK
+from cluster_reconciler.executors.node.trust import make_private
 
 QUICK_S, ANSWER_S = 10.0, 60.0
 _SCRIPT = """
@@ -285,7 +286,7 @@ def _through_transport(run: Controlled, opened: ExitStack) -> socket.socket:
         raise _failure(run, error.text if isinstance(error, Fault) else str(error)) from None
     with suppress(OSError):
         if words:
-            login_file(run.host).parent.mkdir(0o700, parents=True, exist_ok=True)
+            make_private(login_file(run.host).parent)
             login_file(run.host).write_text(json.dumps(words))
     return ours
 

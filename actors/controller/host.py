@@ -33,6 +33,7 @@ from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSou
 from cluster_reconciler.actors.controller import requests
 from cluster_reconciler.actors.controller.link import Broken, Link, Stream, in_background
 from cluster_reconciler.actors.controller.requests import Reply, send
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 
@@ -66,7 +67,7 @@ class _Host:
         self._chosen: dict[str | None, RunFiles] = {}
         self._dashboard = 0
         with suppress(OSError):  # With a full disk, `status` and `down` must still work.
-            os.makedirs(mirror.root, 0o700, exist_ok=True)
+            make_private(mirror.root)
             os.makedirs(mirror.of(begin.directory), exist_ok=True)
             # Mark the folder as a project, or a subcommand might select another project's run.
             if begin.project and not os.path.lexists(mirror.of(begin.project)):

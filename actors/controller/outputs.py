@@ -38,6 +38,7 @@ from cluster_reconciler.executors.node.trees.stream import (
     section,
     wanted_in,
 )
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common import staging
 from cluster_reconciler.executors.providers.common.base_folder import Base
@@ -228,7 +229,7 @@ def _is_home(result: Result) -> bool:
 def mark_as_home(result: Result) -> None:
     """Record that the user's machine has these outputs, so that they are not downloaded again."""
     with suppress(OSError):  # Without the marker, the next fetch just compares again.
-        _download_marker(result).parent.mkdir(0o700, parents=True, exist_ok=True)
+        make_private(_download_marker(result).parent)
         with open(_download_marker(result), "ab") as marker:
             marker.write(_node_of(result) + b"\n")
 

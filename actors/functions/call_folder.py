@@ -11,6 +11,7 @@ from pathlib import Path
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, run_folders, runs_dir
 from cluster_reconciler.actors.functions import call_files
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 
 UNUSED_S = 3600.0
@@ -27,8 +28,7 @@ class CallFolder:
         try:
             digest = sha256(ascii((name, str(here))).encode()).hexdigest()[:16]
             self.path = runs_dir().with_name("calls") / digest
-            for folder in self.path.parent.parent, self.path.parent, self.path:
-                folder.mkdir(0o700, parents=True, exist_ok=True)
+            make_private(self.path)
             _locks[self] = os.open(self.path, os.O_RDONLY)
             _lock(_locks[self])
             os.utime(self.path)

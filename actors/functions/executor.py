@@ -142,8 +142,15 @@ class ClusterExecutor(Executor):
         if not (row["call"] in follower.earlier_unfinished and path.exists()):
             call.save(path)
 
-        def read(folder: str, is_own: bool) -> object:
-            return read_outcome(folder, key, classes, trust=trust or is_own, warn=follower.warn)
+        def read(folder: str, is_own: bool, is_resumed: bool) -> object:
+            return read_outcome(
+                folder,
+                key,
+                classes,
+                trust=trust or is_own,
+                is_found=is_resumed and not trust,
+                warn=follower.warn,
+            )
 
         follower.add(OpenCall(future, row, read, call.unchecked, call.state))
         return future

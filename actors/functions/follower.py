@@ -23,7 +23,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.functions.errors import CallLost, RunEnded
-from cluster_reconciler.actors.functions.outcomes import FAILED, is_foreign, reads_of
+from cluster_reconciler.actors.functions.outcomes import FAILED, reads_of
 from cluster_reconciler.actors.functions.reuse import Reuse, after_each_cell
 from cluster_reconciler.actors.functions.waits import WORKING, Standstill, standstill_of
 from cluster_reconciler.actors.reports.staleness import reasons_text
@@ -82,8 +82,10 @@ class OpenCall(Struct):
 
     future: CallFuture[Any]
     row: dict[str, str]
-    read: Callable[[str, bool], object]
-    """Returns or raises the outcome in a folder, given whether the user's own machine made it."""
+    read: Callable[[str, bool, bool], object]
+    """Returns or raises the outcome in a folder, given whether the user's own machine made it,
+    and whether the call is resumed.
+    """
     unchecked: tuple[str, ...] = ()
     state: tuple[str, ...] = ()
     is_sent: bool = False
@@ -613,7 +615,7 @@ class Follower:
         lacks = [*map(printable, surroundings.lacks_of(reads_of(folder)))] if surroundings else []
         self.warn_once(lacks)
         try:
-            return call.read(folder, is_own and not (call.is_resumed and is_foreign(folder)))
+            return call.read(folder, is_own, call.is_resumed)
         except Exception as error:
             for text in lacks:
                 error.add_note(text)

@@ -12,7 +12,6 @@ import json
 import os
 import pickle
 import re
-import stat
 import sys
 import warnings
 from collections.abc import Callable, Mapping
@@ -33,10 +32,11 @@ from cluster_reconciler.actors.functions.errors import (
     UntrustedValue,
 )
 from cluster_reconciler.executors.node.call import ARRAY_KINDS, FAILED, OUTCOME
+from cluster_reconciler.executors.node.trust import why_foreign
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.reads import UNSEEN, Reads
 
-__all__ = ["FAILED", "is_foreign", "read_outcome", "reads_of"]
+__all__ = ["FAILED", "read_outcome", "reads_of"]
 
 _FAILURES: dict[str, tuple[type[Exception], str]] = {
     "python": (PythonMismatch, "{}; install that version there, and name it with python="),
@@ -77,15 +77,6 @@ def reads_of(folder: str | os.PathLike[str]) -> Reads:
         return UNSEEN
 
 
-def is_foreign(folder: str | os.PathLike[str]) -> bool:
-    """Return whether somebody other than this user or root may have written the outcome."""
-    try:
-        facts = os.lstat(os.path.join(folder, OUTCOME))
-    except OSError:
-        return True
-    return facts.st_uid not in {os.geteuid(), 0} or bool(facts.st_mode & stat.S_IWOTH)
-
-
 def _opened(path: str) -> BinaryIO:
     return open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb")
 
@@ -96,11 +87,13 @@ def read_outcome(
     classes: Mapping[str, type],
     *,
     trust: bool,
+    is_found: bool = False,
     warn: Callable[[str], None] = warnings.warn,
 ) -> Any:
     """Return the value of the call whose outputs are in `folder`, or raise its exception.
 
-    `key` and `classes` are those of the `Call`.  Nothing is unpickled without `trust`.
+    `key` and `classes` are those of the `Call`.  Nothing is unpickled without `trust`.  With
+    `is_found`, the file was there before this program, and a foreign one is not unpickled either.
     """
     path = os.path.join(folder, OUTCOME)
     try:
@@ -108,6 +101,8 @@ def read_outcome(
     except OSError as error:
         raise CallLost(f"the call has left no outcome in {folder}: {error.strerror}") from None
     with file:
+        if is_found and why_foreign(path, os.fstat(file.fileno())):
+            trust = False
         try:
             head = msgspec.convert(json.loads(file.readline()), _Head)
         except (ValueError, msgspec.ValidationError, RecursionError):

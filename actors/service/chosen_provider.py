@@ -11,6 +11,7 @@ from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.control.run_dir.projects import declared_name, full_name
 from cluster_reconciler.actors.shapes.faults import Notice
 from cluster_reconciler.actors.shapes.shape_file import Loading, load
+from cluster_reconciler.actors.shapes.syntax.reading import Opener
 from cluster_reconciler.executors.text import printable
 
 
@@ -39,7 +40,12 @@ def _remembered(file: str, run: str | None) -> Iterator[str]:
 
 
 def load_for_run(
-    file: str, provider: str | None = None, *, run: str | None = None, starts: bool = False
+    file: str,
+    provider: str | None = None,
+    *,
+    run: str | None = None,
+    starts: bool = False,
+    opener: Opener | None = None,
 ) -> Loading:
     """Load a shape file, with `provider` for the groups that name none.
 
@@ -47,7 +53,7 @@ def load_for_run(
     that run was started, and add a notice.  `run` is the value of `--run`.
     """
     kept = "" if provider else remembered_provider(file, run)
-    loading = load(file, starts=starts, provider=provider or kept)
+    loading = load(file, starts=starts, provider=provider or kept, opener=opener)
     if not kept:
         return loading
     notice = Notice(

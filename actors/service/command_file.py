@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
 from cluster_reconciler.actors.control.run_dir.projects import declared_name, full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.executors.kinds.paths import BASE_LINK, FROM_PYTHON
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import private
 from cluster_reconciler.messages import ShapeError
@@ -66,8 +67,7 @@ def _locked(key: tuple[str, ...], busy: str) -> Iterator[Path]:
     """Create and lock the folder for a generated file.  If it is locked, refuse with `busy`."""
     try:
         folder = commands_dir() / sha256(ascii(key).encode()).hexdigest()[:16]
-        for directory in (folder.parent.parent, folder.parent, folder):
-            directory.mkdir(0o700, parents=True, exist_ok=True)
+        make_private(folder)
         lock = os.open(folder, os.O_RDONLY)
     except (OSError, ProviderError) as error:
         advice = "set XDG_STATE_HOME to another folder"

@@ -12,6 +12,7 @@ from cluster_reconciler.actors.control.client.selection import current_project
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.run_identity import as_started
@@ -90,7 +91,8 @@ def answer_alone(request: HostRequest, folder: RunFiles | None) -> HostList:
         if loaded is None:
             raise RequestRefused(damaged(folder))
         return _with_stored_nodes(_ask_providers(request, loaded), folder)
-    loading = load(file, starts=True, provider=folder.origin().default_provider if folder else "")
+    provider = folder.origin().default_provider if folder else ""
+    loading = load(file, starts=True, provider=provider, opener=admitted(file))
     if loading.loaded is None:
         raise RequestRefused("\n".join(map(str, loading.faults)))
     return _ask_providers(request, loading.loaded)

@@ -7,6 +7,7 @@ from typing import Any
 
 from cluster_reconciler.actors.control.client.selection import current_project
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.shapes.schema.group_keys import PROVIDER_DEFAULTS
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
@@ -28,7 +29,7 @@ def from_project(name: str, *, has_controller: bool, base: Path | None = None) -
     project = current_project()
     if project is None:
         return {}
-    document = read_document(str(project))
+    document = read_document(str(project), admitted(str(project)))
     if document.faults:
         raise RequestRefused("\n".join(map(str, document.faults)))
     tree = _table(document.tree)

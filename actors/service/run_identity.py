@@ -21,10 +21,12 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     run_folders,
     runs_dir,
 )
+from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.control.run_dir.projects import full_name, project_of
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_folder
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.actors.shapes.syntax.reading import Opener
 from cluster_reconciler.executors.kinds import DEFAULT, built_in
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import ProviderKind
@@ -49,11 +51,11 @@ def folder_of(loaded: LoadedShape) -> RunFolder:
     return matches[0] if matches else RunFolder(runs_dir() / f"{run_id}-{key}")
 
 
-def _stored_run_of(file: str) -> RunFolder | None:
+def _stored_run_of(file: str, opener: Opener | None = None) -> RunFolder | None:
     """Return the folder of the existing run with the name or run id that this shape file declares,
     or None.
     """
-    loaded = load_for_run(file).loaded if run_folders() else None
+    loaded = load_for_run(file, opener=opener).loaded if run_folders() else None
     if loaded is None:
         return None
     folder = folder_of(loaded)
@@ -68,7 +70,10 @@ def may_be_up_here() -> bool:
     if selection.may_have_started_here():
         return True
     project = selection.current_project()
-    folder = _stored_run_of(str(project)) if project else None
+    try:
+        folder = _stored_run_of(str(project), admitted(str(project))) if project else None
+    except RequestRefused:  # A foreign file says nothing about this user's runs.
+        return False
     return folder is not None and not any(map(os.path.exists, folder.origin().files))
 
 

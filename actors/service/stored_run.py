@@ -28,6 +28,7 @@ from cluster_reconciler.actors.control.run_dir.folder import (
     RunRecord,
     is_command,
 )
+from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.resume.mending import follow_move, mend_store
 from cluster_reconciler.actors.resume.state_file import stored_in
@@ -97,6 +98,11 @@ class StoredRun:
         old = Path(record.owner or record.first_file)
         new = projects.moved_file(old, record.inode, record.name, current_directory())
         if new is None:
+            return
+        try:
+            admitted(str(new))  # Plug-ins are imported from its folder.
+        except RequestRefused as refusal:
+            inform(str(refusal))
             return
         move = Move(str(old.parent), str(new.parent))
         last = replace(last, file=str(new), shape=moved(Stored(last.shape), move).shape)

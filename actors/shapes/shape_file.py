@@ -32,7 +32,7 @@ from cluster_reconciler.actors.shapes.schema.group_spec import (
 )
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget, targets_of
 from cluster_reconciler.actors.shapes.syntax.document import Document
-from cluster_reconciler.actors.shapes.syntax.reading import read_document
+from cluster_reconciler.actors.shapes.syntax.reading import Opener, read_document
 from cluster_reconciler.executors.kinds import BUILT_IN, DEFAULT, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.redaction.handed_over import is_controller
@@ -175,6 +175,7 @@ def load(
     needs_inputs: bool = True,
     provider: str | None = None,
     samples_grids: bool = False,
+    opener: Opener | None = None,
 ) -> Loading:
     """Read and validate a shape file.  Errors are returned in the result, not raised.
 
@@ -187,8 +188,9 @@ def load(
         needs_inputs: an unusable path in `inputs` or `env_file` is a fault, not just a notice.
         provider: the provider of the groups that name none.
         samples_grids: do not expand a large `matrix`.  The shape then lacks most of its tasks.
+        opener: opens the file, as for `open`.
     """
-    document = read_document(file)
+    document = read_document(file, opener)
     document.is_from_options, document.default_provider = is_from_options, provider or ""
     document.samples_grids, document.may_take_over = samples_grids, starts
     loaded, files, nodes = None, list[str](), 0

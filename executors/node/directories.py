@@ -44,6 +44,7 @@ from cluster_reconciler.executors.node.machine import is_locked, marked, read_re
 from cluster_reconciler.executors.node.stable_paths import find_work, move_back
 from cluster_reconciler.executors.node.task_directories import current_task_in, end_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import is_folder
+from cluster_reconciler.executors.node.trust import make_private, secure_state_folder
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -77,6 +78,7 @@ class NodeDirectories:
         and `known`, the names of node directories that the subfolder should contain.
         """
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
+        self._is_named = bool(state_dir)
         self._held: dict[str, int] = {}
         self._lock_s = LOCK_S
 
@@ -86,6 +88,19 @@ class NodeDirectories:
         because several hosts may share a home directory.
         """
         return self._find_root()
+
+    def _make_root(self) -> None:
+        """Create the root for a new node.  Raises OSError, also if the state directory is foreign.
+
+        A `state_dir` from the shape file is used on purpose, and is left as it is.
+        """
+        base = state_folder(None)
+        if not self._is_named and (why := secure_state_folder(base)):
+            raise PermissionError(
+                f"the state directory {base} is not used, because {why}; "
+                "set the provider's `state_dir` to choose a folder on purpose"
+            )
+        make_private(self.root)
 
     def aliases(self) -> list[str]:
         """Return the names by which reconcilers have connected to this host."""
@@ -161,7 +176,7 @@ class NodeDirectories:
             takes: an earlier directory whose slot to inherit.  It is deleted if it existed only to
                 reserve the slot.
         """
-        os.makedirs(self.root, 0o700, exist_ok=True)
+        self._make_root()
         with self._locked():
             existing = self._entry(name)
             earlier = takes if takes and self._entry(takes) else name

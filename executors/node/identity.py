@@ -26,6 +26,7 @@ from cluster_reconciler.executors.node.machine import (
     read_record,
     read_text,
 )
+from cluster_reconciler.executors.node.trust import make_private
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ def host_folder(base: str, alias: str = "", names: Collection[str] = ()) -> str:
         record = read_record(named, HOST_FILE)
         if _agreement(record, facts) == _SAME_BOOT:
             return _updated(named, record, facts)
-        os.makedirs(base, 0o700, exist_ok=True)
+        make_private(base)
         folders = (os.path.join(base, name) for name in os.listdir(base) if name.startswith(PREFIX))
         records = {folder: read_record(folder, HOST_FILE) for folder in sorted(folders)}
         best = max(records, key=lambda folder: _agreement(records[folder], facts), default=None)

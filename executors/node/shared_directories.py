@@ -70,7 +70,7 @@ class SharedDirectories(NodeDirectories):
         """Create and lock the node's directory, and return its slot number on the machine.  That is
         always 0, because a Slurm job or pod has only one node.
         """
-        os.makedirs(self.root, 0o700, exist_ok=True)
+        self._make_root()
         os.makedirs(self.folder(name), 0o700, exist_ok=True)
         if not self.read(name, RECORD_FILE):
             self.write(name, RECORD_FILE, {"tags": tags, "slot": 0, "counts": False})

@@ -4,6 +4,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from cluster_reconciler.executors.node import trust
+
 RUNS = "runs"
 """The subfolder of the state directory that holds a folder for each run."""
 UNFETCHED = "unfetched"
@@ -13,9 +15,40 @@ UNFETCHED = "unfetched"
 
 
 def default_state_dir() -> Path:
-    """Return this program's folder in the user's XDG state directory.  Raises ProviderError if the
-    home directory is needed and cannot be found.
+    """Return this program's folder in the user's XDG state directory, closed to other users.
+
+    Raises ProviderError if the folder is foreign, or if the home directory is needed and cannot be
+    found.
     """
+    folder = _location()
+    if refusal := _refusal_of(folder):
+        raise _error(refusal)
+    return folder
+
+
+def foreign_state_refusal() -> str:
+    """Return the message that refuses a foreign state directory, or "" if it is not foreign."""
+    try:
+        folder = _location()
+    except Exception:  # noqa: BLE001 - without a home there is none; see `_error` for the class
+        return ""
+    return _refusal_of(folder)
+
+
+def _refusal_of(folder: Path) -> str:
+    if not (why := trust.secure_state_folder(str(folder))):
+        return ""
+    import shlex  # noqa: PLC0415  # only a refusal needs it
+
+    return (
+        f"the state directory {folder} is not used, because {why}, and its files can run programs "
+        "as you; set XDG_STATE_HOME to a folder of your own.  The machines of its runs are not "
+        "stopped: to reach them, use `ps` and `down` as its owner or, if you trust its files, with "
+        f"{trust.VARIABLE}={shlex.quote(str(folder))}"
+    )
+
+
+def _location() -> Path:
     base = Path(os.environ.get("XDG_STATE_HOME", ""))
     if not base.is_absolute():
         # The XDG specification says to ignore a relative path.
@@ -52,7 +85,7 @@ def user_text(*, create: bool) -> str:
     link = default_state_dir() / "user"
     try:
         if create:
-            link.parent.mkdir(parents=True, exist_ok=True)
+            trust.make_private(link.parent)
             with suppress(FileExistsError):  # It is a link because creating one is atomic.
                 link.symlink_to(os.urandom(16).hex())
         return str(link.readlink())

@@ -40,10 +40,11 @@ def verb_for(words: list[str], options: Options) -> Verb | None:
     try:
         return _work(words, options, controlled_runs())
     except RequestRefused as refused:
-        return partial(_report, refused)
+        return partial(report, refused)
 
 
-def _report(error: ControlError, options: Options, output: Output) -> int:
+def report(error: ControlError, options: Options, output: Output) -> int:
+    """Print an error that has kept the subcommand from beginning, and return the exit code."""
     from cluster_reconciler.actors.cli.running.reporting import print_error
 
     return print_error(error, options, output, NOT_RUN if options.verb == "exec" else None)
@@ -61,7 +62,7 @@ def _later(name: str, *arguments: object) -> Verb:
         try:
             return int(getattr(commands, name)(*arguments, options, output))
         except ControlError as error:
-            return _report(error, options, output)
+            return report(error, options, output)
 
     return run
 
@@ -141,7 +142,9 @@ def _refuse_if_moved(file: str, name: str, runs: list[Controlled]) -> None:
             )
 
 
-def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
+def _keys_in(
+    file: str, *, reads_all: bool = False, opener: Callable[[str, int], int] | None = None
+) -> tuple[str, str, str]:
     """Read the settings (`controller`, `controller_python`, `name`) from a shape file, without
     validating the file.
 
@@ -152,7 +155,7 @@ def _keys_in(file: str, *, reads_all: bool = False) -> tuple[str, str, str]:
         if os.path.isfile(file) and (reads_all or b"controller" in Path(file).read_bytes()):
             from cluster_reconciler.actors.shapes.syntax.reading import read_document
 
-            if isinstance(tree := read_document(file).tree, dict):
+            if isinstance(tree := read_document(file, opener).tree, dict):
                 keys = map(tree.get, ("controller", "controller_python", "name"))
                 host, python, name = (value if isinstance(value, str) else "" for value in keys)
                 return host, python, name
@@ -175,18 +178,32 @@ def _chosen(options: Options, runs: list[Controlled]) -> list[Controlled]:
         [run for run in runs if run.is_called(name)] if name else _of_folder(runs, here, project)
     )
     matches = [run for run in matches if run.is_open] or matches[:1]
+    declared = None
     if project and not (matches and matches[0].is_open) and not (name and matches):
         host, python, declared_name = _keys_in(str(project))
         if host and not name and options.verb != "apply":
             _refuse_if_moved(str(project), declared_name, runs)
         if host and name in {None, declared_name} and not (matches and matches[0].host == host):
-            matches = [
-                Controlled(host, python, str(project), names=(declared_name,) * bool(declared_name))
-            ]
+            names = (declared_name,) * bool(declared_name)
+            declared = Controlled(host, python, str(project), names=names)
+            matches = [declared]
     if len({run.host for run in matches}) > 1:
         raise _several(matches)
     first = name or "".join(words[:1])
-    return matches if matches and not _is_local(first, name, matches, project) else []
+    if not matches or _is_local(first, name, matches, project):
+        return []
+    if declared:
+        _require_trusted(declared)
+    return matches
+
+
+def _require_trusted(run: Controlled) -> None:
+    """Raise RequestRefused unless a trusted shape file names this controller and its Python."""
+    from cluster_reconciler.actors.control.run_dir.found import admitted
+
+    host, python, _ = _keys_in(run.file, opener=admitted(run.file))
+    if (host, python) != (run.host, run.python):
+        raise RequestRefused(f"{run.file} has changed while it was read; try again")
 
 
 def _is_of_local_group(word: str, options: Options) -> bool:

@@ -24,7 +24,6 @@ from cluster_reconciler.actors.cli.running.reporting import (
     reported,
 )
 from cluster_reconciler.actors.cli.running.uncollected import with_uncollected
-from cluster_reconciler.actors.cli.up.consent import agree, quote_lines
 from cluster_reconciler.actors.control.api.costs import cost_line, is_priced, spent_text
 from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, short_path
 from cluster_reconciler.actors.control.api.reports import (
@@ -237,6 +236,8 @@ def apply(options: Options, output: Output) -> int:
     run, files = _run_and_words(options, output, most=1)
     file = files[0] if files else run.status(details=False).run.file
     plan = run.plan(file, restart=not options.no_restart)
+    from cluster_reconciler.actors.cli.up.consent import quote_lines
+
     for warning in plan.warnings:
         output.inform(warning)
     later = [f"! {text} (needs a new start of the reconciler)" for text in plan.needs_restart]
@@ -275,6 +276,8 @@ def scale(options: Options, output: Output) -> int:
             raise RequestRefused(f"group {group} is named twice; give it one count")
         counts[group] = int(count)
     if quote := run.quote(counts):
+        from cluster_reconciler.actors.cli.up.consent import agree
+
         agree(quote, options, output)
     return _change(run, partial(run.scale, counts), options, output)
 
@@ -579,9 +582,13 @@ def _starts_with_run(options: Options, *, changes: bool, ended: bool) -> bool:
 
 def _declared_groups() -> set[str] | None:
     """Return the group names in the current project's file, or None if it cannot be read."""
+    from cluster_reconciler.actors.control.run_dir.found import admitted
     from cluster_reconciler.actors.service.chosen_provider import load_for_run
 
     if (project := selection.current_project()) is None:
         return set()
-    loaded = load_for_run(str(project)).loaded
+    try:
+        loaded = load_for_run(str(project), opener=admitted(str(project))).loaded
+    except RequestRefused:  # A foreign file has no say in what the user's words mean.
+        return set()
     return {group.group_id for group in loaded.shape.groups} if loaded else None

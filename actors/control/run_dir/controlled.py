@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 
 CLOSED_S = 7 * 24 * 3600
@@ -112,7 +113,7 @@ class Controlled(Struct, frozen=True):
         """
         from cluster_reconciler.executors.synced import sync_folder, write_synced  # noqa: PLC0415
 
-        self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        make_private(self.path.parent)
         text = json.dumps(msgspec.to_builtins(self))
         new = self.path.with_suffix(f".{os.getpid()}")
         write_synced(new, os.O_CREAT | os.O_TRUNC, text.encode())
@@ -153,7 +154,7 @@ class Controlled(Struct, frozen=True):
 @contextmanager
 def locked(path: Path, mode: int) -> Iterator[None]:
     """Hold a `flock` of this mode on the file during the block.  Raises OSError."""
-    path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    make_private(path.parent)
     with open(path, "a+b") as file:
         fcntl.flock(file, mode)
         yield

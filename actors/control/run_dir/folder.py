@@ -24,6 +24,7 @@ from msgspec import Struct
 from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
 )
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.projects import (
     declared_name,
     full_name,
@@ -32,9 +33,15 @@ from cluster_reconciler.actors.control.run_dir.projects import (
     project_of,
 )
 from cluster_reconciler.executors.node.machine import boot_id, reopen
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.providers.state_dir import RUNS, default_state_dir, private
+from cluster_reconciler.executors.providers.state_dir import (
+    RUNS,
+    default_state_dir,
+    foreign_state_refusal,
+    private,
+)
 from cluster_reconciler.executors.synced import sync_folder
 
 if TYPE_CHECKING:
@@ -543,8 +550,8 @@ class RunFolder:
         first if it is missing.  Raises OSError.
         """
         for _ in range(25):  # `pid` holds it for a moment.
-            for folder in (self.path.parent.parent, self.path.parent, self.path) if create else ():
-                folder.mkdir(0o700, parents=True, exist_ok=True)
+            if create:
+                make_private(self.path)
             descriptor = os.open(self.lock, os.O_RDWR | os.O_CREAT, 0o600)
             try:
                 with suppress(BlockingIOError, FileNotFoundError):
@@ -669,7 +676,12 @@ def is_command(file: str) -> bool:
 
 
 def run_folders() -> list[RunFolder]:
-    """Return the folders of all this user's runs that have not ended."""
+    """Return the folders of all this user's runs that have not ended.
+
+    Raises RequestRefused if the state directory is foreign, since "none" could hide machines.
+    """
+    if refusal := foreign_state_refusal():
+        raise RequestRefused(refusal)
     try:
         folders = [RunFolder(path) for path in sorted(runs_dir().glob("[!.]*"))]
     except (OSError, ProviderError):

@@ -11,7 +11,9 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
+from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
+from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.control.run_dir.intake import take_in
 from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, records_of, start_of
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
@@ -117,16 +119,24 @@ class StartJudge:
         if (start.file, provider) not in self._shapes:
             # The file is no code, even if no run was started from it on this machine.
             shape_files.add(os.path.realpath(start.file))
-            loading = load(start.file, provider=provider)
-            # Missing data must not hide an edit of the command.
-            loaded = (
-                loading.loaded or load(start.file, provider=provider, needs_inputs=False).loaded
-            )
-            self._shapes[start.file, provider] = loaded
-            if loading.faults:
-                cause = "the shape file has a fault, so results are only partly checked for changes"
-                self.warnings.append(printable(f"{cause}: {loading.faults[0]}"))
+            self._shapes[start.file, provider] = self._load(start.file, provider)
         return self._shapes[start.file, provider]
+
+    def _load(self, file: str, provider: str) -> LoadedShape | None:
+        try:
+            opener = admitted(file)
+        except RequestRefused as refusal:
+            self.warnings.append(f"results are only partly checked for changes: {refusal}")
+            return None
+        loading = load(file, provider=provider, opener=opener)
+        if loading.faults:
+            cause = "the shape file has a fault, so results are only partly checked for changes"
+            self.warnings.append(printable(f"{cause}: {loading.faults[0]}"))
+        # Missing data must not hide an edit of the command.
+        return (
+            loading.loaded
+            or load(file, provider=provider, needs_inputs=False, opener=opener).loaded
+        )
 
 
 def _is_among_outputs(project: Path) -> bool:

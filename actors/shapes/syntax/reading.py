@@ -16,6 +16,8 @@ SIZE_MAX = 1024 * 1024
 
 SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
+Opener = Callable[[str, int], int]
+
 _TOO_LONG = re.compile(r"(?m)^[ \t]*\[*(?:[\w-]+[ \t]*\.[ \t]*){64}|(?<=[=:,\[\s])\d{4000}")
 """A pattern for keys and numbers that are so long that they would stall a parser."""
 
@@ -33,14 +35,17 @@ _TOKEN = re.compile(
 )
 
 
-def read_document(file: str) -> Document:
-    """Parse a shape file, recording any syntax errors in the result.  Values are not checked."""
+def read_document(file: str, opener: Opener | None = None) -> Document:
+    """Parse a shape file, recording any syntax errors in the result.  Values are not checked.
+
+    `opener` is passed to `open`.
+    """
     document = Document(file)
     suffix = os.path.splitext(file)[1].lower()
     if suffix not in SUFFIXES:
         document.fault((), f"a name that ends in {', '.join(SUFFIXES)}", quoted(file))
         return document
-    document.text = _text(document)
+    document.text = _text(document, opener)
     if long := _TOO_LONG.search(document.text):
         document.positions[()] = long.start()
         document.fault((), "a shorter key or number", quoted(long[0]))
@@ -77,14 +82,14 @@ def _without_default_file() -> str:
     return "`cluster-reconciler init` writes one"
 
 
-def _text(document: Document) -> str:
+def _text(document: Document, opener: Opener | None) -> str:
     """Return the text of the file.  If it cannot be read, add a fault and return an empty text."""
     expected, found = "a file", "a directory, device, socket or pipe"
     try:
         if os.path.getsize(document.file) > SIZE_MAX:
             expected, found = f"a file of at most {SIZE_MAX // 1024} KiB", "a larger one"
         elif os.path.isfile(document.file):  # Opening a pipe could wait for a writer for ever.
-            with open(document.file, encoding="utf-8-sig") as opened:
+            with open(document.file, encoding="utf-8-sig", opener=opener) as opened:
                 return opened.read()
     except FileNotFoundError:
         how = f"; {_without_default_file()}" if document.file == "cluster.toml" else ""

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from cluster_reconciler.executors.node.keeper.logs import replace_file
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.outages import GivenUp, Login
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import NODE, RUN
@@ -70,7 +71,7 @@ class Abandoned(set[str]):
         """
         directory = GivenUp(self._login, root, name, dict(tags))
         with suppress(OSError):
-            _folder().mkdir(0o700, parents=True, exist_ok=True)
+            make_private(_folder())
         if replace_file(str(_file_of(directory)), msgspec.json.encode(directory)):
             self._stored.append(directory)
 

@@ -50,6 +50,7 @@ MODULES = (
 those before it.
 """
 _AGENTS = (
+    "trust",
     "identity",
     "trees.listing",
     "trees.stream",

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.run_lock import RunLock, lock_run
 from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
@@ -84,7 +85,7 @@ class Ownership:
     def lock_run(self, run_id: RunId) -> RunLock:
         """Lock the run against this user's other processes.  Raises RunHeld or ProviderError."""
         try:
-            self._locks.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private(self._locks)
             return lock_run(self._locks, run_id)
         except OSError as error:
             raise ProviderError(f"{error}; set XDG_STATE_HOME to another folder") from error

@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.common import key_pairs
 from cluster_reconciler.executors.providers.ec2.api import needs_user
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
@@ -78,7 +79,7 @@ class Keys:
         """
         self._notes[instance] = note
         with suppress(OSError):
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private(self._folder)
             new = self._file(instance).with_suffix(".new")
             write_synced(new, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(note))
             new.replace(self._file(instance))

@@ -22,6 +22,7 @@ from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.files import is_worth_keeping, left_behind
 from cluster_reconciler.executors.node.machine import boot_id, own_pid
 from cluster_reconciler.executors.node.stable_paths import LINK, find_work, move_back
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.process.ended import EndedLogs
 from cluster_reconciler.executors.providers.process.files import (
     is_folder,
@@ -139,7 +140,7 @@ class LeaseDirectories:
         try:
             path.mkdir(exist_ok=True, mode=0o700)
         except OSError:
-            self.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private(self.state_dir)
             # One by one, because `parents=True` would ignore the mode.
             for directory in (path.parent, path):
                 directory.mkdir(exist_ok=True, mode=0o700)
@@ -277,7 +278,7 @@ class LeaseDirectories:
 
     def lock(self, run_id: RunId) -> RunLock:
         """Lock the run for this process.  Raises OSError, or RunHeld, which names the holder."""
-        self.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_private(self.state_dir)
         lock = lock_run(self.state_dir, run_id)
         try:
             self._sweep(run_id)

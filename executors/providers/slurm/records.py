@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.ownership import OWNER, RUN
 from cluster_reconciler.executors.providers.slurm.jobs import Job
@@ -187,7 +188,7 @@ class Submissions:
         file = _file(record)
         self._known[file] = record
         with suppress(OSError):
-            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            make_private(self._folder)
             new = self._folder / f"{file}.{os.getpid()}"
             new.write_bytes(msgspec.json.encode(record))
             new.replace(self._folder / file)

@@ -15,6 +15,7 @@ from time import monotonic
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.providers.vast.api import USER_S, Api, Refused, text
@@ -57,7 +58,7 @@ class Accounts:
             self._own_keys.add(old.key)
             note, file = Note(self._key, self._account or old.account), self._folder / machine
             if machine not in self._gone and (note != old or not file.exists()):
-                self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+                make_private(self._folder)
                 new = file.with_suffix(".new")
                 write_synced(new, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(note))
                 new.replace(file)

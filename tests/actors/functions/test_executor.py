@@ -1,5 +1,7 @@
 """The futures of `ClusterExecutor`, on a run in memory and a clock that the test moves."""
 
+import json
+import pickle
 import sys
 import threading
 import time
@@ -27,8 +29,9 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
     SpendView,
 )
-from cluster_reconciler.actors.functions import call_run, executor, follower
+from cluster_reconciler.actors.functions import call_run, executor, follower, outcomes
 from cluster_reconciler.actors.functions.calls import Packer
+from cluster_reconciler.actors.functions.errors import UntrustedValue
 from cluster_reconciler.actors.functions.reuse import Reuse
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import InputChanged, Stale
@@ -435,12 +438,16 @@ def test_a_call_that_a_running_reconciler_refuses_fails_alone_and_at_once(run):
 
 
 def test_an_earlier_outcome_that_anybody_may_write_needs_trust(run, monkeypatch):
-    monkeypatch.setattr(executor, "read_outcome", lambda *_, trust, **__: trust)
-    (run.path / "call.outcome").touch()
+    monkeypatch.setattr(executor, "read_outcome", outcomes.read_outcome)
+    head = {"key": Packer().pack(abs, [1], {}).key, "kind": "returned"}
+    (run.path / "call.outcome").write_bytes(f"{json.dumps(head)}\n".encode() + pickle.dumps(1))
     (run.path / "call.outcome").chmod(0o666)
     run.earlier(1, "succeeded")
 
-    assert ClusterExecutor("t", resume=True).submit(abs, 1).result(DEADLINE_S) is False
+    error = ClusterExecutor("t", resume=True).submit(abs, 1).exception(DEADLINE_S)
+
+    assert isinstance(error, UntrustedValue)
+    assert error.load() == 1
 
 
 def test_a_resumed_start_says_in_one_line_what_it_keeps_and_why_calls_run(run):

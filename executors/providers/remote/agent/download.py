@@ -19,6 +19,7 @@ from cluster_reconciler.executors.node.agent.send import all_of
 from cluster_reconciler.executors.node.files import has_room
 from cluster_reconciler.executors.node.trees.listing import BadStream, Entry, unpacked
 from cluster_reconciler.executors.node.trees.stream import BEAT, Reader, naming, wanted_in
+from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.base_folder import Base
 from cluster_reconciler.executors.providers.common.outputs import Fetches, Transfer
@@ -340,7 +341,7 @@ def rescue_undeclared(links: Links, node: Node) -> Rescue | None:
     rescue = _rescue(Fetched(), target, links, node)
     if rescue is None:
         return None
-    kept.mkdir(0o700, parents=True, exist_ok=True)
+    make_private(kept)
     rescue.until = monotonic() + UNDECLARED_S
     return rescue
 

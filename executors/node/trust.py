@@ -1,0 +1,158 @@
+"""Decides which files may make this process run code, although the user has not named them.
+
+A file is *foreign* if its owner is neither this user nor root, or if anybody may write it.  For a
+symbolic link, the link's owner counts too.  The folder's owner does not count for a file, because
+a file that was swapped has another owner, which `open_trusted` sees.
+
+Every subcommand imports this module, so it imports only what Python has loaded at its start.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+
+VARIABLE = "CLUSTER_RECONCILER_TRUST"
+"""The environment variable that lists files and folders which are never foreign, as PATH does."""
+MOUNTS = "/proc/self/mounts"
+CONTAINER_MARKS = ("/.dockerenv", "/run/.containerenv", "/run/secrets/kubernetes.io")
+_WITHOUT_OWNERS = (
+    "9p", "cifs", "drvfs", "exfat", "fuse.gcsfuse", "fuse.rclone", "fuse.s3fs", "fuse.sshfs",
+    "fuse.vmhgfs-fuse", "fuseblk", "ntfs", "ntfs3", "prl_fs", "smb3", "vboxsf", "vfat", "virtiofs",
+)  # fmt: skip
+"""The types of file systems that may show one owner and one mode for all of their files."""
+
+
+def why_foreign(path: str, opened: os.stat_result | None = None) -> str:
+    """Return why the file is foreign, such as "it belongs to alice", or "" if it is not.
+
+    Pass the `fstat` of the file as `opened` if it is already open.  A missing file is not foreign.
+    """
+    try:
+        facts = opened or os.stat(path)
+        if why := _why_of_another_user(path, facts):
+            return why
+    except OSError:
+        return ""
+    if facts.st_mode & stat.S_IWOTH and not (_is_listed(path) or _has_no_real_owner(path, facts)):
+        return "anybody may write it"
+    return ""
+
+
+def open_trusted(path: str, flags: int) -> int:
+    """Open a file, and raise PermissionError if it is foreign.  Use it as an `opener` of `open`."""
+    descriptor = os.open(path, flags | os.O_NONBLOCK)
+    if why := why_foreign(path, os.fstat(descriptor)):
+        os.close(descriptor)
+        raise PermissionError(errno.EACCES, why, path)
+    return descriptor
+
+
+def secure_state_folder(path: str) -> str:
+    """Close a state folder to other users if it is this user's, and return why it is foreign.
+
+    Return "" if it can be used or does not exist.
+    """
+    above = os.path.dirname(path)
+    try:
+        # Files in the state folder are opened by path, so nobody else may be able to swap it.
+        if _why_of_another_user(above, os.stat(above)) and not _is_listed(path):
+            return f"{above} belongs to another user"
+        facts = os.stat(path)
+        if why := _why_of_another_user(path, facts):
+            return why
+        if facts.st_uid == os.geteuid() and stat.S_ISDIR(facts.st_mode):
+            if facts.st_mode & 0o022 and (name := _entry_of_another_user(path)):
+                return f"another user has put {name} into it"
+            if facts.st_mode & 0o077:
+                os.chmod(path, stat.S_IMODE(facts.st_mode) & ~0o077)
+            return ""
+    except OSError:  # It is missing, or its file system is read-only or has no modes.
+        pass
+    return why_foreign(path) if os.path.isdir(path) else ""
+
+
+def make_private(folder: str | os.PathLike[str]) -> None:
+    """Create the folder and all missing folders above it with mode 700.  Raises OSError."""
+    above = os.path.dirname(os.path.abspath(folder))
+    if not os.path.lexists(above):
+        make_private(above)
+    os.makedirs(folder, 0o700, exist_ok=True)
+
+
+def _entry_of_another_user(folder: str) -> str:
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if _why_of_another_user(entry.path, entry.stat(follow_symlinks=False)):
+                return ascii(entry.name)
+    return ""
+
+
+def _why_of_another_user(path: str, target: os.stat_result) -> str:
+    """Return a clause with the owner of the file or of the link to it, unless both are trusted."""
+    for facts in (os.lstat(path), target):
+        if not _is_owner_trusted(path, facts):
+            return f"it belongs to {_name_of(facts.st_uid)}"
+    return ""
+
+
+def _is_owner_trusted(path: str, facts: os.stat_result) -> bool:
+    if facts.st_uid in {0, os.geteuid()} or _is_listed(path):
+        return True
+    if os.geteuid() == 0:
+        if os.environ.get("SUDO_UID") == str(facts.st_uid):
+            return True
+        # The user has mounted a folder of their own into the container.
+        if any(map(os.path.exists, CONTAINER_MARKS)) and _type_of_own_mount(path, facts):
+            return True
+    return _has_no_real_owner(path, facts)
+
+
+def _has_no_real_owner(path: str, facts: os.stat_result) -> bool:
+    return _type_of_own_mount(path, facts) in _WITHOUT_OWNERS
+
+
+def _type_of_own_mount(path: str, facts: os.stat_result) -> str:
+    """Return the type of the file's file system if the file has the owner of the mount point."""
+    place = _without_links(path) if stat.S_ISLNK(facts.st_mode) else os.path.realpath(path)
+    point, kind = "/", ""
+    try:
+        with open(MOUNTS, "rb") as mounts:
+            for line in mounts:
+                _, escaped, its_kind = line.split()[:3]
+                its_point = os.fsdecode(escaped.decode("unicode_escape").encode("latin-1"))
+                if _is_in(place, its_point) and _is_in(its_point, point):
+                    point, kind = its_point, os.fsdecode(its_kind)
+        top = os.stat(point)
+    except (OSError, ValueError):
+        return ""
+    return kind if (top.st_uid, top.st_dev) == (facts.st_uid, facts.st_dev) else ""
+
+
+def _is_listed(path: str) -> bool:
+    place = _without_links(path)
+    entries = filter(os.path.isabs, os.environ.get(VARIABLE, "").split(os.pathsep))
+    return any(
+        place == _without_links(entry) or _is_in(place, os.path.realpath(entry))
+        for entry in entries
+    )
+
+
+def _without_links(path: str) -> str:
+    """Return the absolute path, with the links in all but its last component resolved."""
+    folder, name = os.path.split(os.path.abspath(path))
+    return os.path.join(os.path.realpath(folder), name)
+
+
+def _is_in(path: str, folder: str) -> bool:
+    return os.path.commonpath((path, folder)) == folder
+
+
+def _name_of(uid: int) -> str:
+    import pwd  # noqa: PLC0415 - only a refusal needs it
+
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"user {uid}"

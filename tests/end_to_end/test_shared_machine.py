@@ -1,0 +1,211 @@
+"""Checks docs/reference/shared-machines.md against a real second user, the stranger."""
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from tests.kits.cli.process_kit import Command
+from tests.kits.ports import free_port
+from tests.kits.waiting import DEADLINE_S, until
+
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as a second user"),
+]
+
+STRANGER = 54321
+TRUST = "CLUSTER_RECONCILER_TRUST"
+JOB = '[groups.a]\ncommand = "echo hi | tee out"\nrestart = "never"\noutputs = ["out"]\n'
+OWN_FOLDER = '[providers.p]\nkind = "process"\nstate_dir = "ran"\n' + JOB + 'provider = "p"\n'
+PLUG_IN = '[providers.p]\nkind = "planted:Provider"\n' + JOB + 'provider = "p"\n'
+
+
+class Machine:
+    """A folder that anybody may write, as /tmp, with this user's own folder `mine` in it."""
+
+    def __init__(self, shared):
+        self.shared, self.mine, self.commands = shared, shared / "mine", []
+        self.state = self.mine / "state" / "cluster-reconciler"
+        shared.chmod(0o1777)
+        self.mine.mkdir()
+
+    def start(self, *words, **env):
+        self.commands.append(Command(self.mine, *words, **env))
+        return self.commands[-1]
+
+    def run(self, *words, **env):
+        command = self.start(*words, **env)
+        return command.wait(), command.out + command.errors
+
+    def plant(self, text):
+        """Let the stranger write a shape file and a plug-in above this user's folder."""
+        assert as_stranger("tee", self.shared / "cluster.toml", stdin=text).returncode == 0
+        code = f"open({str(self.shared / 'ran')!r}, 'w').close()"
+        assert as_stranger("tee", self.shared / "planted.py", stdin=code).returncode == 0
+        return self.shared / "cluster.toml"
+
+
+@pytest.fixture
+def machine():
+    umask = os.umask(0o022)
+    made = Machine(Path(tempfile.mkdtemp(dir="/tmp")).resolve())  # `tmp_path` is private.
+    yield made
+    os.umask(umask)
+    for command in made.commands:
+        command.kill()
+    shutil.rmtree(made.shared)
+
+
+def as_stranger(*words, stdin=""):
+    return subprocess.run(
+        [*map(str, words)], user=STRANGER, group=STRANGER, extra_groups=[], cwd="/", input=stdin,
+        env={"PATH": "/usr/bin:/bin"}, capture_output=True, text=True, errors="replace",
+        check=False, timeout=DEADLINE_S,
+    )  # fmt: skip
+
+
+def stranger_may(flag, path):
+    assert os.path.exists(path)
+    return as_stranger("test", flag, path).returncode == 0
+
+
+def stranger_gets(port, path, token=""):
+    """Return the whole answer to the stranger's HTTP request on loopback."""
+    request = f"GET {path} HTTP/1.0\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"
+    script = f"exec 3<>/dev/tcp/127.0.0.1/{port} && cat >&3 && cat <&3"
+    return as_stranger("bash", "-c", script, stdin=request).stdout
+
+
+def test_what_a_stranger_can_reach_of_a_running_service(machine):
+    # given a state directory that was open, and a service with a secret
+    machine.state.mkdir(parents=True)
+    machine.state.chmod(0o775)
+    server = "python3 -u -m http.server 0 --bind 127.0.0.1"
+    shape = f'[groups.web]\ncommand = "{server}"\nready.output = "Serving"\nenv.KEY = "env:KEY"\n'
+    (machine.mine / "cluster.toml").write_text(shape)
+    metrics = free_port()
+    code, said = machine.run("up", "-d", "--metrics", metrics, KEY="open-sesame")
+    assert code == 0, said
+
+    # then the state and the socket are closed
+    [socket] = machine.state.glob("runs/*/socket")
+    assert machine.state.stat().st_mode & 0o777 == 0o700
+    assert not stranger_may("-r", socket.with_name("run.json"))
+    assert not stranger_may("-w", socket)
+
+    # and command lines are public, but environments are not
+    pids = machine.commands[0].processes()
+    lines = as_stranger("cat", *(f"/proc/{pid}/cmdline" for pid in pids)).stdout
+    assert "http.server" in lines
+    assert "open-sesame" not in lines
+    assert as_stranger("cat", *(f"/proc/{pid}/environ" for pid in pids)).stdout == ""
+
+    # and the metrics need no password
+    answer = stranger_gets(metrics, "/metrics")
+    assert 'group="web"' in answer
+    assert "open-sesame" not in answer
+    assert "http.server" not in answer
+
+    # and neither does a forwarded port
+    [inner] = re.findall(r"port (\d+)", machine.run("logs")[1])
+    forwarded = free_port()
+    machine.start("port-forward", "web", f"{forwarded}:{inner}")
+    until(lambda: " 200 " in stranger_gets(forwarded, "/"))
+
+    # but the dashboard needs its token
+    dashboard = machine.start("dashboard")
+    address = re.compile(r"127\.0\.0\.1:(\d+)/\S*?([\w-]{20,})")
+    until(lambda: address.search(dashboard.out + dashboard.errors))
+    port, token = address.search(dashboard.out + dashboard.errors).groups()
+    assert " 401 " in stranger_gets(port, "/api/runs")
+    assert " 200 " in stranger_gets(port, "/api/runs", token)
+    assert machine.run("down")[0] == 0
+
+
+def test_a_stranger_reads_outputs_and_records_but_logs_only_once_they_are_shared(machine):
+    (machine.mine / "cluster.toml").write_text(JOB)
+    assert machine.run("up")[0] == 0
+
+    outputs = machine.mine / "outputs"
+    public = [*outputs.glob("a*/out"), *outputs.glob(".results/*.jsonl")]
+    logs = [path for path in outputs.glob(".results/logs/**/*") if path.is_file()]
+    assert [stranger_may("-r", path) for path in public] == [True, True]
+    assert as_stranger("find", outputs, "-writable").stdout == ""
+    assert {stranger_may("-r", path) for path in logs} == {False}
+
+    subprocess.run(["chmod", "-R", "a+rX", outputs / ".results"], check=True)
+    assert {stranger_may("-r", path) for path in logs} == {True}
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        (OWN_FOLDER, ["run", "--provider", "p", "--", "true"]),
+        (OWN_FOLDER, ["hosts"]),
+        ('controller = "lab.invalid"\n' + JOB, ["status"]),
+    ],
+    ids=["run", "hosts", "controller"],
+)
+def test_a_strangers_shape_file_above_the_current_directory_is_refused(machine, text, words):
+    file = machine.plant(text)
+    (ssh := machine.mine / "ssh").write_text(f"#!/bin/sh\n: >{machine.shared}/ran\n")
+    ssh.chmod(0o755)
+
+    code, said = machine.run(*words, PATH=str(machine.mine))
+
+    assert code == 2
+    assert f"{file} is not used, because it belongs to user {STRANGER}" in said
+    assert f"{TRUST}={file}" in said
+    assert not (machine.shared / "ran").exists()
+
+
+def test_a_strangers_shape_file_is_used_if_it_is_listed_or_named(machine):
+    file = machine.plant(OWN_FOLDER)
+    assert machine.run("run", "--provider", "p", "--", "true", **{TRUST: str(file)})[0] == 0
+    assert (machine.shared / "ran").is_dir()
+    shutil.rmtree(machine.shared / "ran")
+
+    machine.run("up", machine.plant(PLUG_IN))
+    assert (machine.shared / "ran").is_file()
+
+
+def test_a_colleagues_shape_file_is_checked_against_only_by_those_who_have_started_it(machine):
+    # given a lab's project, from whose file this user has run a job, and which was edited since
+    machine.shared.chmod(0o755)
+    file = machine.mine / "cluster.toml"
+    file.write_text(JOB)
+    os.chown(file, STRANGER, STRANGER)
+    assert machine.run("up")[0] == 0
+    file.write_text(JOB.replace("hi", "ho"))
+    assert "stale" in machine.run("status")[1]
+
+    # when only the records lead to the file
+    shutil.rmtree(machine.state)
+    code, said = machine.run("results")
+
+    # then the results are shown without it
+    assert code == 0
+    assert f"only partly checked for changes: {file} is not used" in said
+    assert f"{file} is not used" in machine.run("hosts")[1]
+    assert "stale" in machine.run("results", **{TRUST: str(machine.mine)})[1]
+
+
+def test_a_strangers_state_directory_starts_nothing_and_the_refusal_leads_to_its_runs(machine):
+    (machine.mine / "cluster.toml").write_text('[groups.a]\ncommand = "sleep 600"\n')
+    assert machine.run("up", "-d")[0] == 0
+    os.chown(machine.state, STRANGER, STRANGER)
+
+    for words in ["run", "--", "touch", machine.shared / "ran"], ["ps"]:
+        code, said = machine.run(*words)
+        assert code == 2
+        assert f"{TRUST}={machine.state}" in said
+    assert not (machine.shared / "ran").exists()
+
+    trusted = {TRUST: str(machine.state)}
+    assert "running" in machine.run("ps", **trusted)[1]
+    assert machine.run("down", **trusted)[0] == 0

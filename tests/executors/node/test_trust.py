@@ -1,0 +1,145 @@
+"""Which files are foreign, with real owners and a simulated table of mounts."""
+
+import os
+
+import pytest
+
+from cluster_reconciler import RequestRefused, connect
+from cluster_reconciler.actors.control.run_dir.found import admitted
+from cluster_reconciler.actors.shapes.syntax.reading import read_document
+from cluster_reconciler.executors.node import trust
+from cluster_reconciler.executors.node.directories import NodeDirectories
+from cluster_reconciler.executors.node.shared_directories import SharedDirectories
+from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+
+OTHER, THIRD = 54321, 54322
+THEIRS = f"it belongs to user {OTHER}"
+
+
+@pytest.fixture(autouse=True)
+def _own_state(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.delenv("SUDO_UID", raising=False)
+
+
+def made(path, owner=0, mode=0o644):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("name = 'a'")
+    os.chown(path, owner, owner)
+    path.chmod(mode)
+    return str(path)
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode", "why"),
+    [(0, 0o644, ""), (0, 0o664, ""), (0, 0o646, "anybody may write it"), (OTHER, 0o600, THEIRS)],
+)
+def test_a_file_and_a_link_to_it_are_foreign_by_its_owner_and_mode(tmp_path, owner, mode, why):
+    file = made(tmp_path / "file", owner, mode)
+    (tmp_path / "link").symlink_to(file)
+
+    assert trust.why_foreign(file) == trust.why_foreign(str(tmp_path / "link")) == why
+
+
+def test_another_users_link_is_foreign_even_if_it_leads_to_a_listed_file(tmp_path, monkeypatch):
+    monkeypatch.setenv(trust.VARIABLE, str(tmp_path / "own"))
+    (link := tmp_path / "link").symlink_to(made(tmp_path / "own" / "file"))
+    os.lchown(link, OTHER, OTHER)
+
+    assert trust.why_foreign(str(link)) == THEIRS
+
+
+def test_a_file_that_is_swapped_after_it_was_admitted_is_not_read(tmp_path):
+    file = made(tmp_path / "cluster.toml")
+    opener = admitted(file)
+    os.replace(made(tmp_path / "new", OTHER), file)
+
+    document = read_document(file, opener)
+
+    assert document.tree is None
+    assert THEIRS in str(document.faults[0])
+
+
+def test_the_variable_covers_what_is_below_its_absolute_paths(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(trust.VARIABLE, f":.:{tmp_path}/lab/")
+
+    assert trust.why_foreign(made(tmp_path / "lab" / "a" / "file", OTHER, 0o666)) == ""
+    assert trust.why_foreign(made(tmp_path / "lab2" / "file", OTHER)) == THEIRS
+
+
+def test_root_trusts_the_user_who_ran_sudo(tmp_path, monkeypatch):
+    monkeypatch.setenv("SUDO_UID", str(THIRD))
+
+    assert trust.why_foreign(made(tmp_path / "a", THIRD)) == ""
+    assert trust.why_foreign(made(tmp_path / "b", OTHER)) == THEIRS
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_container", "mode", "why"),
+    [
+        ("9p", False, 0o777, ""),
+        ("cifs", False, 0o755, ""),
+        ("vboxsf", False, 0o777, ""),
+        ("nfs4", False, 0o644, THEIRS),
+        ("ext4", True, 0o644, ""),
+        ("ext4", True, 0o666, "anybody may write it"),
+    ],
+)
+def test_the_owner_of_a_mount_is_trusted_in_a_container_or_if_owners_are_not_real(
+    tmp_path, monkeypatch, kind, is_container, mode, why
+):
+    point = tmp_path / "my disk"
+    file = made(point / "project" / "file", OTHER, mode)
+    os.chown(point, OTHER, OTHER)
+    escaped = str(point).replace(" ", r"\040")
+    (tmp_path / "mounts").write_text(f"a {escaped} {kind} rw 0 0\nb / ext4 rw 0 0\n")
+    monkeypatch.setattr(trust, "MOUNTS", str(tmp_path / "mounts"))
+    monkeypatch.setattr(trust, "CONTAINER_MARKS", ("/",) * is_container)
+
+    assert trust.why_foreign(file) == why
+    assert trust.why_foreign(made(point / "of a third", THIRD))
+
+
+def test_a_file_in_a_controllers_mirror_is_admitted_with_any_mode():
+    file = made(default_state_dir() / "controller" / "mirror" / "cluster.toml", mode=0o777)
+
+    assert read_document(file, admitted(file)).tree == {"name": "a"}
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda: user_text(create=True),
+        lambda: NodeDirectories(None).root,
+        lambda: SharedDirectories(None)._make_root(),
+    ],
+)
+def test_a_state_directory_is_made_with_mode_700_under_any_umask(tmp_path, create):
+    umask = os.umask(0)
+    try:
+        create()
+    finally:
+        os.umask(umask)
+
+    assert (tmp_path / "state" / "cluster-reconciler").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("theirs", ["..", ".", "runs"])
+def test_a_state_directory_is_refused_here_and_on_hosts_if_another_user_has_a_part_in_it(
+    tmp_path, theirs
+):
+    state = tmp_path / "state" / "cluster-reconciler"
+    (state / "runs").mkdir(parents=True)
+    state.chmod(0o777)
+    os.chown(state / theirs, OTHER, OTHER)
+
+    with pytest.raises(RequestRefused, match="is not used"):
+        connect()
+    for directories in NodeDirectories(None), SharedDirectories(None):
+        with pytest.raises(PermissionError, match="set the provider's `state_dir`"):
+            directories.claim("node", {}, None)
+    SharedDirectories(str(state))._make_root()
+    assert (state / "machines").is_dir()
