@@ -11,7 +11,7 @@ import os
 import re
 import sys
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from copy import deepcopy
 from hashlib import sha256
@@ -33,6 +33,7 @@ from cluster_reconciler.actors.service import pass_requirements, run_identity
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.schema.notify_targets import NotifyTarget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
+from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.kinds.slurm import WITHOUT_PASSES
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -45,8 +46,11 @@ from cluster_reconciler.messages import WaitKind
 LOOK_S, RETRY_S = 0.25, 5.0
 PROBE_S = 30.0
 """The seconds for which a start waits for the trial job, before it submits tasks anyway."""
+PROBE_GAP_S = 2.0
+"""The seconds before Slurm is first asked about a trial job that has not left its mark."""
 GUARD_S = 30.0
-"""The seconds after which a pass follows a busy reconciler that was killed on a login node."""
+"""The least seconds after which a pass follows a busy reconciler that was killed on a login node.
+"""
 SOON_S = 5.0
 """The longest wait, for a retry or for the run's lock, that a pass sits out."""
 STUCK_S, AGAIN_S, IDLE_S = 90.0, 300.0, 86_400.0
@@ -94,7 +98,7 @@ class Inheritance(Struct, frozen=True):
         return msgspec.convert(json.loads(zlib.decompress(data)), cls)
 
 
-def trigger_of(status: RunStatus, *, is_stuck: bool = False) -> Trigger | None:
+def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) -> Trigger | None:
     """Return what should start the next pass, or None if this pass still has work."""
     if status.finished and status.ends_with_jobs:
         return None
@@ -125,7 +129,19 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False) -> Trigger | None:
         if not (is_held or is_stuck):
             return None
         times.append(IDLE_S if is_held else AGAIN_S)
-    return Trigger((*ends[:AWAITED_MAX],), (*starts[:AWAITED_MAX],), min(times, default=None))
+    trigger = Trigger((*ends[:AWAITED_MAX],), (*starts[:AWAITED_MAX],), min(times, default=None))
+    return _delayed(trigger, nodes, poll_s) if poll_s else trigger
+
+
+def _delayed(trigger: Trigger, nodes: Sequence[NodeView], poll_s: float) -> Trigger:
+    """Return `trigger`, held back for `poll_s` seconds unless a job needs the pass to start."""
+    if trigger.starts or any(node.state == "setup" for node in nodes):
+        return trigger
+    # A job that no listing has shown may never start, and then never ends either.
+    is_unlisted = any(node.starts_alone and node.wait_kind == WaitKind.SCHEDULER for node in nodes)
+    if is_unlisted or (trigger.seconds is not None and trigger.seconds <= poll_s):
+        return Trigger(seconds=poll_s)
+    return trigger._replace(earliest=poll_s)
 
 
 def _moves_files(node: NodeView) -> bool:
@@ -156,6 +172,14 @@ class Passes:
         self._armed: Trigger | None = None
         self._seen: object = None
         self._armed_at = self._due = self._moved_at = 0.0
+        self._poll_s = 0.0
+        """The `poll_interval` of the shape file."""
+        self._probe_due = self._probe_gap = 0.0
+
+    @property
+    def _guard_s(self) -> float:
+        """Return how far a live reconciler postpones its successor, which it does at half time."""
+        return max(GUARD_S, 2 * self._poll_s)
 
     def inherit(self) -> LoadedShape:
         """Adopt the environment and secrets of the run's `up`, and return its stored shape file.
@@ -198,7 +222,7 @@ class Passes:
         deadline = monotonic() + SOON_S
         while self._job and self._folder.pid() is not None:
             if monotonic() > deadline:
-                self._arm(Trigger(seconds=2 * GUARD_S), adds_spare=True)
+                self._arm(Trigger(seconds=self._guard_s + GUARD_S), adds_spare=True)
                 self._forget_failures()
                 return True
             sleep(LOOK_S)
@@ -208,8 +232,8 @@ class Passes:
         """Queue a successor, before any task.  For `up`, also check that passes can work here."""
         if self._defined is not None:
             run.folder.note_holder(self._job)
-            run.update(scheduled=True)
-            if not (self._job and self._chain.has_successor()):
+            run.update(scheduled=True, pass_interval=self._poll_s)
+            if not self._chain.began_with_successor:
                 self._arm(None)
             return
         if not self._record.finishes_jobs:
@@ -227,7 +251,7 @@ class Passes:
             self.end()
             raise RequestRefused(_refusal(fault))
         self._is_probing = fault is None
-        run.update(scheduled=not self._is_probing)
+        run.update(scheduled=not self._is_probing, pass_interval=self._poll_s)
         if self._is_probing:
             self._warn("the reconciler stays on this host until Slurm has run its trial job")
 
@@ -235,8 +259,8 @@ class Passes:
         self._chain.clear()
         self._forget_failures()
         self._define(file)
-        for _ in range(2):  # The second call changes the queued job, which some sites refuse.
-            self._chain.arm(Trigger(seconds=PROBE_S + GUARD_S))
+        self._chain.begin(PROBE_S + self._guard_s)
+        self._armed_at = monotonic()
         folders = [str(self._folder.path), self._folder.origin().project]
         for name in file.providers.keys() - file.unused_providers():
             if state_dir := file.providers[name].settings.get("state_dir"):
@@ -247,12 +271,25 @@ class Passes:
         writable = [folder for folder in folders if os.access(folder, os.W_OK)]
         self._chain.probe(sys.executable, self._folder.posix_lock, writable)
         began, has_tasks = monotonic(), self._folder.store.exists()
-        while (fault := self._chain.fault(has_tasks=has_tasks)) is None:
-            if (waited := monotonic() - began) > PROBE_S or is_over():
-                break
+        self._probe_gap = max(PROBE_GAP_S, self._poll_s)
+        self._probe_due = began + self._probe_gap
+        while monotonic() < began + PROBE_S and not is_over():
+            if (fault := self._probe_fault(has_tasks=has_tasks)) is not None:
+                return fault
             self._folder.beat()
-            sleep(max(LOOK_S, waited / 8))
-        return fault
+            sleep(LOOK_S)
+        return self._chain.fault(has_tasks=has_tasks)
+
+    def _probe_fault(self, *, has_tasks: bool) -> str | None:
+        """Return the result of `Chain.fault`, or None if it is too early to ask Slurm again."""
+        now = monotonic()
+        if self._chain.probe_is_ending():
+            self._probe_gap, self._probe_due = LOOK_S, now + LOOK_S
+        if now < self._probe_due:
+            return None
+        self._probe_gap = min(2 * self._probe_gap, max(PROBE_S, self._poll_s))
+        self._probe_due = now + self._probe_gap
+        return self._chain.fault(has_tasks=has_tasks)
 
     def _define(
         self, file: LoadedShape, given: Inheritance | None = None, sealed: str = ""
@@ -264,6 +301,8 @@ class Passes:
         groups = file.shape.groups
         if not groups:
             return False
+        intervals = (file.providers[g.provider].settings.get("poll_interval") for g in groups)
+        self._poll_s = max(duration("poll_interval", i or 0).total_seconds() for i in intervals)
         own = file.providers[groups[0].provider].settings.get("reconciler_sbatch", "")
         options = pass_options(own, SlurmOptions.of(groups[0].shape.options))
         if given is None:
@@ -287,7 +326,7 @@ class Passes:
         if (seen := _progress(status)) != self._seen:
             self._seen, self._moved_at = seen, now
         is_stuck = now > self._moved_at + STUCK_S
-        trigger = trigger_of(status, is_stuck=is_stuck)
+        trigger = trigger_of(status, is_stuck=is_stuck, poll_s=self._poll_s)
         if trigger and now == self._moved_at:
             return False  # The driver may be between two steps.
         try:
@@ -295,10 +334,10 @@ class Passes:
                 return False
             self._is_outdated |= not self._job and self._define(file)
             if self._is_outdated:
-                self._chain.renew(GUARD_S)
+                self._chain.renew(self._guard_s)
                 self._is_outdated, self._armed_at = False, 0.0
             is_same = _events(trigger) == _events(self._armed)
-            if not is_same or (not self._job and now > self._armed_at + GUARD_S / 2):
+            if not is_same or (not self._job and now > self._armed_at + self._guard_s / 2):
                 self._arm(trigger, adds_spare=trigger is not None)
         except (OSError, ProviderError) as error:
             self._warn(f"the reconciler's next pass cannot be queued yet: {error}")
@@ -312,8 +351,7 @@ class Passes:
 
     def _hear_probe(self, run: StoredRun) -> bool:
         """Check a trial job that was still queued at the start.  Return False if it has failed."""
-        self._due += RETRY_S
-        fault = self._chain.fault(has_tasks=True)
+        fault = self._probe_fault(has_tasks=True)
         self._is_probing = fault is None
         run.update(scheduled=fault == "")
         if fault:
@@ -325,7 +363,7 @@ class Passes:
 
     def _arm(self, trigger: Trigger | None, *, adds_spare: bool = False) -> None:
         """Have the next pass start on `trigger`, or with None when this reconciler has died."""
-        guard = Trigger((self._job,)) if self._job else Trigger(seconds=GUARD_S)
+        guard = Trigger((self._job,)) if self._job else Trigger(seconds=self._guard_s)
         try:
             self._chain.arm(trigger or guard, adds_spare=adds_spare)
         except Throttled:
@@ -354,7 +392,7 @@ class Passes:
 
 
 def _events(trigger: Trigger | None) -> object:
-    return trigger and (trigger.dependency, trigger.seconds is None)
+    return trigger and (trigger.dependency, trigger.seconds is None, trigger.earliest)
 
 
 def _progress(status: RunStatus) -> object:

@@ -1,6 +1,7 @@
 """Slurm runs the reconciler while nobody is logged in.  Needs root and SLURM_ROOT.
 
-sweep     12 tasks of a minute, three at a time, and a last step, compared with a job array
+sweep     12 tasks of a minute, three at a time, and a last step, compared with a job array;
+          then the same with poll_interval = "120s", in passes and under a reconciler that stays
 one-job   the same sweep with short tasks, under MaxJobsPerUser=1
 training  a training across three wall times and a preemption, compared with an undisturbed one
 kills     sweeps with short tasks, until the reconciler's job has been killed 20 times
@@ -29,12 +30,16 @@ from tests.proofs.command_line import parser_of
 
 TASKS, KILLS, WALL_TIMES, STEPS = 12, 20, 3, 560
 RATIO_MAX, HELD_MAX_S, NIGHT_S = 1.2, 10, 900
+CALLS_MAX, DELAY_MAX_S, POLL_S = 80, 5, 120
 RUNS = ".local/state/*/runs/*"
 WAYS_TO_KILL = {
     "scancel": "scancel $0",  # Even with --signal=KILL, this begins with SIGTERM.
     "SIGKILL": "kill -KILL $(pgrep -P $(pgrep -f 'slurmstepd: .'$0.batch))",
 }
-TASK = "echo {index} >>~/began; sleep {seconds}; echo {index} >result"
+TASK = (
+    "echo $SLURM_JOB_START_TIME $(date +%s.%N) >>~/delays; "
+    "echo {index} >>~/began; sleep {seconds}; echo {index} >result"
+)
 SWEEP = """
 [groups.task]
 provider = "cluster"
@@ -129,9 +134,9 @@ def site(options):
             raise
 
 
-def start_and_leave(alice, groups):
+def start_and_leave(alice, groups, keys=""):
     """Run `up -d`, and kill the user's processes on the login node."""
-    alice.write(f'name = "night"\n{groups}', 'reconciler = "job"')
+    alice.write(f'name = "night"\n{groups}', f'reconciler = "job"\n{keys}')
     alice("up -d")
     # The login node also sees the processes of the other hosts, which are in nested namespaces.
     here = "pgrep", "-u", UID, "--ns", 1, "--nslist", "pid"
@@ -149,9 +154,12 @@ def check_nothing_is_left(alice):
     assert not left, left
 
 
+def sweep_groups(seconds):
+    return SWEEP.format(task=TASK.format(index="$CLUSTER_RECONCILER_INDEX", seconds=seconds))
+
+
 def start_sweep(alice, seconds):
-    task = TASK.format(index="$CLUSTER_RECONCILER_INDEX", seconds=seconds)
-    start_and_leave(alice, SWEEP.format(task=task))
+    start_and_leave(alice, sweep_groups(seconds))
 
 
 def check_each_began_once(alice):
@@ -181,7 +189,41 @@ def array_seconds(alice):
     return time.monotonic() - began
 
 
+def longest_delay(alice):
+    """Return the most seconds from a job's start, which Slurm rounds down, to its command's."""
+    rows = map(str.split, (alice.cluster.home / "delays").read_text().splitlines())
+    return max(float(command) - int(job) for job, command in rows)
+
+
+def slow_sweep(alice, *, has_passes):
+    """Run the sweep with a long `poll_interval`, and return the longest delay of a command."""
+    key, calls, began = f'poll_interval = "{POLL_S}s"', alice.count_calls(), time.monotonic()
+    if has_passes:
+        start_and_leave(alice, sweep_groups(60), key)
+        until_morning(alice)
+    else:
+        alice.write(f'unattended = "finish"\n{sweep_groups(60)}', key)
+        assert alice.up().outer.wait(NIGHT_S) == 0
+    took, count, delay = time.monotonic() - began, len(calls()), longest_delay(alice)
+    how = "in passes" if has_passes else "under a reconciler that stays"
+    print(f"from a job's start to its command's, with {key}, {how}: at most {delay:.1f} s")
+    print(f"  that sweep took {took:.0f} s and {count} calls", flush=True)
+    check_sweep(alice)
+    return delay
+
+
 def sweep(alice, options):
+    with site(options) as second, site(options) as third, ThreadPoolExecutor() as pool:
+        slow = [
+            pool.submit(slow_sweep, second, has_passes=True),
+            pool.submit(slow_sweep, third, has_passes=False),
+        ]
+        sweep_and_array(alice, options)
+        assert max(one.result() for one in slow) <= DELAY_MAX_S
+
+
+def sweep_and_array(alice, options):
+    calls = alice.count_calls()
     with site(options) as other, ThreadPoolExecutor() as pool:
         array, began = pool.submit(array_seconds, other), time.monotonic()
         start_sweep(alice, 60)
@@ -190,10 +232,13 @@ def sweep(alice, options):
     own = [job for job in final_accounts(alice) if ".reconciler." in job.name]
     held = sum(int(job.cpu_seconds) for job in own) / (TASKS + 1)
     asked = {job.asked for job in own}
+    count = len(calls())
+    print(f"calls of squeue and scontrol: {count}")
     print(f"{ours:.0f} s, and the array {theirs:.0f} s: {ours / theirs:.2f} times as long")
     print(f"the reconciler's {len(own)} jobs asked for {asked}, and held {held:.1f} s a task")
     check_sweep(alice)
-    print("13 of 13, each once; nothing left")
+    print("13 of 13, each once; nothing left", flush=True)
+    assert count <= CALLS_MAX
     assert all("cpu=1" in one.split(",") and "gpu" not in one for one in asked)
     assert held < HELD_MAX_S
     assert ours / theirs <= RATIO_MAX

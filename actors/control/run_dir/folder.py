@@ -163,6 +163,8 @@ class RunRecord(Struct, frozen=True):
     """The name of the Slurm jobs that run the reconciler, if any.  It needs version 4."""
     scheduled: bool = False
     """Whether such a job was shown to work on this cluster."""
+    pass_interval: float = 0.0
+    """The seconds of `poll_interval`, for clients that ask Slurm between two such jobs."""
 
     @property
     def label(self) -> str:
@@ -456,7 +458,9 @@ class RunFolder:
             return None
         from cluster_reconciler.actors.control.run_dir import passes  # noqa: PLC0415  # slow
 
-        queue = passes.queue_of(self.path, record.pass_name, record.environment)
+        queue = passes.queue_of(
+            self.path, record.pass_name, record.environment, record.pass_interval
+        )
         return queue if queue.next_pass else None
 
     def is_up(self) -> bool:

@@ -21,7 +21,7 @@ from cluster_reconciler.executors.providers.slurm.jobs import Job
 from cluster_reconciler.messages.codes import WaitKind
 
 LISTING_S = 10.0
-"""The seconds for which a polling client reuses Slurm's answer, unless a pass has run since."""
+"""The least seconds for which a client reuses Slurm's answer, unless a pass has run since."""
 
 
 class Queue(NamedTuple):
@@ -65,12 +65,13 @@ def job_of(machine: str) -> str:
     return machine.partition("-")[0]
 
 
-def queue_of(folder: Path, name: str, variables: Mapping[str, str]) -> Queue:
+def queue_of(folder: Path, name: str, variables: Mapping[str, str], poll_s: float = 0) -> Queue:
     """Return what Slurm says about the run in `folder`, whose passes are called `name`."""
     written = 0
     with suppress(OSError):
         written = (folder / "status.json").stat().st_mtime_ns
-    return _listed(name, tuple(variables.items()), (written, time.monotonic() // LISTING_S))
+    period = time.monotonic() // max(LISTING_S, poll_s)
+    return _listed(name, tuple(variables.items()), (written, period))
 
 
 @lru_cache(maxsize=32)
@@ -111,10 +112,11 @@ def _unfinished(folder: Path) -> int:
 
 def await_last_pass(name: str, variables: Mapping[str, str]) -> None:
     """Wait a limited time for the job that has ended the run to leave Slurm's queue."""
-    deadline = time.monotonic() + CLEAR_S
+    deadline, pause = time.monotonic() + CLEAR_S, 0.5
     with closing(Chain(name, variables)) as chain, suppress(ProviderError):
         while chain.passes(chain.jobs()) and time.monotonic() < deadline:
-            time.sleep(0.5)
+            time.sleep(pause)
+            pause *= 1.5
 
 
 def why_no_pass(folder: Path) -> str:

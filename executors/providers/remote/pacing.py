@@ -70,6 +70,11 @@ class Pacer:
             self._fastest = min(self._fastest, took)
             self._hold_until(began + self.seconds + min(max(late, 0.0), self.seconds / 4))
 
+    def skip_pause(self) -> None:
+        """Let the next call begin at once, as an exception to the rate limit."""
+        with self._lock:
+            self.free_at = -math.inf
+
     def _wait(self, timeout: float) -> float:
         with self._lock:
             now = monotonic()

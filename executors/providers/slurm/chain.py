@@ -6,6 +6,7 @@ ProviderError.
 """
 
 import math
+import os
 import re
 import shlex
 import time
@@ -24,6 +25,8 @@ FAILURES_FILE, FAILURES_MAX = "passes", 10
 """The file to which each pass adds a line, and the number of lines at which the chain ends.  A pass
 that ends in good order removes the file.
 """
+PROBED_FILE = "probed"
+"""The file that the trial job creates as it ends, so that nobody has to poll Slurm for that."""
 CLEAR_S = 30.0
 LATE_S, CHECK_MINUTES = 300, 60
 """A held pass never ends, so its spare also starts LATE_S after that pass's time, or else when an
@@ -34,6 +37,8 @@ _NEEDED = (
 )
 """Matches the variables that a pass needs to start.  Slurm stores a job's environment in clear."""
 _SEALED = "# sealed: "
+_OWN_SCRIPT, _HAS_SUCCESSOR = "CLUSTER_RECONCILER_PASS_SCRIPT", "CLUSTER_RECONCILER_PASS_FOLLOWS"
+"""The variables in which the batch script tells the pass what it would otherwise ask Slurm."""
 _SCRIPT = """#!/bin/sh
 trap '' TERM
 [ -w {parent} ] && [ ! -e {folder} ] && exit 1
@@ -50,7 +55,9 @@ count=$(wc -l <{failures})
 [ $count -le {most} ] || exit 1
 squeue --me --all -h -t PENDING -n {name} -o %r | grep -qvi 'h[eo]ld' ||
   sbatch {options} --dependency="afterany:$SLURM_JOB_ID" \\
-    --begin="now+$((count > 5 ? 60 * (count - 5) : 0))" "$0"
+    --begin="now+$((count > 5 ? 60 * (count - 5) : 0))" "$0" &&
+  export {has_successor}=1
+export {own_script}="$0"
 trap - TERM
 exec {command} 2>pass.log
 """
@@ -60,6 +67,7 @@ On a host that cannot run the pass, the script submits itself to another host, o
 is none.  Its arguments are the hosts that were tried, because it cannot count them on the disk.
 """
 _PROBE = """#!/bin/sh
+trap {mark} EXIT
 for folder in {folders}; do [ -w "$folder" ] || exit 10; done
 {python} -P -c 'import cluster_reconciler.actors.service.supervisor' || exit 11
 {python} -I -c '
@@ -92,6 +100,8 @@ class Trigger(NamedTuple):
     """The ids of the jobs whose end is awaited."""
     starts: tuple[str, ...] = ()
     seconds: float | None = None
+    earliest: float = 0.0
+    """The seconds before which none of these events starts the pass."""
 
     @property
     def dependency(self) -> str:
@@ -120,6 +130,10 @@ class Chain:
         self._env = ("env", *pairs) if pairs else ()
         self._options: Sequence[str] = ()
         self._script = self._probe = ""
+        self._folder = Path()
+        self._own_script = os.environ.get(_OWN_SCRIPT, "") if own_job else ""
+        self.began_with_successor = bool(own_job and os.environ.get(_HAS_SUCCESSOR))
+        """Whether the batch script of this pass has found or queued a successor."""
         self.close = self._clients.close
 
     def _run(self, *words: str) -> str:
@@ -140,7 +154,10 @@ class Chain:
     ) -> None:
         """Set the options, the command and the inherited data of passes submitted from now on."""
         self._options = f"--job-name={self.name}", "--output=/dev/null", "--chdir=/", *options
+        self._folder = folder
         script = _SCRIPT.format(
+            own_script=_OWN_SCRIPT,
+            has_successor=_HAS_SUCCESSOR,
             folder=shlex.quote(str(folder)),
             parent=shlex.quote(str(folder.parent)),
             program=shlex.quote(command[0]),
@@ -156,11 +173,21 @@ class Chain:
 
     def sealed(self) -> str:
         """Return the text that the passes carry.  Slurm shows a script only to its owner."""
-        job = self._own_job or "".join(job.id for job in self.passes(self.jobs())[-1:])
-        script = self._run("scontrol", "write", "batch_script", job, "-") if job else ""
-        if not (found := re.search(rf"(?m)^{_SEALED}(\S+)", script)):
+        if not (found := re.search(rf"(?m)^{_SEALED}(\S+)", self._script_of_a_pass())):
             raise ProviderError("Slurm has no job of the run's reconciler any more")
         return found[1]
+
+    def _script_of_a_pass(self) -> str:
+        if self._own_script:
+            with suppress(OSError):
+                return Path(self._own_script).read_text(errors="replace")
+        job = self._own_job or "".join(job.id for job in self.passes(self.jobs())[-1:])
+        return self._run("scontrol", "write", "batch_script", job, "-") if job else ""
+
+    def begin(self, seconds: float) -> None:
+        """Queue the first pass of an empty chain, to start in `seconds`."""
+        job = self._queue((), "", seconds)
+        self._queue([job], "", seconds)  # Some sites refuse to change a queued job.
 
     def arm(self, trigger: Trigger, *, adds_spare: bool = False) -> None:
         """Make sure that a pass is queued, and that `trigger` starts it."""
@@ -171,9 +198,10 @@ class Chain:
             self._cancel(held)
             queued = [job for job in queued if job not in held]
         if not jobs.keys() >= {*trigger.ends, *trigger.starts}:
-            trigger = Trigger(seconds=0)  # Slurm ignores or refuses a job that it has forgotten.
+            # Slurm ignores or refuses a job that it has forgotten.
+            trigger = Trigger(seconds=trigger.earliest)
         dependency, seconds = trigger.dependency, trigger.seconds
-        first = self._queue(queued[:1], dependency, None if dependency else seconds)
+        first = self._queue(queued[:1], dependency, trigger.earliest if dependency else seconds)
         if adds_spare or queued[1:]:
             with suppress(ProviderError):  # A limit on submitted jobs may leave no room.
                 # One job cannot wait for a time or a dependency, so the spare takes the time.
@@ -207,12 +235,10 @@ class Chain:
             changes = f"Dependency={dependency}", f"StartTime={begin}"
             self._run("scontrol", "update", f"JobId={job}", *changes)
             return job
-        when = f"--dependency={dependency}" if dependency else f"--begin={begin}"
-        return self._clients.submit((*self._options, when), self._script)
-
-    def has_successor(self) -> bool:
-        """Return whether a pass is queued and not held."""
-        return any(job.state == "PENDING" and not job.is_held for job in self.passes(self.jobs()))
+        when = [f"--dependency={dependency}"] if dependency else []
+        if seconds or not dependency:
+            when.append(f"--begin={begin}")
+        return self._clients.submit((*self._options, *when), self._script)
 
     def is_shut_out(self, job: Job) -> bool:
         """Return whether the job's partitions are closed, which a dependency hides in `squeue`."""
@@ -228,12 +254,14 @@ class Chain:
     def clear(self, keep: str = "") -> None:
         """Cancel any probe and all other passes but `keep`, and wait a while for their end."""
         names, deadline = {self.name, f"{self.name}.probe"}, time.monotonic() + CLEAR_S
+        pause = 0.2
         while time.monotonic() < deadline:  # A pass that has just started may queue another.
             jobs = (job for job in self.jobs().values() if job.name in names and not job.is_over)
             if not (others := [job.id for job in jobs if job.id not in {self._own_job, keep}]):
                 return
             self._run("scancel", "--quiet", *others)
-            time.sleep(0.2)
+            time.sleep(pause)
+            pause *= 1.5
 
     def probe(self, python: str, lock: Path, folders: Sequence[str]) -> None:
         """Submit a trial job, which checks that a compute node could run the reconciler.
@@ -242,6 +270,7 @@ class Chain:
         caller holds on the file `lock`.
         """
         script = _PROBE.format(
+            mark=shlex.quote(f"true >{shlex.quote(str(self._folder / PROBED_FILE))}"),
             folders=shlex.join(folders),
             python=shlex.quote(python),
             lock=shlex.quote(str(lock)),
@@ -249,6 +278,14 @@ class Chain:
         )
         options = *self._options, f"--job-name={self.name}.probe"
         self._probe = self._clients.submit(options, script)
+
+    def probe_is_ending(self) -> bool:
+        """Return True once, when the trial job has left its mark.  This does not ask Slurm."""
+        with suppress(OSError):
+            os.listdir(self._folder)  # This makes NFS forget that the name was missing.
+            (self._folder / PROBED_FILE).unlink()
+            return True
+        return False
 
     def fault(self, *, has_tasks: bool) -> str | None:
         """Return why passes cannot work here, "" if they can, or None until the probe has ended."""

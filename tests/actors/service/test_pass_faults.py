@@ -103,6 +103,25 @@ def test_a_held_pass_is_replaced_and_the_spare_does_not_wait_for_a_pass_alone(si
     assert waits == ["afterany:3", "afterany:9?after:3+60"]
 
 
+def test_a_pass_waits_for_both_its_dependency_and_its_earliest_time(site, chain):
+    site.queue(("3", "task", "Priority"))
+
+    chain.arm(Trigger(("3",), earliest=120))
+
+    assert site.calls("sbatch")[0].endswith("--dependency=afterany:3 --begin=now+120")
+
+
+@pytest.mark.parametrize(("sbatch", "follows"), [("", "1"), (REFUSE, "")])
+def test_the_batch_script_says_whether_it_has_queued_a_successor(site, chain, sbatch, follows):
+    chain.define([], site.folder, ["sh", "-c", "printf %s $CLUSTER_RECONCILER_PASS_FOLLOWS"], "")
+    chain.arm(Trigger(seconds=0))
+    site.program("sbatch", sbatch)
+
+    said = subprocess.check_output(["sh", "script"], cwd=site.folder, text=True)
+
+    assert said.split("\n")[-1] == follows
+
+
 def test_the_old_passes_stay_if_slurm_refuses_the_new_one(site, chain):
     site.queue(("2", "pass", "Dependency"))
     site.program("sbatch", REFUSE)

@@ -60,6 +60,21 @@ def test_a_pass_ends_when_only_slurm_has_work_left(other, trigger):
 
 
 @pytest.mark.parametrize(
+    ("other", "trigger"),
+    [
+        (node("queued", wait="parallel"), Trigger(("7",), earliest=120)),
+        (node("restarting", wait="restart", seconds=40), Trigger(seconds=120)),
+        (node("restarting", wait="restart", seconds=400), Trigger(("7",), (), 400, 120)),
+        (node("starting", "8", "scheduler", starts_alone=True), Trigger(seconds=120)),
+        (node("starting", "8", "queue"), Trigger(("7", "8"), ("8",))),
+        (node("setup", "8"), Trigger(("7", "8"), seconds=SETUP_S)),
+    ],
+)
+def test_the_next_pass_obeys_the_poll_interval_unless_a_job_would_sit_idle(other, trigger):
+    assert trigger_of(status(node("running", "7-0"), other), poll_s=120) == trigger
+
+
+@pytest.mark.parametrize(
     ("only", "trigger"),
     [
         (node("unreachable", "8"), Trigger(("8",), seconds=AGAIN_S)),

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
@@ -97,6 +98,30 @@ def test_passes_finish_a_run_with_the_shape_and_environment_of_up(alice):
     # then
     assert finish(alice) == RAN * 2
     assert [node["state"] for node in alice.nodes()] == ["cancelled", "succeeded", "succeeded"]
+
+
+def test_a_pass_asks_slurm_four_times_and_its_task_starts_without_a_listing(alice):
+    def until_tasks_have_run(count):
+        ran = alice.cluster.home / "ran"
+        until(lambda: ran.exists() and ran.read_text() == RAN * count, "the task has run")
+        busy = "RUNNING,COMPLETING"
+        until(lambda: not alice.cluster.jobs(busy), "only queued passes are left")
+
+    # given a first task that has ended, and a pass that waits for the interval
+    calls = alice.count_calls()
+    (alice.cluster.home / "go").touch()
+    up(alice, keys='poll_interval = "1h"')
+    until_tasks_have_run(1)
+    before = len(calls())
+
+    # when
+    alice.cluster.admin("scontrol", "update", f"JobId={passes(alice)[0]}", "StartTime=now")
+    until_tasks_have_run(2)
+
+    # then
+    made = Counter(calls()[before:])
+    made.pop("squeue -h", None)  # Before Slurm 23.02, the task asks for its own end time.
+    assert made == {"squeue --me": 3, "scontrol update": 1}
 
 
 def test_status_names_unapplied_edits_between_passes_and_restart_brings_the_code(alice):

@@ -62,6 +62,16 @@ class Alice(ExitStack):
         (self.folder / "pod.yaml").write_text(json.dumps({"spec": clock.pod_spec()}))
         return clock, f"{clock.setting}\npod_template = 'pod.yaml'"
 
+    def count_calls(self):
+        """Log her calls of `squeue` and `scontrol`, and return a function that reads the log."""
+        log = self.cluster.home / "calls"
+        self.run("touch", f"{HOME}/calls")
+        for name in "squeue", "scontrol":
+            lines = f'echo {name} "$1" >>{HOME}/calls', f'exec /usr/bin/{name} "$@"'
+            (self.own_programs / name).write_text("\n".join(["#!/bin/sh", *lines]))
+            (self.own_programs / name).chmod(0o755)
+        return lambda: log.read_text().splitlines()
+
     def run(self, *words, code=0):
         done = subprocess.run(
             [*self.words, *words], stdin=subprocess.DEVNULL, capture_output=True, text=True,

@@ -35,11 +35,13 @@ from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.messages import AttemptIdentity, RunId, WaitKind
 from cluster_reconciler.messages.addresses import group_of
 
-GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.15, 5.0, 0.25
+GAP_MIN_S, GAP_MAX_S, GAP_SHARE = 0.15, 5.0, 0.5
 """The limits, in seconds, on the interval for polling the scheduler while a machine is not
 connected.  Within them, the interval is `GAP_SHARE` times the time since the machine's state last
 changed.
 """
+ALONE_S = 2.0
+"""The least seconds between polls for a job that starts by itself, and so does not wait for one."""
 IDLE_S = 8.0
 """The seconds between polls of the scheduler while all machines are connected."""
 QUIET_S = 0.15
@@ -96,6 +98,8 @@ class QueueRecord(LeaseRecord):
     was_queued: bool = False
     """Whether the machine was still in the scheduler's queue at the latest check for its address.
     """
+    was_sought: bool = False
+    """Whether a listing was made out of turn to stop the machine's command."""
     cut_off: Node | None = None
     """The node on this machine that could not be stopped because the scheduler's server was down,
     or None.
@@ -282,14 +286,17 @@ class QueuePoller:
     def _due_at(self, run_id: RunId, watched: Sequence[QueueRecord]) -> float:
         """Return the monotonic time at which to poll the scheduler next for this run's machines."""
         calls = self.listing.calls(run_id)
-        changes = []
-        for record in watched:
-            if record.identity.run_id == run_id and not self._is_calm(record):
-                changed_at, node = record.changed_at, record.node
-                changes.append(max(changed_at, node.link.down_since if node else 0.0))
-        least = self._least = min(LOOKUP_S * len(changes), GAP_MAX_S)
+        if not calls.began and not any(record.is_new for record in watched):
+            return self._began + GAP_MAX_S / 2  # A takeover is about to ask for a listing itself.
+        gaps = [
+            _gap_after(calls.began, record)
+            for record in watched
+            if record.identity.run_id == run_id
+            if not (record.has_ended_for_good or self._is_calm(record))
+        ]
+        least = self._least = min(LOOKUP_S * len(gaps), GAP_MAX_S)
         last = max(calls.began, calls.ended)
-        due = last + (max(_gap(calls.began - max(changes)), least) if changes else IDLE_S)
+        due = last + max(min(gaps, default=IDLE_S), least)
         if self._urged_at > calls.began:
             due = calls.began + GAP_MIN_S
         elif self._changing or self._changed_at > calls.began:
@@ -366,7 +373,8 @@ class QueuePoller:
         listed = self.listing.newest(record.identity.run_id)
         if listed is not None and record.listed is not None:
             self._judge(record, listed, record.listed)
-        self._changed_at = monotonic()
+        else:
+            self._changed_at = monotonic()
         self.watch()
 
     def _note(self, record: QueueRecord, entry: Machine) -> None:
@@ -530,6 +538,16 @@ def wait_in_queue(machine: Machine, *, unreachable: bool = False) -> Wait:
 
 def _gap(age: float) -> float:
     return min(max(GAP_SHARE * age, GAP_MIN_S), GAP_MAX_S)
+
+
+def _gap_after(began: float, record: QueueRecord) -> float:
+    """Return the seconds for which this machine can do without a poll after that at `began`."""
+    node = record.node
+    gap = _gap(began - max(record.changed_at, node.link.down_since if node else 0.0))
+    awaits_end = record.is_ending or record.dead_since or record.exit.held
+    if record.starts_alone and not (awaits_end or record.has_had_login):
+        return max(gap, ALONE_S)
+    return gap
 
 
 def _stage(machine: Machine) -> tuple[bool, ...]:

@@ -4,6 +4,7 @@ No call waits for a listing that the rate limit does not allow soon.  Instead it
 newest listing, which `QueuePoller` keeps recent, and says when to ask again.
 """
 
+import threading
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -76,6 +77,7 @@ class Scheduler:
         runner.links.broke, runner.links.warns = poller.wake, False
         self.fetch, self.take_back = leases.fetch, leases.take_back
         self._stored: StoredStarts | None = None
+        self._locating = threading.Lock()
         if leases.disk is not None and machines.can.create_with_starter:
             self._stored = stored = StoredStarts(leases, leases.disk)
             leases.orders.starter, leases.configure = stored.starter, stored.configure
@@ -105,7 +107,20 @@ class Scheduler:
     def create_lease(self, identity: AttemptIdentity, spec: LogicalNodeSpec) -> LeaseCreated:
         """Request a machine for this node from the batch scheduler."""
         with self._poller.changing(identity):
-            return self.leases.create(identity, spec, partial(self.find_lease, identity))
+            created = self.leases.create(identity, spec, partial(self.find_lease, identity))
+        self._warn_of_idle_start(self.records.of(identity))
+        return created
+
+    def _warn_of_idle_start(self, record: QueueRecord) -> None:
+        links = self._runner.links
+        could_start_alone = self._stored is not None and record.lifecycle.is_job
+        if could_start_alone and self._listing.is_slow and not links.settings.finishes_jobs:
+            links.notices.warn(
+                f"idle starts at {self._runner.kind}",
+                "a job's command starts only after the next listing, so the job may hold its GPUs "
+                'idle for one poll_interval; with unattended = "finish" at the top of the file, '
+                "it starts at once",
+            )
 
     def expect(
         self, identity: AttemptIdentity, spec: LogicalNodeSpec | None, lease_id: str | None
@@ -205,7 +220,10 @@ class Scheduler:
         if record.cause:
             return self._stored.had_stored_start(record, machine)
         if record.starts_alone and record.listed is None:
-            self._poller.wait_for_near_listing(record.identity.run_id)
+            run_id = record.identity.run_id
+            if not self._listing.is_near(run_id):  # The job could hold its GPUs idle until then.
+                return self._stored.prepare(record, machine)
+            self._poller.wait_for_near_listing(run_id)
         # Wait for a listing, which may show that the machine will never start.
         entry = record.listed if record.starts_alone else None
         if entry is None or not entry.alive:
@@ -301,12 +319,36 @@ class Scheduler:
         with self.leases.noting_outage(identity):
             if self._stored is not None and (end := self._stored.stop(record, machine, life)):
                 return end if end.is_last else None
+            self._locate(record)
             end = self._stop(record, machine, life) or listed_end(record)
             record.exit_code = self._exit_code(identity, end)
             if end is None and (node := self._cut_off_by_server(record)) is not None:
                 cause = f"its result cannot be read: {node.link.trouble()}"
                 raise ProviderError(cause, retry_after=0)
             return end
+
+    def _locate(self, record: QueueRecord) -> None:
+        """Find the host of a job that may have started by itself since the last listing.
+
+        That listing cannot show that the job's command has ended, and until the next one the
+        command would go on using its GPUs.  So one listing is made out of turn, for all such jobs.
+        Raises ProviderError if the job is still not listed.
+        """
+        if (
+            not record.has_stored_start
+            or record.has_had_login
+            or record.identity not in self.records
+        ):
+            return
+        run_id = record.identity.run_id
+        with self._locating:
+            is_unplaced = record.listed is None or record.listed.is_queued
+            if is_unplaced and not (record.cause or record.was_sought):
+                record.was_sought = True
+                self._listing.refresh_out_of_turn(run_id)
+        if record.is_new and record.listed is None and not record.cause:
+            record.waits(NEXT_LISTING if self._listing.is_slow else UNLISTED)
+            raise ProviderError("its machine is not listed yet", retry_after=0)
 
     def _exit_code(self, identity: AttemptIdentity, end: LifeEnd | None) -> int | None:
         """Choose the exit code that the batch scheduler should show for this machine's job, or None
@@ -418,7 +460,7 @@ class Scheduler:
             return self._listing.is_slow and self._is_as_good_as_gone(record)
         poller = self._poller
         run_id = record.identity.run_id
-        is_first = record.destroyed_at is None
+        is_first = record.destroyed_at is None and not record.has_ended_for_good
         try:
             with poller.changing(record.identity) if is_first else nullcontext():
                 if self._machines.destroy_now(machine):

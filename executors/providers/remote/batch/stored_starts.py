@@ -34,6 +34,7 @@ from cluster_reconciler.executors.providers.digest import life_digest
 from cluster_reconciler.executors.providers.remote.agent.link import Message, Unreachable
 from cluster_reconciler.executors.providers.remote.agent.node import Node, Session, unbegun_end
 from cluster_reconciler.executors.providers.remote.batch.queue_poller import (
+    NEXT_LISTING,
     UNLISTED,
     QueueRecord,
     wait_in_queue,
@@ -315,7 +316,8 @@ class StoredStarts:
             wait = Wait(f"a change, since {why}", kind=WaitKind.NEVER_STARTS, obstacle=why)
             record.waits(replace(wait, starts_alone=awaiting.is_stored))
         else:
-            wait = wait_in_queue(entry) if entry and entry.is_queued else UNLISTED
+            unlisted = NEXT_LISTING if self._leases.listing.is_slow else UNLISTED
+            wait = wait_in_queue(entry) if entry and entry.is_queued else unlisted
             record.waits(replace(wait, starts_alone=awaiting.is_stored))
 
     def _attach(self, record: QueueRecord, awaiting: Awaiting) -> None:

@@ -361,6 +361,8 @@ class Leases(Generic[R]):
         Raises ProviderError if the machine has no address but may still be running.
         """
         node = self._node(record, machine)
+        if node is None and record.has_ended_for_good:
+            return None
         if node is None or not (node.link.machine or record.listed):
             listed = self.listing.fresh(record.identity.run_id)
             if (entry := listed.find(record.identity)) is None:

@@ -359,6 +359,11 @@ class QueueListing(Listing):
         """
         wait_for_future(self._soon(run_id), SOON_S)
 
+    def refresh_out_of_turn(self, run_id: RunId) -> None:
+        """Update the cached machine list even if the rate limit forbids it, and wait briefly."""
+        self._pacer.skip_pause()
+        wait_for_future(self.ask(run_id), SOON_S)
+
     def of_owner(self) -> Sequence[Machine]:
         """Return this user's machines of all runs.  The result is cached, so that garbage
         collection need not ask the scheduler again for each run.

@@ -203,6 +203,11 @@ class LeaseRecord(Struct):
         """
         return self.starter_tag or (self.listed.tags.get(STARTER, "") if self.listed else "")
 
+    @property
+    def has_ended_for_good(self) -> bool:
+        """Return whether a listing has shown the machine's end, which no later one can undo."""
+        return self.listed is not None and self.listed.id == self.machine and self.listed.is_over
+
     def is_due(self, began: float) -> bool:
         """Return whether this machine should appear in the provider's list of machines, given that
         the list was requested at the time `began`.

@@ -51,6 +51,22 @@ def test_a_slurm_job_queued_through_a_login_host_runs_without_the_reconciler(pro
     assert paths_under(slurm.home, "cr-*") == []
 
 
+def test_a_job_that_no_listing_has_shown_starts_and_is_stopped_in_good_order(project, slurm):
+    # given
+    command = 'trap "sleep 1; echo saved >result; exit" TERM; touch ~/began; sleep 600 & wait'
+    job = f"command = '{command}'\nrestart = 'never'\noutputs = ['result']"
+    project.write(job, project.through_login() + 'poll_interval = "1h"', FINISH)
+    project.start("up")
+    until((slurm.home / "began").exists, "the command runs")
+
+    # when
+    project.run("down")
+
+    # then
+    assert (project.folder / "outputs/w-0/result").read_text() == "saved\n"
+    until(lambda: not slurm.jobs(), "the job has ended")
+
+
 def test_the_reconciler_starts_a_queued_slurm_jobs_command_itself_if_no_disk_is_shared(
     project, slurm
 ):
