@@ -21,6 +21,7 @@ def fake_internals(cluster):
         before_drain=None,
         subscriptions=SimpleNamespace(gathered=cluster.events),
         hosts=SimpleNamespace(changing=nullcontext),
+        shape=cluster.shape,
         generation=cluster.shape.generation,
         is_spent=False,
         updated_retry=None,
