@@ -293,9 +293,8 @@ def cluster_status(
 ) -> ClusterStatus:
     """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 
-    `plan` is the result of the latest reconcile pass, and helps to explain why nodes are waiting.
-    `requeue_at` is the time of the next pass.  The four mappings give each node's history.
-    `groups` saves counting the jobs again.
+    `plan`, from the latest pass, helps to explain waits, and `requeue_at` is the time of the next.
+    The four mappings give each node's history.  `groups` saves counting the jobs again.
     """
     held_back = frozenset(plan.held_back if plan is not None else ())
     exhausted = plan is not None and plan.allocator_exhausted
