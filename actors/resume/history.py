@@ -1,6 +1,6 @@
 """Chooses which record stands for each task among a run's starts, and numbers the rows.  No I/O."""
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -40,12 +40,7 @@ def standing_in(
     standing, closed, wanted_later = Standing({}, set()), set[TaskKey](), set[TaskKey]()
     anew: set[TaskKey] = set()
     has_begun_anew = False
-    tasks: dict[int, TaskKey] = {}  # By `id`, because the starts that keep a job share its record.
-    listed, wanted = None, set[TaskKey]()
-    for start in reversed(starts):
-        jobs = start.jobs.values()
-        tasks |= {id(job): job.task for job in jobs if id(job) not in tasks}
-        latest = {tasks[id(job)]: job for job in jobs}
+    for start, latest, wanted in _with_tasks(reversed(starts)):
         # A plain `up` of nothing but finished tasks is no mistake: the user wants new results.
         if all(task in latest and latest[task].is_settled for task in anew):
             closed |= anew
@@ -66,9 +61,7 @@ def standing_in(
             elif job.outcome == "succeeded":
                 standing.records[task] = job
                 standing.asked_again.add(task)
-        if (own := [(group.name, group.tasks) for group in start.record.groups]) != listed:
-            listed, wanted = own, tasks_of(start)
-            wanted_later.update(wanted, asked)
+        wanted_later.update(wanted, asked)
         anew = set() if start.record.is_continuation else wanted
         has_begun_anew |= not start.record.is_continuation
         if not any(group.rows for group in start.record.groups):  # No matrix can have grown.
@@ -77,6 +70,20 @@ def standing_in(
         if job.outcome == "started":  # It may still run, with code or data that is out of date.
             standing.records.setdefault(task, job)
     return standing
+
+
+def _with_tasks(
+    starts: Iterable[RecordedStart],
+) -> Iterator[tuple[RecordedStart, dict[TaskKey, JobRecord], set[TaskKey]]]:
+    """Yield each start with its `latest()` and its `tasks_of`, reusing what starts share."""
+    tasks: dict[int, TaskKey] = {}  # By `id`, because the starts that keep a job share its record.
+    listed, wanted = None, set[TaskKey]()
+    for start in starts:
+        jobs = start.jobs.values()
+        tasks |= {id(job): job.task for job in jobs if id(job) not in tasks}
+        if (own := [(group.name, group.tasks) for group in start.record.groups]) != listed:
+            listed, wanted = own, tasks_of(start)
+        yield start, {tasks[id(job)]: job for job in jobs}, wanted
 
 
 def tasks_of(start: RecordedStart) -> set[TaskKey]:
