@@ -32,8 +32,10 @@ def used_last(life: Life) -> tuple[Copy, ...]:
     """Return a job's checkpoint copies, with the copy that it has continued from at the end.
 
     If the job's next save is torn, it then goes back to that copy, and not to a rejected one.
+    Folders without checkpoints are left out.
     """
-    return tuple(sorted(life.copies, key=lambda copy: copy.folder == life.saved_to))
+    copies = (copy for copy in life.copies if not copy.is_empty)
+    return tuple(sorted(copies, key=lambda copy: copy.folder == life.saved_to))
 
 
 def put_back(node: ManagedNode, life: Life) -> tuple[Copy, ...]:
@@ -43,7 +45,8 @@ def put_back(node: ManagedNode, life: Life) -> tuple[Copy, ...]:
     folder = life.goes_on_from
     if not (folder and _gets_copies(node)):
         return ()
-    copies = _with(life.copies, Copy(folder, life.saved_at))
+    is_empty = type(life.fetch) is Fetched and has_none(node, life.fetch)
+    copies = _with(life.copies, Copy(folder, life.saved_at, is_empty=is_empty))
     return tuple(replace(c, was_put_back=True) if c.folder == folder else c for c in copies)
 
 
@@ -60,6 +63,38 @@ def suspect_after(node: ManagedNode, life: Life) -> Suspect:
     # A launcher such as torchrun exits with 1 when its worker is killed.  So any failure counts
     # once this try has been copied, since little work is lost by going back to that copy.
     return "machine" if has_ended and (life.was_killed or life.has_progress) else life.suspect
+
+
+def has_none(node: ManagedNode, fetched: Fetched) -> bool:
+    """Return whether the `fetched` outputs include none of the node's checkpoints."""
+    return {*lifecycle_of(node).checkpoints} <= {*fetched.missing}
+
+
+def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
+    """Return whether the `fetched` checkpoints are too likely half written to continue from them.
+
+    A mere doubt counts only if there is a copy from the same machine.  Otherwise all the work on
+    that machine is at stake, so the files are tried.
+    """
+    if fetched.may_be_whole is not True:
+        return fetched.is_cut is True
+    if may_fall_back(node) and life.saved_to == life.resumes:
+        return False
+    return bool(life.saved_to)
+
+
+def why_in_vain(node: ManagedNode, life: Life) -> str:
+    """Return why a job's next machine gets none of the work of its last, or "" if it gets some.
+
+    The fetch from the last machine must have ended.
+    """
+    if life.has_progress or node.record.desired.shape.options.get("workdir"):
+        return ""
+    if type(life.fetch) is not Fetched or not life.fetch.files:
+        return "its outputs were not fetched"
+    if lifecycle_of(node).checkpoints and has_none(node, life.fetch):
+        return "it has written none of its `checkpoints`"
+    return "its checkpoints are half written" if life.is_torn else ""
 
 
 def has_rejected(life: Life) -> bool:

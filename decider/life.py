@@ -50,6 +50,8 @@ class Ending(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether the machine itself is going away, for example at a scheduler's time limit, so that
     the node needs another one.
     """
+    expects_progress: bool = False
+    """Whether this end uses up a try after all if the next machine cannot get the job's work."""
 
 
 class Version(Struct, frozen=True, gc=False):

@@ -101,6 +101,10 @@ class Copy(Struct, frozen=True, gc=False, omit_defaults=True):
     """Whether a try has started from this folder.  It then stays until the job has succeeded,
     because the program may have ignored it, so that newer copies hold less work.
     """
+    is_empty: bool = False
+    """Whether these are outputs without any checkpoint.  Going back to them would start the job
+    from scratch.
+    """
 
 
 class EndCause(StrEnum):
@@ -158,6 +162,10 @@ class LifeEnd(Struct, frozen=True, gc=False, omit_defaults=True):
 
     The outputs are fetched, and the node moves to another machine.  `cause` decides whether that
     uses up a try.
+    """
+    expects_progress: bool = False
+    """Whether this stop before a wall time uses up no try only because the job has written outputs.
+    It uses one after all if the next machine cannot get them.
     """
 
     @property
@@ -217,6 +225,10 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     result_id: str | UnsetType = UNSET
     """Identifies the files as a job's record does.  The reconciler fills it in only if later steps
     presume certain files.
+    """
+    may_be_whole: bool | UnsetType = UNSET
+    """True if `is_cut` is a mere doubt, such as a save shortly before a kill, and nothing shows
+    that the checkpoints are incomplete.
     """
 
 

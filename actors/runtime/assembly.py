@@ -208,7 +208,7 @@ class Assembly:
         self._lease_checks: dict[ProviderKind, LeaseCheck] = {}
         self.notices = ProviderNotices(self.clock, self._warn, self.host.happened, self.lost)
         self.hosts = HostDrain(providers, self.driver, self.state, self.actor.tell, self._warn)
-        self._copies = RunCheckpoints(
+        self.copies = RunCheckpoints(
             providers, self.driver, self._provenance, self._observed, self._warn
         )
         self.usage = RunUsage({p.kind: p for p in providers}, lambda: self.driver.state.nodes)
@@ -260,7 +260,9 @@ class Assembly:
 
     def _resume(self, resumed: Resumed, now: datetime) -> StoreWriter:
         inherit(self.driver, resumed.first.inherited, now, self._settings.retry)
-        record = StoredStateTracker(self.driver, resumed.first, self._wall.moment)
+        record = StoredStateTracker(
+            self.driver, resumed.first, self._wall.moment, keeps_pauses=resumed.store.keeps_pauses
+        )
         writer = StoreWriter(resumed.store, record, resumed.aside, partial(self._warn, "store"))
         writer.before_write = self.recorder.before_store
         self._executors.inherited, self._executors.before = resumed.first.leases, writer.before
@@ -432,7 +434,7 @@ class Assembly:
             self._results.put(event, size=0)
         self.host.held.clear()
         self._faults.look(self.driver.state.nodes, self.driver.touched)
-        self._copies.look(self.driver.touched)
+        self.copies.look(self.driver.touched)
         self._spending.note_lag(self._wall.lag)
         for node_id in self.driver.amended:
             self._send_amendment(self.driver.state.nodes[node_id])
@@ -591,7 +593,7 @@ class Assembly:
             self._closed.set,
             self._live.close,
             close_recorder,
-            self._copies.close,
+            self.copies.close,
             *(check.stop for check in self._lease_checks.values()),
             lambda: self._timers.close(left(0.3)),
             lambda: _report_calls(self._executors.close(left(0.3))),

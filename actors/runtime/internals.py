@@ -59,6 +59,7 @@ class ClusterInternals:
         self.usage, self.notices = assembly.usage, assembly.notices
         self.state, self.kept_outputs = assembly.state, assembly.kept_outputs
         self.recorder = assembly.recorder
+        self.copies = assembly.copies
         self.calls = calls
         self.draining = draining
         self._has_jobs = has_jobs

@@ -211,6 +211,14 @@ class Passes:
             os.chdir(record.directory)
         return replace(loaded, notify=inherited.notify)
 
+    def needs_copies(self) -> bool:
+        """Return whether this reconciler should copy checkpoints.  Any thread may call this.
+
+        Passes do not, since a job would then continue from other files, and with other tries, if
+        somebody has happened to look at it.  The trial job has shown that its files outlive it.
+        """
+        return self._is_probing or self._is_off
+
     def makes_way(self) -> bool:
         """Return whether this job must end because another reconciler holds the run.
 

@@ -41,6 +41,7 @@ def store_of(loaded: LoadedShape, folder: RunFolder | None) -> RunStore | None:
         file=loaded.file,
         project=project,
         default_provider=loaded.default_provider,
+        keeps_pauses=loaded.has_passes,  # Or a look at the run would start its retries early.
     )
 
 

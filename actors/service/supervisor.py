@@ -405,7 +405,10 @@ class Supervisor:
             drain_timeout=self._settings.drain_timeout,
             store=store_of(loaded, folder),
         )
-        return start_cluster(loaded, start, agree, folder)
+        cluster = start_cluster(loaded, start, agree, folder)
+        if self._passes is not None:
+            cluster.internals.copies.are_wanted = self._passes.needs_copies
+        return cluster
 
     # -- the loop ---------------------------------------------------------------------------------
 

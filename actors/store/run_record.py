@@ -35,12 +35,15 @@ class StoredStateTracker:
         driver: Driver,
         first: FirstState,
         to_wall_time: Callable[[datetime], datetime] = lambda moment: moment,
+        *,
+        keeps_pauses: bool = False,
     ) -> None:
         """Collect the first content of the state file from the cluster state that `driver` holds.
 
         `to_wall_time` converts the cluster's monotonic times to wall-clock times.
         """
         self._driver, self._to_wall_time = driver, to_wall_time
+        self._keeps_pauses = keeps_pauses
         self._account, self._billed_at = driver.state.account, driver.state.account.at
         self._found = first.leases
         """The machines taken over from an earlier reconciler, by attempt.  They are kept here so
@@ -238,12 +241,17 @@ class StoredStateTracker:
             node.addresses,
             node.started_at,
             node.trial_time,
-            life and _lasting(life),
+            life and replace(_lasting(life), next_at=self._pause_of(node, life)),
             node.bill,
             cost=self._driver.costs.get(slot),
             values=record.desired.values,
             unusable=node.failed_rentals % RENTALS_MAX,  # A takeover ends the pause after those.
         )
+
+    def _pause_of(self, node: ManagedNode, life: Life) -> datetime | None:
+        """Return the time before which the next reconciler must not retry the node, if any."""
+        ends = [at for at in (life.next_at, node.retry.restart_at) if at is not None]
+        return max(ends) if ends and self._keeps_pauses else None
 
     def _key(self, spec: LogicalNodeSpec) -> int:
         shared, known = shared_part(spec), self._specs.setdefault(spec.group_id, {})

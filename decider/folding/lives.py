@@ -29,6 +29,7 @@ from cluster_reconciler.decider.state import (
     is_billed,
     is_live,
     keeps_disk,
+    life_of,
     lifecycle_of,
     outputs_folder,
     owes_outputs,
@@ -150,7 +151,15 @@ def _with_end(node: ManagedNode, life: Life, end: LifeEnd, now: datetime) -> Lif
     return replace(
         _caught_up(life, end),
         end=Ending(
-            end.cause, now - ago, reason, end.exit_code, end.ran, result, end.is_unfit, end.is_last
+            end.cause,
+            now - ago,
+            reason,
+            end.exit_code,
+            end.ran,
+            result,
+            end.is_unfit,
+            end.is_last,
+            end.expects_progress,
         ),
         tries=life.tries + (result is JobResult.FAILED),
         set_up=set_up,
@@ -192,7 +201,8 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if end is not None and end.life == life.number and _corrects(node, life.end, end):
         uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
-        if life.end.cause is EndCause.LOST and not end.is_last:  # The command ended first.
+        has_ended_first = not end.is_last or end.expects_progress
+        if life.end.cause is EndCause.LOST and has_ended_first:
             uncounted = replace(uncounted, was_preempted=False)
         life = _with_end(node, uncounted, end, now)
     return replace(node, life=replace(_caught_up(life, end), may_run=False, stuck_since=None))
@@ -285,10 +295,9 @@ def fold_fetch(
             life = replace(life, fetched_to=outputs_folder(node), origin=answer.origin or "")
         if type(answer) is NotFetched and lifecycle_of(node).together:
             return preempted(replace(node, life=life))
-        return replace(
-            node,
-            life=_choose_resume_source(node, life, answer) if type(answer) is Fetched else life,
-        )
+        if type(answer) is Fetched:
+            life = _choose_resume_source(node, life, answer)
+        return _counted_if_in_vain(node, life)
     if type(life.fetch) is NotFetched:
         return node  # The outputs were abandoned while this poll was running.
     if answer.done > life.fetched_most:
@@ -307,9 +316,9 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
     life = checkpoints.after_move(life, fetched)
     if checkpoints.falls_back(node, life) and fetched.is_cut is not False:
         return checkpoints.with_older_copy(life, fetched)
-    wanted = {*lifecycle_of(node).checkpoints}
-    has_none = wanted <= {*fetched.missing}
-    is_unfit = wanted and (fetched.is_cut is True or has_none)
+    wanted = lifecycle_of(node).checkpoints
+    has_none = checkpoints.has_none(node, fetched)
+    is_unfit = wanted and (checkpoints.is_passed_over(node, life, fetched) or has_none)
     if life.result is JobResult.SUCCEEDED or (fetched.files and not is_unfit):
         has_progress = life.has_progress or fetched.is_cut is False
         copies = checkpoints.used_last(life)
@@ -319,6 +328,21 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
     # The checkpoints that this try started from are still complete.
     saved_to = life.saved_to or (life.resumes and fetched.earlier)
     return replace(life, saved_to=saved_to, is_torn=not has_none)
+
+
+def _counted_if_in_vain(node: ManagedNode, life: Life) -> ManagedNode:
+    """Count a wall time as a failed try if the job's work on that machine is lost.
+
+    Otherwise a job that loses its work each time would never end.
+    """
+    end = life.end
+    if end is None or not end.expects_progress or not (why := checkpoints.why_in_vain(node, life)):
+        return replace(node, life=life)
+    reason = f"was stopped by a wall time and has lost its work, which uses up a try: {why}"
+    failed = Ending(
+        EndCause.TIME_LIMIT, end.at, reason, ran=end.ran, result=JobResult.FAILED, is_last=True
+    )
+    return replace(node, life=replace(life, end=failed, tries=life.tries + 1))
 
 
 def fold_failed_fetch(
@@ -368,4 +392,5 @@ def _abandon_if_stalled(node: ManagedNode, life: Life, why: str, now: datetime) 
     if now < later(since, timeout) or keeps_disk(node):
         return replace(node, life=replace(life, stuck_since=since))
     reason = f"no progress within fetch_timeout ({timeout.total_seconds():g} s): {why}"
-    return abandon_outputs(node, life, reason)
+    node = abandon_outputs(node, life, reason)
+    return _counted_if_in_vain(node, life_of(node))

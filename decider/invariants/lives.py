@@ -123,7 +123,10 @@ def check_life_change(node_id: LogicalNodeId, old: ManagedNode, new: ManagedNode
         assert now.fetch == was.fetch, f"{node_id}: forgot that its outputs are fetched"
     assert now.resumes == was.resumes, f"{node_id}: {now.resumes} would replace newer files"
     if was.saved_to and not now.saved_to:
-        is_whole = isinstance(now.fetch, Fetched) and now.fetch.is_cut is not True
+        is_whole = isinstance(now.fetch, Fetched) and (
+            now.fetch.is_cut is not True
+            or (now.fetch.may_be_whole is True and was.saved_to == was.resumes)
+        )
         is_needed = _lifecycle(new).checkpoints and not now.has_succeeded
         assert is_whole or not is_needed, f"{node_id}: forgot its copy {was.saved_to}"
     if now.runs and not was.runs and not now.is_setup:

@@ -4,7 +4,8 @@ They are *at rest* when no process has one open for writing, and none has change
 program that saves more often than that gets a shorter time, once its interval is known.  Log files
 among the checkpoints change constantly, so they are ignored.
 
-    FOLDER/checkpoints.json   the globs, and their mark if one was open at the latest `probe`
+    FOLDER/checkpoints.json   the globs, and their mark if one was open at the latest `probe`,
+                              whose time is the file's mtime
 
 Functions raise OSError.
 """
@@ -42,6 +43,10 @@ the program may only be flushing a half-written file.
 START_S = 120.0
 """The length of a command's startup phase, in seconds.  Files written in this phase may be mere
 configuration files, so they do not prove that a new checkpoint was saved.
+"""
+UNWATCHED_S = 600.0
+"""The seconds after the latest `probe` from which a save counts as unwatched.  The newest copy may
+then be hours older than that save.
 """
 FULL_BYTES, FULL_FOR_ROOT_BYTES = 2**20, 2**25
 RECORD_FILE = "checkpoints.json"
@@ -119,6 +124,13 @@ class CheckpointScan:
         has_reserve = os.getuid() == 0 and disk.f_bfree * disk.f_frsize > FULL_FOR_ROOT_BYTES
         return disk.f_blocks > 0 and disk.f_bavail * disk.f_frsize < FULL_BYTES and not has_reserve
 
+    def is_torn(self, open_mark: str) -> bool:
+        """Return whether the files show that a save was cut short.
+
+        `open_mark` is the `mark` that they had when one was last seen to be open for writing.
+        """
+        return self.mark == open_mark or self.is_disk_full() or bool(self.empty_save())
+
     def open_file(self) -> str:
         """Return a checkpoint file that /proc shows to be open for writing, or "" if there
         is none."""
@@ -165,8 +177,10 @@ def probe(folder: str, work: str, paths: Sequence[str], number: int) -> str:
     scan = CheckpointScan(work, paths, folder)
     has_saved = scan.has_save_since(folder, _time_of(folder, LIFE_FILE))
     record = {"paths": list(paths), "open": scan.mark if has_saved and scan.open_file() else ""}
-    if record != read_record(folder, RECORD_FILE) and runs(folder, number):
-        with suppress(OSError):  # The disk may be full or over quota.
+    with suppress(OSError):  # The disk may be full or over quota.
+        if record == read_record(folder, RECORD_FILE):
+            os.utime(os.path.join(folder, RECORD_FILE))
+        elif runs(folder, number):
             write_atomically(os.path.join(folder, RECORD_FILE), encoded(record))
     return scan.mark if has_saved else ""
 
@@ -231,9 +245,27 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
     scan, ended = CheckpointScan(work, record["paths"], folder), _time_of(folder, LIFE_FILE)
     if not scan.has_save_since(folder, life["begun"]):
         return True  # An earlier life may have left them incomplete.
-    if end["code"] == 0 or scan.mark == record["open"] or scan.is_disk_full() or scan.empty_save():
+    if end["code"] == 0 or scan.is_torn(record["open"]):
         return end["code"] != 0
     if end["cause"] != "exit" and scan.written > ended + HANDLER_S:
         is_over = read_record(folder, STATE_FILE).get("stage") == "ended"
         return not is_over or _time_of(folder, STATE_FILE) > ended + stop_time - HANDLER_S
     return scan.written > ended - 2 * QUIET_S  # `probe` detects a save that stalled longer.
+
+
+def verdict(folder: str, work: str, stop_time: float) -> dict[str, bool | None]:
+    """Return `is_cut` for a fetch, and as `may_be_whole` whether that is a mere doubt.
+
+    A doubt about an unwatched save is dropped, so that the job continues as if nobody had ever
+    looked at it, and not from a copy that was made back then.
+    """
+    answer = is_cut(folder, work, stop_time)
+    if not answer:
+        return {"is_cut": answer, "may_be_whole": False}
+    record = read_record(folder, RECORD_FILE)
+    scan = CheckpointScan(work, record["paths"], folder)
+    if scan.is_torn(record["open"]):
+        return {"is_cut": True, "may_be_whole": False}
+    if scan.written > _time_of(folder, RECORD_FILE) + UNWATCHED_S:
+        return {"is_cut": None, "may_be_whole": False}
+    return {"is_cut": True, "may_be_whole": True}

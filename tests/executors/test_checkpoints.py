@@ -76,6 +76,34 @@ def test_a_checkpoint_counts_as_incomplete_if_the_command_ended_during_a_save(
     assert checkpoints.is_cut(str(tmp_path), f"{tmp_path}/work", 30) is is_cut
 
 
+@pytest.mark.parametrize(
+    ("looks_ago", "is_open", "is_cut", "may_be_whole"),
+    [
+        ([], False, None, False),
+        ([0], False, True, True),
+        ([0], True, True, False),
+        ([3600], False, None, False),
+        ([3600, None], False, True, True),
+    ],
+)
+def test_a_save_just_before_a_kill_is_doubted_only_if_it_was_watched(
+    tmp_path, *, looks_ago, is_open, is_cut, may_be_whole
+):
+    now, model = time.time(), tmp_path / "work/ckpt/model"
+    record_life(tmp_path, now - 7200)
+    write(model, "weights")
+    for ago in looks_ago:
+        with model.open("a" if is_open else "r"):
+            probe(tmp_path)
+        if ago:
+            os.utime(tmp_path / checkpoints.RECORD_FILE, (now - ago, now - ago))
+
+    record_life(tmp_path, now - 7200, {"cause": "stopped", "code": None}, now + 1)
+
+    verdict = checkpoints.verdict(str(tmp_path), f"{tmp_path}/work", 30)
+    assert verdict == {"is_cut": is_cut, "may_be_whole": may_be_whole}
+
+
 def test_a_settings_file_written_at_job_startup_does_not_count_as_a_new_checkpoint(
     tmp_path, monkeypatch
 ):

@@ -165,6 +165,7 @@ PROOFS = {
         """tests.proofs.slurm_nights sweep
         tests.proofs.slurm_nights one-job
         tests.proofs.slurm_nights training
+        tests.proofs.slurm_nights watched
         tests.proofs.slurm_nights kills --seed SEED""",
     ),
     "ray": Proof("a Ray job is right although a worker is killed", "tests.proofs.ray_example"),

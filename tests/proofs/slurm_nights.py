@@ -4,10 +4,12 @@ sweep     12 tasks of a minute, three at a time, and a last step, compared with 
           then the same with poll_interval = "120s", in passes and under a reconciler that stays
 one-job   the same sweep with short tasks, under MaxJobsPerUser=1
 training  a training across three wall times and a preemption, compared with an undisturbed one
+watched   a training that saves every 8 s, across three wall times, with `logs -f` all the time
 kills     sweeps with short tasks, until the reconciler's job has been killed 20 times
 
 Each part has its own cluster of three hosts, so the parts can run side by side.  All of the user's
 processes on the login node are killed after `up -d`, and she returns when Slurm's queue is empty.
+Only in `watched` does she come back at once.
 """
 
 import hashlib
@@ -15,6 +17,7 @@ import random
 import re
 import shutil
 import signal
+import subprocess
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -23,12 +26,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE
-from tests.kits.schedulers.alice import alice_on
+from tests.kits.schedulers.alice import PROGRAM, alice_on
 from tests.kits.schedulers.box import HOME, UID, USER
 from tests.kits.waiting import until
 from tests.proofs.command_line import parser_of
 
 TASKS, KILLS, WALL_TIMES, STEPS = 12, 20, 3, 560
+STEPS_A_SAVE = 32
 RATIO_MAX, HELD_MAX_S, NIGHT_S = 1.2, 10, 900
 CALLS_MAX, DELAY_MAX_S, POLL_S = 80, 5, 120
 RUNS = ".local/state/*/runs/*"
@@ -68,10 +72,12 @@ outputs = ["weights", "checkpoint"]
 restart = "on-failure"
 retries = 1
 """
+WATCHED = TRAINING.replace(" >>", f" {STEPS_A_SAVE} | tee -a ") + 'checkpoints = ["checkpoint"]'
 TRAIN = """
 import os, pickle, random, sys, time
 from pathlib import Path
 
+steps_a_save = int(sys.argv[3]) if sys.argv[3:] else 1
 step, weights, momentum, data = 0, [0.0] * 16, [0.0] * 16, random.Random(0)
 if os.path.exists("checkpoint"):
     step, weights, momentum, data = pickle.loads(Path("checkpoint").read_bytes())
@@ -82,8 +88,9 @@ while step < int(sys.argv[1]):
     weights = [w - 0.001 * m for w, m in zip(weights, momentum)]
     step += 1
     print(os.environ.get("SLURM_JOB_ID"), step, flush=True)
-    Path("new").write_bytes(pickle.dumps((step, weights, momentum, data)))
-    os.replace("new", "checkpoint")
+    if step % steps_a_save == 0:
+        Path("new").write_bytes(pickle.dumps((step, weights, momentum, data)))
+        os.replace("new", "checkpoint")
     time.sleep(float(sys.argv[2]))
 Path("weights").write_text(repr(weights))
 """
@@ -262,10 +269,22 @@ def steps_by_job(alice):
     return steps
 
 
-def training(alice, _options):
+def start_training(alice, groups):
+    """Train once without Slurm, for the undisturbed weights, and then start the run."""
     (alice.folder / "train.py").write_text(TRAIN)
     alice.cluster.run("python3", f"{HOME}/project/train.py", STEPS, 0, user=True)
-    start_and_leave(alice, TRAINING)
+    start_and_leave(alice, groups)
+
+
+def check_weights(alice):
+    files = alice.cluster.home / "weights", alice.folder / "outputs/train-0/weights"
+    undisturbed, disturbed = (hashlib.sha256(file.read_bytes()).hexdigest()[:16] for file in files)
+    print(f"weights {disturbed}, and undisturbed {undisturbed}")
+    assert disturbed == undisturbed
+
+
+def training(alice, _options):
+    start_training(alice, TRAINING)
 
     def second_job():
         return [job for job, steps in steps_by_job(alice).items() if len(steps) > 20][1:]
@@ -281,10 +300,7 @@ def training(alice, _options):
         print(f"job {job}: steps {steps[0]} to {steps[-1]},", *ends[-1])
         assert steps[0] in {done, done + 1}, "only an unsaved step may be repeated"
         done = steps[-1]
-    files = alice.cluster.home / "weights", alice.folder / "outputs/train-0/weights"
-    undisturbed, disturbed = (hashlib.sha256(file.read_bytes()).hexdigest()[:16] for file in files)
-    print(f"weights {disturbed}, and undisturbed {undisturbed}")
-    assert disturbed == undisturbed
+    check_weights(alice)
     assert ends[1][0] == "PREEMPTED"
     [log] = alice.cluster.home.glob(".local/state/*/ended-runs/*/reconciler.log")
     wall_times = log.read_text().count("was stopped before its machine's wall time")
@@ -292,6 +308,43 @@ def training(alice, _options):
     check_nothing_is_left(alice)
     assert [node["state"] for node in alice.nodes()] == ["succeeded"]
     print(f"{wall_times} wall times and a preemption; nothing left")
+
+
+def check_continued(alice):
+    """Check that each job has lost at most the steps since one save.  Return all jobs' steps."""
+    jobs, done = steps_by_job(alice), 0
+    for job, steps in jobs.items():
+        lost = done + 1 - steps[0]
+        assert 0 <= lost <= STEPS_A_SAVE, f"job {job} began with step {steps[0]}, after {done}"
+        done = steps[-1]
+    return jobs
+
+
+def watched(alice, _options):
+    start_training(alice, WATCHED)
+    with alice.log.open("a") as log:
+        follower = subprocess.Popen(
+            [*alice.words, PROGRAM, "logs", "-f"], stdin=subprocess.DEVNULL, stdout=log, stderr=log
+        )
+    alice.callback(follower.kill)
+
+    def has_ended():
+        check_continued(alice)
+        return follower.poll() is not None
+
+    until(has_ended, "`logs -f` ends with the run", takes_s=NIGHT_S)
+    until_morning(alice)
+
+    jobs = check_continued(alice)
+    for job, steps in jobs.items():
+        print(f"job {job}: steps {steps[0]} to {steps[-1]}")
+        assert f"| {job} {steps[0]}\n" in alice.log.read_text(), "`logs -f` has followed each job"
+    check_weights(alice)
+    assert len(jobs) - 1 >= WALL_TIMES
+    check_nothing_is_left(alice)
+    assert [node["state"] for node in alice.nodes()] == ["succeeded"]
+    repeated = sum(map(len, jobs.values())) - STEPS
+    print(f"{len(jobs) - 1} wall times, {repeated} steps repeated; nothing left")
 
 
 def unfinished_passes(alice):
@@ -351,7 +404,13 @@ def kills(alice, options):
 
 
 def main():
-    parts = {"sweep": sweep, "one-job": one_job, "training": training, "kills": kills}
+    parts = {
+        "sweep": sweep,
+        "one-job": one_job,
+        "training": training,
+        "watched": watched,
+        "kills": kills,
+    }
     parser = parser_of(".slurm_nights", __doc__)
     parser.add_argument("part", choices=parts)
     parser.add_argument("--seed", type=int, default=0, help="for the order of the kills")

@@ -27,6 +27,14 @@ def trust_a_cut_fetch(put):
     put(lives, "_choose_resume_source", wrong)
 
 
+def pass_over_every_doubted_fetch(put):
+    put(checkpoints, "is_passed_over", lambda _node, _life, fetched: fetched.is_cut is True)
+
+
+def excuse_every_wall_time(put):
+    put(checkpoints, "why_in_vain", lambda _node, _life: "")
+
+
 def mix_up_two_nodes(put):
     put(lives, "outputs_folder", lambda node: f"/results/{node.record.group_id}-0")
 
@@ -70,6 +78,8 @@ FAULTS = {
     go_back_without_a_failure: ("gets an older checkpoint", 159),
     give_up_a_stopped_machine: ("is destroyed with its result", 82),
     trust_a_cut_fetch: ("gets a torn checkpoint", 17),
+    pass_over_every_doubted_fetch: ("only because it was looked at", 33),
+    excuse_every_wall_time: ("gets a try too many", 325),
     mix_up_two_nodes: ("gets the checkpoints of another node", 6),
     store_no_copy: ("gets an older checkpoint", 4),
     share_nothing: ("gets an older checkpoint", 17),

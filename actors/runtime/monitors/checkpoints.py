@@ -51,6 +51,8 @@ class RunCheckpoints:
         self._observed, self._warn = observed, warn
         self._running: dict[LogicalNodeId, tuple[_Start, threading.Event]] = {}
         self._is_closed = False
+        self.are_wanted: Callable[[], bool] = lambda: True
+        """Says whether to look at checkpoints and copy them for now.  Any thread may call it."""
 
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
         """Start fetching checkpoints from nodes whose command has started, and stop for those whose
@@ -98,6 +100,9 @@ class RunCheckpoints:
         written_at = failed_at = -math.inf
         pause, failures, failing_since = PROBE_S_MIN, 0, math.inf
         while not cancelled.wait(pause):
+            if not self.are_wanted():
+                pause = QUIET_S
+                continue
             node = self._driver.state.nodes.get(identity.node, node)
             lifecycle, now = lifecycle_of(node), time.monotonic()
             every = (lifecycle.checkpoint_every or CHECKPOINT_EVERY).total_seconds()

@@ -16,7 +16,7 @@ import os
 import time
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.checkpoints import is_cut
+from cluster_reconciler.executors.node.checkpoints import verdict
 from cluster_reconciler.executors.node.directories import START_FILE
 from cluster_reconciler.executors.node.files import NAMED_MAX, outputs_to_fetch
 from cluster_reconciler.executors.node.keeper.logs import encoded
@@ -98,9 +98,10 @@ def _about(folder: str, work: str, request: dict[str, Any], outputs: Outputs) ->
         "unchanged": [*_some(dict.fromkeys(outputs.unchanged))],
         "absent_at_start": [*_some(dict.fromkeys(outputs.absent_at_start))],
         "is_cut": True,
+        "may_be_whole": True,
     }
     with suppress(OSError):  # A failed check must not prevent the fetch.
-        about["is_cut"] = is_cut(folder, work, read_record(folder, START_FILE).get("stop_time", 0))
+        about.update(verdict(folder, work, read_record(folder, START_FILE).get("stop_time", 0)))
     return about
 
 

@@ -127,6 +127,7 @@ class Transfer:
         self.is_cut: bool | UnsetType = UNSET
         """Whether the fetched checkpoints may be incomplete.  It is reported as `Fetched.is_cut`.
         """
+        self.may_be_whole: bool | UnsetType = UNSET
         self._refused: list[str] = []
         self._large_links: set[str] = set()
         self._stack, self._stamp = ExitStack(), origins.STAMP.get()
@@ -438,7 +439,9 @@ class Transfer:
         if files and self._stamp:
             with suppress(OSError):  # The result is safe, which matters more.
                 _clear_incomplete(self._stamp, folder)
-        return Fetched(files, size, missing, earlier, is_cut=self.is_cut)
+        return Fetched(
+            files, size, missing, earlier, is_cut=self.is_cut, may_be_whole=self.may_be_whole
+        )
 
     def _digest_of(self, tree: str) -> str:
         """Return the digest of the staged files, or "" if none is needed or can be had."""

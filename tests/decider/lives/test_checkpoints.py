@@ -23,6 +23,7 @@ pytestmark = pytest.mark.usefixtures("quiet_log")
 KEYS = {"outputs": ("ckpt", "log"), "checkpoints": ("ckpt",)}
 SHARING = {**KEYS, "restart_on": "new-machine"}
 GONE = NotFetched("its machine is gone")
+DOUBTED = Fetched(2, is_cut=True, may_be_whole=True)
 
 
 def save(world, folder, node="g-0"):
@@ -117,6 +118,7 @@ def test_a_restarted_job_is_sent_its_saved_checkpoint_only_if_it_moves_to_a_new_
     [
         (Fetched(2), "/results/g-0"),
         (Fetched(2, is_cut=True), "/copy"),
+        (DOUBTED, "/copy"),
         (Fetched(1, missing=("ckpt",)), "/copy"),
         (Fetched(0), "/copy"),
         (GONE, "/copy"),
@@ -139,6 +141,7 @@ def test_a_job_resumes_from_its_fetched_outputs_if_they_are_complete_and_otherwi
     ("code", "answer", "folder"),
     [
         (137, Fetched(2, is_cut=True), ""),
+        (137, DOUBTED, "/results/g-0"),
         (137, Fetched(2, is_cut=False), "/results/g-0"),
         (137, Fetched(1, missing=("ckpt",), is_cut=True), "/results/g-0"),
         (1, Fetched(2, is_cut=True), "/results/g-0"),
@@ -360,6 +363,77 @@ def test_a_job_that_only_exits_with_errors_and_is_never_copied_keeps_its_machine
     world.change(job(command="mistyped", retries=9, **KEYS))
 
     assert [fail(world, 1) for _ in range(3)] == [(1, "")] * 3
+
+
+def test_doubted_files_are_tried_before_the_copy_of_an_earlier_machine():
+    world = World(job(retries=9, **KEYS))
+    save(world, "/copy")
+    lose(world)
+
+    reach_wall_time(world, DOUBTED)
+    assert world.running["g-0"].life.resumes == "/results/g-0"
+
+    fetches(world, DOUBTED)
+    assert fail(world, 1)[1] == "/copy"
+
+
+def test_a_gang_prefers_the_copy_of_an_earlier_machine_to_doubted_files():
+    world = World(gang(count=2, retries=9, **SHARING))
+    save(world, "/copy")
+    lose(world)
+
+    fetches(world, DOUBTED)
+
+    assert fail(world, 137)[1] == "/copy"
+
+
+def reach_wall_time(world, answer):
+    fetches(world, answer)
+    node = world.node("g-0")
+    end = LifeEnd(node.life.number, EndCause.STOPPED, is_last=True, expects_progress=True)
+    world.cluster.observe("g-0", node.attempt, CommandEnded(node.record.bootstrap.session_id, end))
+    world.run(120)
+
+
+@pytest.mark.parametrize(
+    ("answer", "why"),
+    [
+        (GONE, "its outputs were not fetched"),
+        (Fetched(0), "its outputs were not fetched"),
+        (Fetched(1, missing=("ckpt",)), "it has written none of its `checkpoints`"),
+        (Fetched(2, is_cut=True), "its checkpoints are half written"),
+    ],
+)
+def test_a_job_that_starts_from_scratch_after_each_wall_time_uses_up_its_tries(answer, why):
+    world = World(job(retries=1, **KEYS))
+
+    for _ in range(2):
+        reach_wall_time(world, answer)
+
+    assert world.states == {"g-0": "failed"}
+    assert world.node("g-0").life.verdict.endswith(f"which uses up a try: {why}")
+    assert why in str(world.told("failed"))
+
+
+@pytest.mark.parametrize(("answer", "is_copied"), [(Fetched(2), 0), (DOUBTED, 0), (GONE, 1)])
+def test_a_wall_time_uses_no_try_if_the_next_machine_gets_some_of_the_work(answer, is_copied):
+    world = World(job(retries=0, **KEYS))
+
+    for number in range(3):
+        if is_copied:
+            save(world, f"/copy-{number}")
+        reach_wall_time(world, answer)
+
+    assert world.running["g-0"].life.resumes == ("/copy-2" if is_copied else "/results/g-0")
+
+
+def test_a_job_never_goes_back_to_outputs_that_had_no_checkpoints():
+    world = World(job(retries=9, **KEYS))
+    reach_wall_time(world, Fetched(1, missing=("ckpt",)))
+    save(world, "/copy")
+    lose(world)
+
+    assert fail(world, 1)[1] == "/copy"
 
 
 @pytest.mark.parametrize("is_new", [True, False], ids=["this version", "version 0.4.0"])

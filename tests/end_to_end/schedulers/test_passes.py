@@ -300,3 +300,53 @@ def test_a_later_task_gets_the_requirements_that_up_has_read(alice):
     alice("wait")
 
     assert (alice.cluster.home / "seen").read_text() == "tiny 1.0\n"
+
+
+SAVES_OFTEN = """
+name = "night"
+[groups.t]
+provider = "cluster"
+restart = "on-failure"
+retries = 1
+outputs = ["model"]
+checkpoints = ["ckpt"]
+command = '''
+test -f ckpt && exec cp ckpt model
+echo first >ckpt; echo saved; until test -f go; do sleep 0.1; done
+echo second >ckpt; scancel $SLURM_JOB_ID; sleep 1000
+'''
+"""
+
+
+def test_a_watched_job_continues_from_its_last_save_as_an_unwatched_one_does(alice):
+    up(alice, SAVES_OFTEN)
+    until(lambda: "saved" in alice("logs"), "it has saved")
+
+    # This look lasts long enough for a reconciler that stays up to copy the first save.
+    alice.run(PROGRAM, "exec", "t-0", "--", "sh", "-c", "sleep 12; touch go", code=None)
+    alice("wait")
+
+    assert (alice.folder / "outputs/t-0/model").read_text() == "second\n"
+
+
+PAUSES_LONG = """
+name = "night"
+retry = { initial_delay = "1h", max_delay = "1h" }
+[groups.t]
+provider = "cluster"
+restart = "on-failure"
+command = "echo x >>~/tried; false"
+"""
+
+
+@proof
+def test_a_look_does_not_start_a_waiting_retry(alice):
+    up(alice, PAUSES_LONG)
+    until(lambda: [node["wait_kind"] for node in alice.nodes()] == ["restart"], "its pause")
+    until_between_passes(alice)
+
+    alice("logs")
+    until_between_passes(alice)
+
+    assert [node["wait_kind"] for node in alice.nodes()] == ["restart"]
+    assert (alice.cluster.home / "tried").read_text() == "x\n"

@@ -81,6 +81,8 @@ class About(Struct, frozen=True):
     is_cut: bool | None = None
     """Whether the checkpoints may be incomplete, as after a kill during a save.  None if unknown.
     """
+    may_be_whole: bool = False
+    """Whether `is_cut` is a mere doubt."""
 
 
 class _Sender(Struct):
@@ -219,6 +221,7 @@ def _begin(reader: Reader, transfer: Transfer) -> About:
     transfer.trouble = None
     about = msgspec.json.decode(b"".join([*itertools.islice(reader.section(), 2)]), type=About)
     transfer.is_cut = UNSET if about.is_cut is None else about.is_cut
+    transfer.may_be_whole = about.may_be_whole or UNSET
     transfer.note_absent_at_start(about.absent_at_start)
     return about
 

@@ -124,6 +124,7 @@ class Expiry:
         limit was near.
         """
         lifecycle, cause, why = record.lifecycle, EndCause.STOPPED, ""
+        expects_progress = False
         if not lifecycle.is_job or end.ran is None:
             why = ", and moves to a new machine"
         elif lifecycle.restart == "never":
@@ -134,13 +135,15 @@ class Expiry:
             why = ", and starts again on a new machine"
         elif await self._has_gang_progress(record, end.life) or outcome["has_progress"]:
             why = ", and resumes from its outputs on a new machine"
+            expects_progress = not lifecycle.together  # Another member may have the gang's work.
         else:
             cause = EndCause.TIME_LIMIT
             why = (
                 " without having written any of its `outputs`, which uses up a try; "
                 "name its checkpoints there, or raise that limit"
             )
-        return LifeEnd(end.life, cause, REASON + why, None, end.ran, end.ago, is_last=True)
+        stopped = LifeEnd(end.life, cause, REASON + why, None, end.ran, end.ago, is_last=True)
+        return replace(stopped, expects_progress=expects_progress)
 
     async def _has_gang_progress(self, record: LeaseRecord, life: int) -> bool:
         """For nodes that run together as one distributed job, return whether any of them has

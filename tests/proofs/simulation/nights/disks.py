@@ -52,6 +52,8 @@ class Disks:
         """The versions that were only half saved.  Some of them look whole, and are copied."""
         self._loaded = {}
         """By attempt: the version that its latest life began with."""
+        self._watched = set()
+        """The attempts at whose checkpoints a reconciler has looked."""
 
     # -- on the machines --------------------------------------------------------------------------
 
@@ -94,6 +96,9 @@ class Disks:
             if world.faults.decide(name, "save", 400, ("is cut short",)):
                 self._write(life, torn_on=identity)
 
+    def has_saved(self, life):
+        return self._writers.get(life.identity) is life
+
     def _saves(self, life):
         """In half of the gangs only the first member does."""
         lifecycle = life.session.boot.lifecycle
@@ -127,6 +132,8 @@ class Disks:
     # -- on the way home --------------------------------------------------------------------------
 
     def copy_soon(self, identity):
+        if self._world.provider.is_heard(identity):
+            self._watched.add(identity)
         if identity in self._writers:
             self._world.after(QUIET_S, partial(self._copy, identity))
 
@@ -138,6 +145,8 @@ class Disks:
         is_followed = node.attempt == identity.attempt and node.life.runs
         if not is_followed or node.life.number not in (life.number, ANY_LIFE):
             return
+        if self._has_short_looks(identity):
+            return
         copier = self.copiers.setdefault((identity, node.life.number), Copier(node.life.saved_to))
         copy = Folder(identity, dict(self._machines[identity]))
         if copier.is_busy or self.home.get(copier.last) == copy:
@@ -146,6 +155,7 @@ class Disks:
         self.home[folder] = copy
         self._prune(f"/copies/{identity.node}", folder, copier.last)
         world.laws.copied(life)
+        world.laws.copied_from.add(identity)
         copier.last, copier.is_busy = folder, True
         self._report(identity, copier, msg.Saved(node.life.number, folder))
 
@@ -185,12 +195,28 @@ class Disks:
             if (before := self.home.get(folder)) is not None:
                 self.home[earlier := f"/earlier/{next(self._numbers)}"] = before
             self.home[folder] = Folder(identity, dict(files))
-            is_cut = self._writers.get(identity) is not life or any(
-                file.torn_on for file in files.values()
-            )
-            self._world.laws.brought(life, files, is_cut=is_cut)
+            is_cut = not self.has_saved(life) or any(file.torn_on for file in files.values())
+            is_doubted = not is_cut and self._is_doubted(life)
+            self._world.laws.brought(life, files, is_cut=is_cut or is_doubted)
+            if is_cut and life.end and life.end.expects_progress:
+                self._world.laws.was_in_vain(life)
+            if is_doubted:
+                is_cut, answer = True, replace(answer, may_be_whole=True)
             missing = () if files else (CHECKPOINT,)
             self.answers[identity] = replace(
                 answer, earlier=earlier, is_cut=is_cut, missing=missing
             )
         return self.answers[identity]
+
+    def _is_doubted(self, life):
+        """A machine that was looked at distrusts a whole save that came shortly before a kill."""
+        identity, world = life.identity, self._world
+        if identity not in self._watched or (life.end and life.end.exit_code in range(129)):
+            return False
+        name = world._name("doubt", identity.node, identity.attempt)
+        return self._has_short_looks(identity) or world.chance.hit(name, 300)
+
+    def _has_short_looks(self, identity):
+        """Each look at this machine ends before its copy is complete."""
+        name = self._world._name("short looks", identity.node, identity.attempt)
+        return self._world.chance.hit(name, 250)

@@ -3,7 +3,10 @@
 - With "finish", no result is destroyed unfetched, unless the user or the provider does it.
 - A checkpoint that is put back is whole, is of that node or its gang, and is not older than one
   that was reported as saved, unless a try that began with that one has exited with an error.
-- A try that has failed without a new copy is never free.
+- A try that has failed without a new copy is never free.  Nor is one that loses its work at a
+  wall time.
+- Looking changes nothing: if a look has made no copy, a job continues from its whole fetched
+  checkpoints, as an unwatched one does.
 """
 
 from collections import defaultdict
@@ -20,6 +23,7 @@ SEEN = (
     "machine: destroys itself", "machine: is started again", "machine: is given up",
     "copy: is pruned", "copy: late", "copy: repeated", "save: is cut short",
     "save: only looks whole", "law: an older copy after a failure",
+    "law: a look without a copy", "law: a wall time in vain",
     "answer: finishes", "answer: waits", "answer: stopped",
 )  # fmt: skip
 """What many nights must have met."""
@@ -35,6 +39,10 @@ class NightLaws(Laws):
         """The same, at the time of each state file."""
         self._brought_by_file = {}
         """`_brought` at that time."""
+        self.copied_from = set()
+        """The machines of which a copy was made."""
+        self._only_looked_at = set()
+        """The whole versions that were fetched in doubt from a machine without a copy."""
         self._rejected = set()
         """The versions with which a try began that then exited with an error."""
         self._dropped = set()
@@ -80,11 +88,25 @@ class NightLaws(Laws):
         """What the status says of a node."""
         if type(life.fetch) is msg.NotFetched:
             self._unanswered.add(identity)
-        folder = self._world.disks.home.get(life.saved_to)
-        is_new = life.saved_to not in self._forgotten
+        name = life.saved_to
+        if is_only_looked_at := self._is_only_looked_at(identity, life):
+            name = life.fetched_to
+        folder = self._world.disks.home.get(name)
+        is_new = name not in self._forgotten
         if folder and folder.maker == identity and life.result is None and is_new:
             version = folder.files[identity.node].version
             self._saved[identity.node] = max(version, self._saved.get(identity.node, 0))
+            if is_only_looked_at:
+                self._only_looked_at.add(version)
+                self._whole[identity.node] = version
+
+    def _is_only_looked_at(self, identity, life):
+        """A gang cannot go back after a failure, so it prefers even a copy of an earlier machine."""
+        is_doubted = type(life.fetch) is msg.Fetched and life.fetch.may_be_whole is True
+        if not is_doubted or identity in self.copied_from:
+            return False
+        lifecycle = self._world.provider.lives._latest[identity].session.boot.lifecycle
+        return lifecycle.is_job and not lifecycle.together
 
     def written(self, stored):
         super().written(stored)
@@ -177,11 +199,13 @@ class NightLaws(Laws):
             return
         for writer in (gang if lifecycle.shares_checkpoints else {node}) - self._dropped:
             file, least = files.get(writer), self._saved.get(writer, 0)
+            self.seen["law: a look without a copy"] += least in self._only_looked_at
             if file and file.version < least and least in self._rejected and not lifecycle.together:
                 self.seen["law: an older copy after a failure"] += 1
             elif (file.version if file else 0) < least:
                 what = f"{file.version if file else 'nothing'} of {writer} from {[*folders]}"
-                self.broken.append(f"{who} gets an older checkpoint than {least}: {what}")
+                why = ", only because it was looked at" * (least in self._only_looked_at)
+                self.broken.append(f"{who} gets an older checkpoint than {least}: {what}{why}")
             elif file and file.torn_on in self._unanswered | self._unreadable - self._world.live:
                 self.seen["excuse: a cut fetch came, and its answer did not"] += 1
             elif file and file.torn_on in self._exited and not self._has_copy(writer):
@@ -201,6 +225,11 @@ class NightLaws(Laws):
 
     def copied(self, life):
         self._copied[_unit(life)].add(life.number)
+
+    def was_in_vain(self, life):
+        """A wall time has torn its last save, so it is a failure unless there is a copy."""
+        self.seen["law: a wall time in vain"] += 1
+        self._failed[_unit(life)].add(life.number)
 
     def vanished(self, identity):
         super().vanished(identity)

@@ -63,6 +63,9 @@ class NightWorld(JobsWorld):
         if end is None or life.session.life.is_setup or not self.faults.on:
             return end
         name = f"{self._name('takes', identity.node, identity.attempt)}/{life.number}"
+        if self._has_wall_time(life, name):
+            self.after(self.chance.pick(name, (12.0, 40.0)), partial(self._reach_wall_time, life))
+            return None
         rate = 400 if life.session.boot.lifecycle.checkpoints else 0
         if (what := self.faults.decide(f"cut:{name}", "training", rate, CUTS)) is None:
             return self.chance.pick(name, TAKES_S), *end[1:]
@@ -72,6 +75,20 @@ class NightWorld(JobsWorld):
         take = self.provider.take_away if what == "is preempted" else self.provider.stop_machine
         self.after(seconds, lambda: life.end or take(identity))
         return None
+
+    def _has_wall_time(self, life, name):
+        lifecycle = life.session.boot.lifecycle
+        may_continue = lifecycle.is_job and lifecycle.restart != "never" and not lifecycle.together
+        rate = 300 if may_continue and lifecycle.checkpoints else 0
+        return self.faults.decide(f"wall:{name}", "training", rate, ("reaches a wall time",))
+
+    def _reach_wall_time(self, life):
+        """It follows `executors/providers/remote/machines/expiry.py`."""
+        lives, has_saved = self.provider.lives, self.disks.has_saved(life)
+        cause = msg.EndCause.STOPPED if has_saved else msg.EndCause.TIME_LIMIT
+        if life.end is None and lives._finish(life.identity, cause, "its wall time is near", None):
+            life.end = replace(life.end, is_last=True, expects_progress=has_saved)
+            lives.repeat_end(life.identity)
 
     def _deliver(self, name, what, message, spoil=None):
         """A provider tells the driver of a loss itself, so the news cannot get lost."""
