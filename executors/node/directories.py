@@ -78,7 +78,8 @@ class NodeDirectories:
         and `known`, the names of node directories that the subfolder should contain.
         """
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
-        self._is_named = bool(state_dir)
+        self._default_folder = "" if state_dir else state_folder(None)
+        """The state directory, unless the shape file has named it."""
         self._held: dict[str, int] = {}
         self._lock_s = LOCK_S
 
@@ -89,13 +90,13 @@ class NodeDirectories:
         """
         return self._find_root()
 
-    def _make_root(self) -> None:
+    def make_root(self) -> None:
         """Create the root for a new node.  Raises OSError, also if the state directory is foreign.
 
         A `state_dir` from the shape file is used on purpose, and is left as it is.
         """
-        base = state_folder(None)
-        if not self._is_named and (why := secure_state_folder(base)):
+        base = self._default_folder
+        if base and (why := secure_state_folder(base)):
             raise PermissionError(
                 f"the state directory {base} is not used, because {why}; "
                 "set the provider's `state_dir` to choose a folder on purpose"
@@ -176,7 +177,7 @@ class NodeDirectories:
             takes: an earlier directory whose slot to inherit.  It is deleted if it existed only to
                 reserve the slot.
         """
-        self._make_root()
+        self.make_root()
         with self._locked():
             existing = self._entry(name)
             earlier = takes if takes and self._entry(takes) else name

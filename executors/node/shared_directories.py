@@ -60,6 +60,27 @@ class SharedDirectories(NodeDirectories):
         self.root = os.path.realpath(os.path.join(state_folder(state_dir), MACHINES))
         self._beat_at = 0.0
 
+    def follow_login_host(self, root: str, names: Sequence[str]) -> None:
+        """Use the `root` that the login host has resolved, where the machine's stored start is.
+
+        A job may have another HOME or XDG_STATE_HOME than that host.  It keeps its own root if it
+        does not see the other, or if one of its directories `names` is in use there already, as
+        after a start by an earlier release.
+        """
+        if root == self.root:
+            return
+        for name in names:
+            is_only_here = not os.path.isdir(os.path.join(root, name))
+            if self.has_lived(name) or (is_only_here and os.path.isdir(self.folder(name))):
+                return
+        state = os.path.dirname(root)
+        for folder in (state, root):  # The disk may remember them as missing.
+            above, name = os.path.split(folder)
+            catch_up(above, [name])
+        if os.access(root, os.W_OK):
+            self.root = os.path.realpath(root)
+            self._default_folder = self._default_folder and state
+
     def claim(
         self,
         name: str,
@@ -70,7 +91,7 @@ class SharedDirectories(NodeDirectories):
         """Create and lock the node's directory, and return its slot number on the machine.  That is
         always 0, because a Slurm job or pod has only one node.
         """
-        self._make_root()
+        self.make_root()
         os.makedirs(self.folder(name), 0o700, exist_ok=True)
         if not self.read(name, RECORD_FILE):
             self.write(name, RECORD_FILE, {"tags": tags, "slot": 0, "counts": False})

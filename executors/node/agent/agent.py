@@ -178,6 +178,8 @@ class Agent:
         if request.get("shares_disk"):
             self._directories = shared = SharedDirectories(request["state_dir"])
             self._loop.ticks.append(shared.tick)
+            if request.get("login_root"):
+                shared.follow_login_host(request["login_root"], request["known"])
         default_root = (
             self._directories.root
         )  # The search also brings the host's record up to date.
@@ -390,6 +392,11 @@ class Agent:
         keeper = self._relay(name, fork(keeper_main)[1], request["start"]["key"])
         self._awaited[keeper] = request
         keeper.send(encoded(spec) + encoded(request["hello"]))
+
+    def on_make_root(self, _request: Message) -> Message:
+        """Create the folder of the node directories, by which a job knows the login host's disk."""
+        self._directories.make_root()
+        return {}
 
     def on_prepare_start(self, request: Message) -> None:
         """Create the directory of a node that still waits in a scheduler's queue, in a worker

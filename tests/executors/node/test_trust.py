@@ -114,7 +114,7 @@ def test_a_file_in_a_controllers_mirror_is_admitted_with_any_mode():
     [
         lambda: user_text(create=True),
         lambda: NodeDirectories(None).root,
-        lambda: SharedDirectories(None)._make_root(),
+        lambda: SharedDirectories(None).make_root(),
     ],
 )
 def test_a_state_directory_is_made_with_mode_700_under_any_umask(tmp_path, create):
@@ -141,5 +141,5 @@ def test_a_state_directory_is_refused_here_and_on_hosts_if_another_user_has_a_pa
     for directories in NodeDirectories(None), SharedDirectories(None):
         with pytest.raises(PermissionError, match="set the provider's `state_dir`"):
             directories.claim("node", {}, None)
-    SharedDirectories(str(state))._make_root()
+    SharedDirectories(str(state)).make_root()
     assert (state / "machines").is_dir()

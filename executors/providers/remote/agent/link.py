@@ -9,7 +9,7 @@ import itertools
 import json
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
@@ -110,6 +110,11 @@ class Link:
     """A self-reconnecting connection to the agent, our helper program on a remote machine.
 
     Use it only on its event loop's thread.
+    """
+
+    login_root: Callable[[], Awaitable[str | None]] | None = None
+    """A function that returns the folder of the node directories as the scheduler's login host has
+    resolved it.  It may raise Fault.
     """
 
     def __init__(
@@ -315,8 +320,9 @@ class Link:
         while True:
             began = monotonic()
             try:
+                login_root = await self.login_root() if self.login_root else None
                 async with self.dialer.run(self._python) as channel:
-                    fault = await self._serve(channel)
+                    fault = await self._serve(channel, login_root)
             except Fault as raised:
                 fault = raised
             except Exception as error:  # noqa: BLE001 - the next try must still come
@@ -349,7 +355,7 @@ class Link:
         self.tried.set()
         self._changed(self)
 
-    async def _serve(self, channel: Channel) -> Fault:
+    async def _serve(self, channel: Channel, login_root: str | None) -> Fault:
         """Start our helper program on the machine, and talk to it until the connection ends.
         Return why the connection ended.
         """
@@ -365,6 +371,7 @@ class Link:
                 "silence": self.silence,
                 "after_hang_up": max(HANG_UP_S, hang_up),
                 "root": self.machine.get("root"),
+                "login_root": login_root,
                 "alias": self.name,
                 "known": sorted(self.known | self.abandoned)[:20],
                 "shares_disk": self.settings.shares_disk,

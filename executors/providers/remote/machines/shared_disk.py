@@ -25,6 +25,7 @@ from cluster_reconciler.executors.provider import LeaseState, ListedLease, Provi
 from cluster_reconciler.executors.providers.common.ownership import DIGEST
 from cluster_reconciler.executors.providers.remote.agent.download import Download
 from cluster_reconciler.executors.providers.remote.agent.link import (
+    AgentFailed,
     Link,
     Message,
     Unreachable,
@@ -36,6 +37,7 @@ from cluster_reconciler.executors.providers.remote.agent.upload import SharedCod
 from cluster_reconciler.executors.providers.remote.clock import monotonic
 from cluster_reconciler.executors.providers.remote.machines.listing import Listing
 from cluster_reconciler.executors.providers.remote.machines.records import LeaseRecord, LeaseRecords
+from cluster_reconciler.executors.providers.remote.transport.channel import Fault, Phase
 from cluster_reconciler.messages import (
     AttemptIdentity,
     FetchAnswer,
@@ -78,6 +80,7 @@ class DiskLink:
         self._link: Link | None = None
         self._users, self._is_used = 0, False
         self._keeping: asyncio.Task[None] | None = None
+        self._root: str | None = None
 
     async def link(self) -> Link:
         """Return a connection to the host that has the shared disk.
@@ -92,6 +95,23 @@ class DiskLink:
         if not link.up.is_set():
             raise Unreachable(link.trouble(), needs_user=link.lacks_python)
         return link
+
+    async def root_for_machines(self) -> str | None:
+        """Create the folder of the node directories, and return its path on this host.
+
+        The result is None if the host has no Python, and so cannot have stored a start.  Raises
+        Fault while it is unreachable, because a machine that guesses may start its command twice.
+        """
+        if self._root is None:
+            try:
+                async with self.used() as link:
+                    with suppress(AgentFailed):  # The machines may have a disk of their own.
+                        await link.ask_within(ANSWER_S, "make_root")
+                    self._root = link.machine["root"]
+            except Unreachable as error:
+                if not error.error.needs_user:
+                    raise Fault(Phase.CONNECTION, str(error)) from error
+        return self._root
 
     async def ask(self, what: str, **fields: object) -> Message:
         """Send a request to our helper process on the host with the shared disk, and return its
@@ -200,6 +220,8 @@ class SharedDisk:
         """
         node.name = machine_of(self._name(record.identity, machine))
         if node.link.is_relayed:
+            node.link.login_root = self._host.root_for_machines
+            node.link.known.add(node.name)
             node.on_attach.append(partial(self._allow_idle_release, record, node))
 
     def _allow_idle_release(self, record: LeaseRecord, node: Node) -> None:

@@ -266,7 +266,8 @@ def test_a_failed_output_download_explains_that_the_login_host_cannot_see_the_st
     site, monkeypatch
 ):
     monkeypatch.setenv("HOME", str(site.folder / "node"))
-    site.batch = Batch(CommandAddress(("env", f"HOME={site.folder}/login"), name="login"))
+    # The job does not see the folder of the login host.
+    site.batch = Batch(CommandAddress(("env", "HOME=/dev/null/login"), name="login"))
     site.provider = lambda: MachinesProvider(site.batch, state_dir="~/state")
     with site.running(WAITS) as cluster:
         site.await_starts(1)
