@@ -51,7 +51,7 @@ def view_of_run(
     run = replace(run, spend=view_of(status.spend))
     stalls = *map(str, status.stalled), desired.provisioning.why_stalled(status)
     file = file if desired.file.file else shape
-    nodes = tuple(map(_view, status.nodes))
+    nodes = tuple(map(_view, desired.provisioning.with_waits(status)))
     running = Counter(node.group for node in nodes if node.state == "running" and not node.is_pool)
     groups = _group_views(shape, file, status, running)
     differences = [*scales(file, shape), *(f"{node} is stopped" for node in shape.paused())]

@@ -1,9 +1,10 @@
 """Decides whether to end a run whose nodes cannot get machines until the user acts."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from time import monotonic
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
@@ -16,6 +17,7 @@ GRACE_S = 2.0
 case other nodes get one.
 """
 LOOK_S = 0.5
+_A_CHANGE = "a change, since its machine is refused (after an edit of the file, run `apply`)"
 
 
 class _ProvisioningError(Struct, frozen=True):
@@ -65,6 +67,21 @@ class ProvisioningErrors:
         """
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
+
+    def with_waits(self, status: ClusterStatus) -> Sequence[NodeStatus]:
+        """Return the nodes, and show that those whose request was refused wait for the user.
+
+        As in `why_stalled()`, that holds only once the run has decided to carry on.
+        """
+        if not (blocked := self._blocked(status) if self.goes_on else {}):
+            return status.nodes
+
+        def shown(node: NodeStatus) -> NodeStatus:
+            if node.node not in blocked or node.lease_id or node.wait_kind is not WaitKind.POLL:
+                return node
+            return replace(node, waits_for=_A_CHANGE, wait_kind=WaitKind.NEVER_STARTS, until=None)
+
+        return tuple(map(shown, status.nodes))
 
     def look(self, cluster: RunningCluster, warn: Callable[[str], None]) -> None:
         """Check on the nodes that cannot get a machine.  Call this regularly.

@@ -104,7 +104,8 @@ _KEYS = {
     "CPU|processors": "`cpus`",
     "invalid qos|qos not permitted": "`qos`",
     r"\baccount\b": "`account`",
-    "feature|reservation|licen[sc]e|dependency": "`sbatch`",
+    "dependency": "`sbatch`, and remove a --dependency on a job that Slurm has forgotten",
+    "feature|reservation|licen[sc]e": "`sbatch`",
     "node configuration": "whether a host of `partition` has so much `gpu`, `cpus` and `memory`",
     "partition|access/permission denied": "`partition`",
 }
