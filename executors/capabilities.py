@@ -45,6 +45,7 @@ from cluster_reconciler.messages import (
     CreateDeferred,
     DesiredNodeShape,
     LogicalNodeSpec,
+    RunNodeGroupSpec,
 )
 
 T = TypeVar("T")
@@ -114,6 +115,10 @@ class Capabilities(Struct, frozen=True):
     The method takes a callback, which later gets (attempt, stream, line number, text) for each
     line.
     """
+    why_never_starts: Callable[[RunNodeGroupSpec], str] | None = None
+    """The provider's optional method that asks its scheduler whether a group could ever get
+    machines.  It returns the cause and the remedy if not, and otherwise "".
+    """
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""
     links_inputs: bool = False
@@ -135,6 +140,7 @@ class Capabilities(Struct, frozen=True):
             prepare_lease=getattr(provider, "prepare_lease", None),
             first_offers=getattr(provider, "first_offers", None),
             send_unread_to=getattr(provider, "send_unread_to", None),
+            why_never_starts=getattr(provider, "why_never_starts", None),
             lacks_shared_disk=bool(getattr(provider, "lacks_shared_disk", False)),
             links_inputs=bool(getattr(provider, "links_inputs", False)),
             reads_ended_machines=bool(getattr(provider, "reads_ended_machines", False)),

@@ -553,6 +553,8 @@ class ControlHandler:
     def _apply(self, request: protocol.Apply, desired: DesiredShape) -> None:
         loading = self._load(request.file, desired)
         restart = not isinstance(request, protocol.ApplyNoRestart)
+        if request.token is None and loading.loaded is not None:  # Else its plan was checked.
+            desired.check_later_steps(loading.loaded.shape)
         with desired.lock:
             plan = desired.plan(loading, restart=restart)
             if request.token not in {None, plan.token}:

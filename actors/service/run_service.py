@@ -19,7 +19,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.reports.event_kinds import EventKind
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
-from cluster_reconciler.actors.service import spent_budget
+from cluster_reconciler.actors.service import later_steps, spent_budget
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.changes.file_edits import old_code_warnings
 from cluster_reconciler.actors.service.control_handler import ControlHandler
@@ -264,6 +264,9 @@ class RunService:
         reruns, background = self.settings.mode.resumes, self.settings.background
         stored = stored_in(self._run.folder) if self._run else None
         self._has_worked = bool(stored and stored.resting) and not reruns
+        # A refusal would leave a run that has begun without a reconciler.
+        if not (self._has_worked or self.settings.pass_of or (stored and stored.attempts)):
+            later_steps.check_start(loaded.shape, providers, stored)
         try:
             quote = quote_start(loaded, providers, stored, reruns=reruns, background=background)
         except RequestRefused as refused:

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.resume.returning_rows import Returning, returning
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.runtime.shape_edits import scaled
 from cluster_reconciler.actors.runtime.snapshots import Edit
+from cluster_reconciler.actors.service import later_steps
 from cluster_reconciler.actors.service.changes import live_settings, no_restart
 from cluster_reconciler.actors.service.changes.provisioning_errors import ProvisioningErrors
 from cluster_reconciler.actors.service.costs.quotes import quote_change, refuse_unlimited
@@ -327,11 +328,19 @@ class DesiredShape:
         except ShapeError as error:
             raise RequestRefused(error.reason) from None
 
+    def check_later_steps(self, shape: ClusterShape) -> None:
+        """Raise RequestRefused if `shape` has a changed step that could never get a machine.
+
+        This queries the providers, so do not hold `lock`.
+        """
+        later_steps.check_change(shape, self.cluster.shape, self.cluster.internals.providers)
+
     def quote(self, shape: ClusterShape) -> Quote | None:
         """Return what changing to this shape would cost.  Raises RequestRefused.
 
         This queries the providers, so do not hold `lock`.
         """
+        self.check_later_steps(shape)
         return quote_change(self.cluster, self.started, shape.canonical())
 
     def plan(self, loading: Loading, *, restart: bool = True) -> RunPlan:

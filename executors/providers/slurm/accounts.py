@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from cluster_reconciler.executors.machines import CommandAddress, Machine
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.allocations import shared_job
-from cluster_reconciler.executors.providers.slurm.jobs import Job
+from cluster_reconciler.executors.providers.slurm.jobs import BLANK, Job
 
 AT_ONCE = 2000
 """The most job ids in one query.  Linux limits the length of an argument."""
@@ -19,7 +19,6 @@ RETRY_S = 30.0
 _FORMAT = "JobIDRaw,State,ExitCode,Timelimit,NodeList,JobName"
 _LINE = re.compile(r"(?m)^(\d+)\|(\w+)[^|\n]*\|(\d+:\d+)\|([^|\n]*)\|([^|\n]*)\|(.*)$")
 """Matches a line in `_FORMAT`.  A state may go on, as in "CANCELLED by 1500"."""
-_BLANK = Job._make([""] * len(Job._fields))._replace(tags={}, restarts="0", reason_code="None")
 
 
 class Accounts:
@@ -65,7 +64,7 @@ class Accounts:
             if self._prefix in name:  # Slurm reuses ids.
                 # Only a job that has started on a single host can show that host to be unfit.
                 start = "0" if re.fullmatch(r"[\w.-]+", hosts) else ""
-                yield _BLANK._replace(
+                yield BLANK._replace(
                     start=start,
                     id=job,
                     state=state,

@@ -40,7 +40,7 @@ _SCRIPT = r"""#!/bin/sh
 cd 2>/dev/null
 trap : TERM
 export CLUSTER_RECONCILER_JWT="$SLURM_JWT"
-unset SLURM_JWT
+unset SLURM_JWT SLURM_EXPORT_ENV
 hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST") || exit {no_scontrol}
 index=0 folders=
 {alone}

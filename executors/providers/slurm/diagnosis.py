@@ -1,4 +1,4 @@
-"""Checks a Slurm cluster for `doctor`, without submitting a job."""
+"""Checks a Slurm cluster for `doctor`, and for later steps at a start, without running a job."""
 
 import os
 import re
@@ -13,6 +13,7 @@ from cluster_reconciler.executors.providers.common.keeper_program import in_new_
 from cluster_reconciler.executors.providers.remote.transport.channel import last_line
 from cluster_reconciler.executors.providers.slurm import partitions, request
 from cluster_reconciler.executors.providers.slurm.clients import Clients, failure_of_sbatch
+from cluster_reconciler.executors.providers.slurm.limits import Limits
 from cluster_reconciler.executors.providers.slurm.request import SlurmOptions
 from cluster_reconciler.executors.renting import Finding, failed_check
 from cluster_reconciler.messages import RunNodeGroupSpec
@@ -20,6 +21,7 @@ from cluster_reconciler.messages import RunNodeGroupSpec
 OLDEST = (20, 11)
 """The oldest supported Slurm release, which is the first with `srun --overlap`."""
 
+_EMPTY = "#!/bin/sh\n"
 _TRY = """
 import os, sys, tempfile
 base = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
@@ -83,6 +85,31 @@ def findings(
             yield _of_gang(trial, words, hosts_at_once) if hosts_at_once > 1 else trial(words)
         except ProviderError as error:
             yield _failed(topic, error)
+
+
+def why_never(clients: Clients, limits: Limits, options: SlurmOptions, words: Sequence[str]) -> str:
+    """Return why a job with the `sbatch` options `words` could never start, or "".
+
+    Raises ProviderError if Slurm refuses the job, or cannot be asked.
+    """
+    try:
+        names, _ = _estimate(clients, options, words)
+    except ProviderError as error:
+        if not error.error.needs_user:
+            raise
+        # `--test-only` also fails while the hosts that fit are down, but a submission does not.
+        # Slurm would not compare a held job with its hosts.
+        trial = "--begin=now+600", "--job-name=cluster-reconciler.trial"
+        job = clients.submit([*words, *trial], _EMPTY)
+        try:
+            listed = clients.output("squeue", "--noheader", f"--jobs={job}", "--format=in|%P")
+        finally:
+            clients.output("scancel", "--quiet", job)
+        names = listed.rpartition("in|")[2].strip().split(",")
+    obstacle = _obstacle(clients, "", names, options)
+    if obstacle and obstacle.level == "error":
+        return f"{obstacle.text}; {obstacle.advice}"
+    return limits.foresee(options, words, ",".join(names)) if any(names) else ""
 
 
 def _commands(clients: Clients) -> Finding:
@@ -154,14 +181,22 @@ def _secrets(clients: Clients) -> Finding:
     )
 
 
-def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[str]) -> Finding:
-    done = clients.run("sbatch", "--test-only", *words, script="#!/bin/sh\n")
+def _estimate(
+    clients: Clients, options: SlurmOptions, words: Sequence[str]
+) -> tuple[list[str], re.Match[str] | None]:
+    """Return the partitions that a job would get, and Slurm's estimate of its start, if any."""
+    done = clients.run("sbatch", "--test-only", *words, script=_EMPTY)
     if done.code:
         raise failure_of_sbatch(done, clients.partitions)
     estimate = re.search(r"to start at (\d+) .* in partition (\S+)", done.stderr)
     names = options.partition.split(",")
     if estimate and estimate[2] not in names:  # It is the default, or the site has chosen it.
         names = estimate[2].split(",")
+    return names, estimate
+
+
+def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[str]) -> Finding:
+    names, estimate = _estimate(clients, options, words)
     if obstacle := _obstacle(clients, topic, names, options):
         return obstacle
     if estimate is None:

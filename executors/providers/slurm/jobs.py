@@ -287,3 +287,7 @@ class Job(NamedTuple):
 
 def _words(table: dict[str, str], reason: str) -> str | None:
     return next((text for codes, text in table.items() if re.fullmatch(codes, reason)), None)
+
+
+BLANK = Job._make([""] * len(Job._fields))._replace(tags={}, restarts="0", reason_code="None")
+"""A job of which nothing is known, to be filled in from another source than `squeue`."""

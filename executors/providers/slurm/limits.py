@@ -3,15 +3,21 @@
 Slurm accepts such a job, and gives it the same reason as one that waits for the user's other jobs.
 """
 
+import math
 import re
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from time import monotonic
 
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm import partitions
-from cluster_reconciler.executors.providers.slurm.jobs import Job
-from cluster_reconciler.executors.providers.slurm.request import seconds_on_clock
+from cluster_reconciler.executors.providers.slurm.jobs import BLANK, Job
+from cluster_reconciler.executors.providers.slurm.request import (
+    SlurmOptions,
+    minutes,
+    seconds_on_clock,
+)
 
 ANSWER_S = 60.0
 """The seconds for which Slurm's answers about limits are cached."""
@@ -22,6 +28,7 @@ _OF_A_QOS = {
     r"QOSGrp\w+": ("GrpTRES", "all its jobs together"),
 }
 """Maps Slurm's pending reasons to the name of a QoS limit, and to whom that limit applies."""
+_OF_A_JOB = "MaxTRES", "a job"
 _UNITS = {"K": 2.0**-10, "M": 1, "G": 2**10, "T": 2**20, "P": 2**30}
 
 
@@ -51,6 +58,53 @@ class Limits:
         """
         with suppress(ProviderError):
             return next(filter(None, self._misfits(job)), "") if job.state == "PENDING" else ""
+        return ""
+
+    def foresee(self, options: SlurmOptions, words: Sequence[str], partition: str) -> str:
+        """Return the limit that a job with the `sbatch` options `words` would exceed, or "".
+
+        A site may choose the QoS of a job that names none.  Such a job must therefore exceed a
+        limit with each QoS that the user has.
+        """
+        wanted = options.resources
+        amounts = {
+            "cpu": math.ceil(wanted.cpus or 0),
+            "mem": f"{(wanted.memory_bytes or 0) // 1024**2}M",
+            "gres/gpu": wanted.gpus or 0,
+        }
+        job = BLANK._replace(
+            name=shlex.join(words),
+            partitions=partition,
+            time_limit=_on_clock(minutes(options.time)) if options.time else "",
+            asked=",".join(f"{name}={amount}" for name, amount in amounts.items()),
+        )
+        self.expect(job.name, words)
+        causes = []
+        for qos in [options.qos] if options.qos else self._qos_of_user():
+            of_qos = job._replace(qos=qos)
+            found = [self._by_time(of_qos)]
+            if "," not in partition:  # Each partition may have a QoS of its own.
+                found.append(self._by_wall_time(of_qos))
+                found += (
+                    self._by_qos(of_qos, *limit) for limit in (_OF_A_JOB, *_OF_A_QOS.values())
+                )
+            causes.append(next(filter(None, found), ""))
+        return causes[0] if all(causes) else ""
+
+    def _qos_of_user(self) -> list[str]:
+        """Return the names of the QoS that the user may have, or [""] if Slurm does not say."""
+        user = "".join(self._ask("id", "-un").split()[-1:])
+        rows = self._rows("associations", f"users={user}", "format=User,QOS")
+        return sorted({name for _, names in rows for name in names.split(",")}) or [""]
+
+    def _by_wall_time(self, job: Job) -> str:
+        """Return a message if the job's time is above the limit of its QoS, or else ""."""
+        for name, _, limit in self._qos_of(job, "MaxWall") if job.name in self._timed else ():
+            if most := seconds_on_clock(limit):  # Only the first QoS that has a limit counts.
+                if (seconds_on_clock(job.time_limit) or 0) <= most:
+                    return ""
+                cause = f"time = {job.time_limit} is above the limit of {limit} of the QoS {name}"
+                return f"{cause}; lower `time`, or change `qos` or `partition`"
         return ""
 
     def _misfits(self, job: Job) -> Iterator[str]:
@@ -164,6 +218,11 @@ class Limits:
                 answer = self._output(*words)
             self._answers[words] = monotonic(), answer
         return answer
+
+
+def _on_clock(total: int) -> str:
+    """Format a time limit in minutes as Slurm does.  0 means that there is no limit."""
+    return f"{total // 60:02}:{total % 60:02}:00" if total else "UNLIMITED"
 
 
 def _amounts(text: str) -> dict[str, str]:

@@ -52,6 +52,7 @@ from cluster_reconciler.executors.providers.slurm.request import (
     exporting,
     further_options,
     sbatch_options,
+    shares_job,
 )
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.renting import Finding
@@ -80,6 +81,7 @@ the socket's name unique.
 
 _SCRIPT = """#!/bin/sh
 cd 2>/dev/null
+unset SLURM_EXPORT_ENV
 first() {{ {starter}exec {first}; }}
 {shortcut}
 said=$({trial} 2>&1)
@@ -95,6 +97,9 @@ It execs our init process, because Slurm sends SIGTERM only to the script's own 
 nothing behind, the job has no output file.  Startup errors are instead caught by a trial run of the
 init process, and written to the job's comment, where `squeue` shows them.  A failed trial never
 exits with 0, which would count as the command's success.
+
+`--export` limits what Slurm stores.  Through SLURM_EXPORT_ENV it would also keep the node's `env`
+and Python environment from the tasks of the command's `srun`.
 """
 _PRIVATE = "CLUSTER_RECONCILER_PRIVATE"
 """The environment variable that carries a queued job's variables and secrets.  Slurm hides a job's
@@ -244,9 +249,10 @@ class SlurmMachines:
             record = self._records.begin(name, tags, must_save=bool(comment_in(words)))
         try:
             job = self._clients.submit(options, script, variable)
-        except Throttled:
-            with self._lock:
-                self._records.discard(record)
+        except ProviderError as error:
+            if isinstance(error, Throttled) or error.error.needs_user:  # No job is on its way.
+                with self._lock:
+                    self._records.discard(record)
             raise
         with self._lock:
             self._records.confirm(record, job)
@@ -373,6 +379,21 @@ class SlurmMachines:
         )
         return [*findings]
 
+    def why_never(self, group: RunNodeGroupSpec) -> str:
+        """Return why Slurm would never start the group's jobs, or "" if it may or does not say."""
+        cause = self._why_never(group.shape, hosts=1)
+        if cause and group.count > 1 and shares_job(group.shape, group.boot):
+            return self._why_never(group.shape, hosts=group.count) and cause
+        return cause
+
+    def _why_never(self, shape: DesiredNodeShape, *, hosts: int) -> str:
+        try:
+            options = SlurmOptions.of(shape.options)
+            words = [*self._sbatch_words(options), *[f"--nodes={hosts}"] * (hosts > 1)]
+            return diagnosis.why_never(self._clients, self._limits, options, words)
+        except ProviderError as error:
+            return str(error) if error.error.needs_user else ""
+
 
 def _python3_or_ours() -> str:
     """Return a shell word for `python3`, or for this program's Python on a host where `python3` is
@@ -433,6 +454,7 @@ class SlurmProvider(MachinesProvider):
         self._leases.orders.unfit = UnfitHosts(machines.folder / "unfit")
         self._keep_records = machines.keep_records
         self._has_unanswered = machines.has_unanswered
+        self.why_never_starts = machines.why_never
         self.is_pass = False
         """Whether Slurm runs the reconciler, so that the previous one had the same records."""
 
