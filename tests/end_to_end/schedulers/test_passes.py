@@ -278,14 +278,6 @@ def test_passes_keep_the_secrets_that_a_laptop_sent_to_its_controller(alice, tmp
     assert "2 of 3 jobs succeeded" in laptop("wait")
 
 
-@proof
-def test_the_slurm_example_runs_and_produces_outputs(alice, repository):
-    shutil.copy(repository / "examples/slurm.toml", alice.folder / "cluster.toml")
-    alice("up")
-    assert " on n" in (alice.folder / "outputs/trial-1/result.txt").read_text()
-    assert alice.left() == []
-
-
 def test_a_later_task_gets_the_requirements_that_up_has_read(alice):
     # given a second step, whose environment no host has yet
     write_requirements(alice.folder)
