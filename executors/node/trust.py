@@ -56,8 +56,10 @@ def secure_state_folder(path: str) -> str:
     """
     above = os.path.dirname(path)
     try:
-        # Files in the state folder are opened by path, so nobody else may be able to swap it.
-        if _why_of_another_user(above, os.stat(above)) and not _is_listed(path):
+        # The owner of the folder above can swap the state folder while it is in use.  That is
+        # accepted of a group's or a service's folder, but not of one that anybody could have made.
+        is_anybodys = os.stat(os.path.dirname(above)).st_mode & stat.S_IWOTH
+        if is_anybodys and _why_of_another_user(above, os.stat(above)) and not _is_listed(path):
             return f"{above} belongs to another user"
         facts = os.stat(path)
         if why := _why_of_another_user(path, facts):
@@ -98,7 +100,7 @@ def _why_of_another_user(path: str, target: os.stat_result) -> str:
 
 
 def _is_owner_trusted(path: str, facts: os.stat_result) -> bool:
-    if facts.st_uid in {0, os.geteuid()} or _is_listed(path):
+    if facts.st_uid in {0, os.geteuid()} or _is_listed(path) or _is_part_of_home(path, facts):
         return True
     if os.geteuid() == 0:
         if os.environ.get("SUDO_UID") == str(facts.st_uid):
@@ -109,13 +111,29 @@ def _is_owner_trusted(path: str, facts: os.stat_result) -> bool:
     return _has_no_real_owner(path, facts)
 
 
+def _is_part_of_home(path: str, facts: os.stat_result) -> bool:
+    """Return whether the file is in this user's home directory, and has the same owner as that.
+
+    NFS may show that owner as `nobody`.  A real other owner can edit the user's `.profile` anyway.
+    """
+    home = os.path.expanduser("~")
+    if home in {"~", "/"}:  # This user has no home of their own.
+        return False
+    try:
+        top = os.stat(home)
+    except OSError:
+        return False
+    is_like_home = top.st_uid == facts.st_uid and not top.st_mode & stat.S_IWOTH
+    return is_like_home and _is_in(_place_of(path, facts), os.path.realpath(home))
+
+
 def _has_no_real_owner(path: str, facts: os.stat_result) -> bool:
     return _type_of_own_mount(path, facts) in _WITHOUT_OWNERS
 
 
 def _type_of_own_mount(path: str, facts: os.stat_result) -> str:
     """Return the type of the file's file system if the file has the owner of the mount point."""
-    place = _without_links(path) if stat.S_ISLNK(facts.st_mode) else os.path.realpath(path)
+    place = _place_of(path, facts)
     point, kind = "/", ""
     try:
         with open(MOUNTS, "rb") as mounts:
@@ -137,6 +155,11 @@ def _is_listed(path: str) -> bool:
         place == _without_links(entry) or _is_in(place, os.path.realpath(entry))
         for entry in entries
     )
+
+
+def _place_of(path: str, facts: os.stat_result) -> str:
+    """Return the real path of what `facts` describe, which is a link or else its target."""
+    return _without_links(path) if stat.S_ISLNK(facts.st_mode) else os.path.realpath(path)
 
 
 def _without_links(path: str) -> str:

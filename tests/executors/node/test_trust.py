@@ -70,6 +70,38 @@ def test_the_variable_covers_what_is_below_its_absolute_paths(tmp_path, monkeypa
     assert trust.why_foreign(made(tmp_path / "lab2" / "file", OTHER)) == THEIRS
 
 
+@pytest.mark.parametrize(("mode", "why"), [(0o755, ""), (0o1777, THEIRS)])
+def test_a_home_that_shows_another_owner_is_trusted_unless_anybody_may_write_it(
+    tmp_path, monkeypatch, mode, why
+):
+    home = tmp_path / "home"
+    monkeypatch.setenv("HOME", str(home))
+    file = made(home / "state" / "file", OTHER)
+    for folder in home, home / "state":
+        os.chown(folder, OTHER, OTHER)
+    home.chmod(mode)
+    (home / "link").symlink_to(made(tmp_path / "outside", OTHER))
+
+    assert trust.why_foreign(file) == why
+    assert bool(trust.secure_state_folder(str(home / "state"))) == bool(why)
+    assert trust.why_foreign(str(home / "link")) == THEIRS
+    assert trust.why_foreign(made(home / "of a third", THIRD))
+
+
+def test_an_own_state_directory_is_used_in_a_groups_folder_and_with_a_file_of_root(
+    tmp_path, monkeypatch
+):
+    state = tmp_path / "lab" / "cluster-reconciler"
+    made(state / "left by sudo")
+    os.chown(state.parent, OTHER, OTHER)
+    os.chown(state, THIRD, THIRD)
+    state.chmod(0o775)
+    monkeypatch.setattr(os, "geteuid", lambda: THIRD)
+
+    assert trust.secure_state_folder(str(state)) == ""
+    assert state.stat().st_mode & 0o777 == 0o700
+
+
 def test_root_trusts_the_user_who_ran_sudo(tmp_path, monkeypatch):
     monkeypatch.setenv("SUDO_UID", str(THIRD))
 
@@ -134,6 +166,7 @@ def test_a_state_directory_is_refused_here_and_on_hosts_if_another_user_has_a_pa
     state = tmp_path / "state" / "cluster-reconciler"
     (state / "runs").mkdir(parents=True)
     state.chmod(0o777)
+    tmp_path.chmod(0o1777)
     os.chown(state / theirs, OTHER, OTHER)
 
     with pytest.raises(RequestRefused, match="is not used"):
