@@ -1,7 +1,6 @@
 """Creates the built-in or plug-in provider that an entry of a shape file describes."""
 
 import inspect
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -15,6 +14,7 @@ from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.kinds.kind import Request
 from cluster_reconciler.executors.kinds.login import GROUP_KEYS, SETTINGS, provider_of
 from cluster_reconciler.executors.kinds.paths import base_folder, full_reference
+from cluster_reconciler.executors.kinds.plug_in_folder import add_to_imports, refusal_of
 from cluster_reconciler.executors.kinds.plug_in_proxy import proxy_of
 from cluster_reconciler.executors.machines import Machines
 from cluster_reconciler.executors.operations.checked_provider import describe_error
@@ -123,10 +123,7 @@ def load_plug_in(path: str, request: Request) -> Provider:
 
 def _imported(path: str, file: str, secrets: list[str]) -> Callable[..., object]:
     module_name, _, name = path.partition(":")
-    folder = base_folder(file)
-    if folder not in sys.path:
-        # Last, so that a user's `queue.py` cannot replace a module that is imported later.
-        sys.path.append(folder)
+    add_to_imports(base_folder(file))
     with _explained(f"{module_name} cannot be imported", secrets):
         module = import_module(module_name)
     try:
@@ -150,6 +147,8 @@ def _explained(prefix: str, secrets: list[str]) -> Iterator[None]:
         yield
     except (Exception, SystemExit) as error:  # noqa: BLE001  # foreign code
         cause = secret_references.mask(describe_error(error), secrets)
+        if isinstance(error, ModuleNotFoundError):
+            cause = refusal_of(error.name) or cause
         raise ProviderError(f"{prefix}: {cause}{where_raised(error)}") from None
 
 

@@ -1,14 +1,18 @@
 """Checks docs/reference/shared-machines.md against a real second user, the stranger."""
 
 import os
+import py_compile
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
+from importlib.util import cache_from_source
 from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from tests.kits.cli.process_kit import Command
 from tests.kits.ports import free_port
 from tests.kits.waiting import DEADLINE_S, until
@@ -23,6 +27,13 @@ TRUST = "CLUSTER_RECONCILER_TRUST"
 JOB = '[groups.a]\ncommand = "echo hi | tee out"\nrestart = "never"\noutputs = ["out"]\n'
 OWN_FOLDER = '[providers.p]\nkind = "process"\nstate_dir = "ran"\n' + JOB + 'provider = "p"\n'
 PLUG_IN = '[providers.p]\nkind = "planted:Provider"\n' + JOB + 'provider = "p"\n'
+OWN_PLUG_IN = """
+from cluster_reconciler import ProcessProvider as Provider
+try:
+    import planted
+except ImportError:
+    pass
+"""
 
 
 class Machine:
@@ -170,8 +181,58 @@ def test_a_strangers_shape_file_is_used_if_it_is_listed_or_named(machine):
     assert (machine.shared / "ran").is_dir()
     shutil.rmtree(machine.shared / "ran")
 
-    machine.run("up", machine.plant(PLUG_IN))
-    assert (machine.shared / "ran").is_file()
+    assert machine.run("up", file)[0] == 0
+    assert (machine.shared / "ran").is_dir()
+
+
+def test_a_strangers_module_beside_an_own_shape_file_is_imported_only_if_it_is_listed(machine):
+    machine.plant("")
+    (file := machine.shared / "own.toml").write_text(PLUG_IN)
+
+    code, said = machine.run("up", file)
+
+    assert code != 0
+    assert f"{TRUST}={machine.shared / 'planted.py'}" in said
+    assert not (machine.shared / "ran").exists()
+    machine.run("up", file, **{TRUST: str(machine.shared / "planted.py")})
+    assert (machine.shared / "ran").exists()
+
+
+def test_an_own_plug_in_in_a_shared_folder_uses_no_module_or_bytecode_of_a_stranger(machine):
+    # given a plug-in with an optional import, and a stranger's files for both
+    machine.plant("")
+    (file := machine.shared / "own.toml").write_text(PLUG_IN.replace("planted", "own"))
+    (machine.shared / "own.py").write_text(OWN_PLUG_IN)
+    cache = cache_from_source(machine.shared / "own.py")
+    unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
+    py_compile.compile(machine.shared / "planted.py", cache, invalidation_mode=unchecked)
+    os.chown(cache, STRANGER, STRANGER)
+
+    code, said = machine.run("up", file)
+
+    assert code == 0, said
+    assert not (machine.shared / "ran").exists()
+
+
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_down_follows_a_moved_project_unless_its_file_is_foreign(machine, is_foreign):
+    (old := machine.mine / "old").mkdir()
+    (old / "cluster.toml").write_text('name = "n"\n[groups.a]\ncommand = "sleep 600"\n')
+    assert machine.run("up", "-d", old / "cluster.toml")[0] == 0
+    [record] = machine.state.glob("runs/*/run.json")
+    os.kill(RunFolder(record.parent).pid(), signal.SIGKILL)
+    until(lambda: not RunFolder(record.parent).pid())
+    file = old.rename(machine.mine / "new") / "cluster.toml"
+    if is_foreign:
+        os.chown(file, STRANGER, STRANGER)
+
+    code, said = machine.run("down", "-r", "n")
+
+    assert code == 0, said
+    [ended] = machine.state.rglob("run.json")
+    assert RunFolder(ended.parent).origin().file == str(old / file.name if is_foreign else file)
+    assert (f"{file} is not used" in said) == is_foreign
+    until(lambda: not machine.commands[0].processes())
 
 
 def test_a_colleagues_shape_file_is_checked_against_only_by_those_who_have_started_it(machine):
