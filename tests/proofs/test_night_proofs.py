@@ -90,9 +90,11 @@ FAULTS = {
 
 LEFT_BEHIND = (2583, 4023)
 """An old state file names attempts of a gang that are gone."""
+DRAWN_ORPHAN = 1027
+"""A command ends as orphaned during an absence, which has not caused that."""
 
 
-@pytest.mark.parametrize("seed", [*range(16), *LEFT_BEHIND])
+@pytest.mark.parametrize("seed", [*range(16), *LEFT_BEHIND, DRAWN_ORPHAN])
 def test_simulated_jobs_that_outlive_a_killed_reconciler_finish_correctly(seed):
     assert run(with_kills(draw_night(seed)), Mode.LIVENESS).failure is None
 

@@ -7,7 +7,7 @@ from cluster_reconciler.actors.service.leaving_answer import cases_of
 from cluster_reconciler.decider.leaving import Fate, MachineEnd, Safe, Terms
 from cluster_reconciler.executors.providers.remote.machines.timers import RESULT_S
 from cluster_reconciler.messages.conflicts import lifecycle_of
-from tests.proofs.simulation.nights.provider import LOST_AFTER_S, ORPHAN_S
+from tests.proofs.simulation.nights.provider import LEFT_ALONE, LOST_AFTER_S, ORPHAN_S
 from tests.proofs.simulation.stored import UNATTENDED
 
 
@@ -58,7 +58,8 @@ def _faults(world, identity, node, outlook, before, began):
     if life is None:
         yield from ["has never begun"] * (node.life.end is None)
         return
-    is_cut = life.end and life.end.cause is msg.EndCause.ORPHANED and life.ended_at > began
+    # An end that was drawn when the command began may be ORPHANED too, whether or not anybody left.
+    is_cut = life.end and life.end.reason == LEFT_ALONE and life.ended_at > began
     if outlook.fate is Fate.FINISHES and is_cut and node.life.end is None:
         yield "was stopped"
     if outlook.fate is Fate.STOPPED and is_there and life.end is None and away > ORPHAN_S:

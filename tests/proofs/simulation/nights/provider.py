@@ -17,6 +17,8 @@ from tests.proofs.simulation.jobs.provider import JobsProvider, WatchedLives
 from tests.proofs.simulation.stored import UNATTENDED
 
 ORPHAN_S = UNATTENDED.total_seconds()
+LEFT_ALONE = "it was left alone"
+"""The reason of an end that the timer has caused."""
 STOP_S = 10.0
 LOST_AFTER_S = ORPHAN_S + STOP_S
 """No silent machine is given up before its keeper has stopped the command."""
@@ -97,7 +99,7 @@ class NightProvider(JobsProvider):
             if machine.timer is not timer or identity not in self.world.live:
                 return
             if runs:
-                self.lives.end(identity, msg.EndCause.ORPHANED, "it was left alone")
+                self.lives.end(identity, msg.EndCause.ORPHANED, LEFT_ALONE)
             elif stops:
                 self._laws.seen["machine: stops itself"] += 1
                 self.stop_machine(identity)
