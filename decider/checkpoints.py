@@ -46,6 +46,7 @@ def put_back(node: ManagedNode, life: Life) -> tuple[Copy, ...]:
     if not (folder and _gets_copies(node)):
         return ()
     is_empty = type(life.fetch) is Fetched and has_none(node, life.fetch)
+    is_empty = is_empty and folder == life.fetched_to
     copies = _with(life.copies, Copy(folder, life.saved_at, is_empty=is_empty))
     return tuple(replace(c, was_put_back=True) if c.folder == folder else c for c in copies)
 
@@ -73,26 +74,29 @@ def has_none(node: ManagedNode, fetched: Fetched) -> bool:
 def is_passed_over(node: ManagedNode, life: Life, fetched: Fetched) -> bool:
     """Return whether the `fetched` checkpoints are too likely half written to continue from them.
 
-    A mere doubt counts only if there is a copy from the same machine.  Otherwise all the work on
-    that machine is at stake, so the files are tried.
+    Files that are merely doubted are tried if all the work on their machine is at stake, or if
+    their save was unwatched.  But a node that could not go back after a failure prefers a copy.
     """
     if fetched.may_be_whole is not True:
         return fetched.is_cut is True
-    if may_fall_back(node) and life.saved_to == life.resumes:
-        return False
-    return bool(life.saved_to)
+    is_unwatched = fetched.is_cut is not True
+    if not (may_fall_back(node) and suspect_after(node, life)):
+        return bool(life.saved_to or (life.resumes and not is_unwatched))
+    has_copy_of_this_machine = life.saved_to not in {"", life.resumes}
+    return has_copy_of_this_machine and not is_unwatched
 
 
 def why_in_vain(node: ManagedNode, life: Life) -> str:
     """Return why a job's next machine gets none of the work of its last, or "" if it gets some.
 
-    The fetch from the last machine must have ended.
+    The fetch from the last machine must have ended.  A job without `checkpoints` may keep its work
+    elsewhere, so it is never known to have lost it.
     """
-    if life.has_progress or node.record.desired.shape.options.get("workdir"):
+    if life.has_progress or not _gets_copies(node):
         return ""
     if type(life.fetch) is not Fetched or not life.fetch.files:
         return "its outputs were not fetched"
-    if lifecycle_of(node).checkpoints and has_none(node, life.fetch):
+    if has_none(node, life.fetch):
         return "it has written none of its `checkpoints`"
     return "its checkpoints are half written" if life.is_torn else ""
 

@@ -237,6 +237,10 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     """The earlier jobs that run again and must give the same files, or else this job's result and
     saved work are discarded.  See `lives/presumed.py`.
     """
+    lost_work: str = ""
+    """How this member of a gang has lost its work at a wall time since its command last started.
+    If all members have, the gang has used up a try.
+    """
 
     @property
     def is_owed_a_rerun(self) -> bool:

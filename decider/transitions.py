@@ -194,6 +194,7 @@ def _apply_to_life(
             shared=action.shared,
             has_progress=life.has_progress and action.is_setup,
             was_preempted=life.was_preempted and action.is_setup,
+            lost_work=life.lost_work if action.is_setup else "",
             preemptions=life.preemptions + (life.was_preempted and not action.is_setup),
             host=hardware_of(node),
             setbacks=life.setbacks,
@@ -248,7 +249,7 @@ def _carried_over(node: ManagedNode, life: Life, *, renews: bool) -> Life:
     if renews:
         return carried
     carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
-    carried = replace(carried, preemptions=life.preemptions)
+    carried = replace(carried, preemptions=life.preemptions, lost_work=life.lost_work)
     carried = replace(carried, setbacks=life.setbacks, returned=life.returned)
     return replace(carried, tries=life.tries, size=life.size, code=life.next_code)
 

@@ -228,7 +228,7 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     """
     may_be_whole: bool | UnsetType = UNSET
     """True if `is_cut` is a mere doubt, such as a save shortly before a kill, and nothing shows
-    that the checkpoints are incomplete.
+    that the checkpoints are incomplete.  `is_cut` is then unset if that save was unwatched.
     """
 
 

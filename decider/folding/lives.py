@@ -201,7 +201,9 @@ def fold_stopped(node: ManagedNode, life: Life, end: LifeEnd | None, now: dateti
     assert life.end is not None, f"{node.record.logical_node_id}: stopped before its end"
     if end is not None and end.life == life.number and _corrects(node, life.end, end):
         uncounted = replace(life, tries=life.tries - (life.end.result is JobResult.FAILED))
-        has_ended_first = not end.is_last or end.expects_progress
+        # The note of one member's preemption also excuses the failures of its peers.
+        is_free = end.expects_progress and not lifecycle_of(node).together
+        has_ended_first = not end.is_last or is_free
         if life.end.cause is EndCause.LOST and has_ended_first:
             uncounted = replace(uncounted, was_preempted=False)
         life = _with_end(node, uncounted, end, now)
@@ -294,7 +296,7 @@ def fold_fetch(
         if type(answer) is Fetched and answer.files:
             life = replace(life, fetched_to=outputs_folder(node), origin=answer.origin or "")
         if type(answer) is NotFetched and lifecycle_of(node).together:
-            return preempted(replace(node, life=life))
+            return preempted(_counted_if_in_vain(node, life))
         if type(answer) is Fetched:
             life = _choose_resume_source(node, life, answer)
         return _counted_if_in_vain(node, life)
@@ -333,12 +335,15 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
 def _counted_if_in_vain(node: ManagedNode, life: Life) -> ManagedNode:
     """Count a wall time as a failed try if the job's work on that machine is lost.
 
-    Otherwise a job that loses its work each time would never end.
+    Otherwise a job that loses its work each time would never end.  A member of a gang only
+    gets a note, because another member may have the gang's work.
     """
     end = life.end
     if end is None or not end.expects_progress or not (why := checkpoints.why_in_vain(node, life)):
         return replace(node, life=life)
     reason = f"was stopped by a wall time and has lost its work, which uses up a try: {why}"
+    if lifecycle_of(node).together:
+        return replace(node, life=replace(life, lost_work=reason))
     failed = Ending(
         EndCause.TIME_LIMIT, end.at, reason, ran=end.ran, result=JobResult.FAILED, is_last=True
     )

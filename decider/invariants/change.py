@@ -95,6 +95,7 @@ def _check_fresh(
         carried = replace(carried, saved_to=life.saved_to, saved_at=life.saved_at)
         carried = replace(carried, copies=life.copies, suspect=life.suspect)
         carried = replace(carried, has_progress=life.has_progress, was_preempted=life.was_preempted)
+        carried = replace(carried, lost_work=life.lost_work)
         carried = replace(carried, preemptions=life.preemptions)
         carried = replace(carried, setbacks=life.setbacks, returned=life.returned)
         fresh = replace(fresh, life=replace(carried, resumes=life.resumes, origin=life.origin))

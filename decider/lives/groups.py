@@ -79,6 +79,10 @@ class Condition(Enum):
     """The node's machine is set up and idle, so its command could start now."""
     EXHAUSTED = auto()
     """The gang member has used up its tries."""
+    LOST_WORK = auto()
+    """The gang member has lost its work at a wall time."""
+    ON_LAST_TRY = auto()
+    """The gang member would have no try left after one more failure."""
     OVERDRAWN = auto()
     """The gang member has exceeded its limit on tries, as with 4 tries out of 3.  It cannot retry
     even if its latest failure is forgiven as a preemption.
@@ -344,7 +348,10 @@ class Groups:
         if counts[Condition.IN_STEP] == spec.count:
             return GangStep.WHOLE
         is_quiet = not counts[Condition.BUSY]
-        if counts[Condition.OVERDRAWN if self.is_excused(group) else Condition.EXHAUSTED]:
+        is_exhausted = counts[
+            Condition.OVERDRAWN if self.is_excused(group) else Condition.EXHAUSTED
+        ]
+        if is_exhausted or (counts[Condition.ON_LAST_TRY] and self.has_lost_work(group, desired)):
             is_current = not counts[Condition.OUTDATED] and counts[Condition.EXISTS] >= spec.count
             return GangStep.FAIL if is_quiet and is_current else GangStep.STOP
         if counts[Condition.MAY_BE_DONE] == spec.count:
@@ -360,6 +367,10 @@ class Groups:
         """
         counts = self._counts[gang]
         return bool(counts[Condition.HAS_PROGRESS] and counts[Condition.WAS_PREEMPTED])
+
+    def has_lost_work(self, gang: NodeGroupId, desired: ExpandedShape) -> bool:
+        """Return whether a wall time has left no member any of its work, which uses up a try."""
+        return self._counts[gang][Condition.LOST_WORK] == desired.lives[gang].count
 
     def awaited_jobs(self, group: NodeGroupId, desired: ExpandedShape) -> list[NodeGroupId]:
         """Return the names of the groups that keep `group` from starting.
@@ -547,6 +558,8 @@ def _of_a_gang_member(
         and life.tries > lifecycle_of(node).tries,
         Condition.HAS_PROGRESS: life.has_progress and lifecycle_of(node).restart != "never",
         Condition.WAS_PREEMPTED: life.may_be_excused,
+        Condition.LOST_WORK: bool(life.lost_work) and not outdated,
+        Condition.ON_LAST_TRY: life.tries + 1 >= lifecycle_of(node).tries,
         Condition.PREPARED: _is_prepared(node, life, spec, now)
         and not (outdated or must_leave(node, life, desired))
         and not awaited(node, observed, desired),

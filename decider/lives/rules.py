@@ -240,6 +240,8 @@ class LifeRules:
         if result is JobResult.FAILED:
             reason = life.end.reason if life.end else ""
             verdict = self._blame(spec, "failed first") if lifecycle_of(node).together else reason
+            if self._groups.has_lost_work(spec.group_id, self._desired):
+                verdict = life.lost_work
         return Conclude(spec.logical_node_id, node.attempt, life.number, result, verdict)
 
     def _awaits_its_gang(self, life: Life, spec: LogicalNodeSpec) -> bool:
@@ -428,9 +430,10 @@ class LifeRules:
             lives = {node_id: node.life or Life() for node_id, node in nodes.items()}
             ends = {n: life.end for n, life in lives.items() if life.end is not None}
             failures = (pair for pair in ends.items() if pair[1].result is JobResult.FAILED)
+            tries = max(life.tries for life in lives.values()) - self._groups.is_excused(group)
             self._gangs[group] = _Gang(
                 max(life.number for life in lives.values()),
-                max(life.tries for life in lives.values()) - self._groups.is_excused(group),
+                tries + self._groups.has_lost_work(group, self._desired),
                 next((life.next_code for life in lives.values() if life.next_code), ""),
                 tuple(host_of(n.record) for n in nodes.values() if n.record.connection),
                 min(failures, key=lambda failure: failure[1].at, default=None),

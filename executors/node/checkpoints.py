@@ -256,8 +256,8 @@ def is_cut(folder: str, work: str, stop_time: float) -> bool | None:
 def verdict(folder: str, work: str, stop_time: float) -> dict[str, bool | None]:
     """Return `is_cut` for a fetch, and as `may_be_whole` whether that is a mere doubt.
 
-    A doubt about an unwatched save is dropped, so that the job continues as if nobody had ever
-    looked at it, and not from a copy that was made back then.
+    For a doubt about an unwatched save `is_cut` is None, so that the job can continue as if nobody
+    had ever looked at it, and not from a copy that was made back then.
     """
     answer = is_cut(folder, work, stop_time)
     if not answer:
@@ -267,5 +267,5 @@ def verdict(folder: str, work: str, stop_time: float) -> dict[str, bool | None]:
     if scan.is_torn(record["open"]):
         return {"is_cut": True, "may_be_whole": False}
     if scan.written > _time_of(folder, RECORD_FILE) + UNWATCHED_S:
-        return {"is_cut": None, "may_be_whole": False}
+        return {"is_cut": None, "may_be_whole": True}
     return {"is_cut": True, "may_be_whole": True}

@@ -82,7 +82,7 @@ def test_a_checkpoint_counts_as_incomplete_if_the_command_ended_during_a_save(
         ([], False, None, False),
         ([0], False, True, True),
         ([0], True, True, False),
-        ([3600], False, None, False),
+        ([3600], False, None, True),
         ([3600, None], False, True, True),
     ],
 )

@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.testing.words import NO_JITTER, shape
 from cluster_reconciler.actors.testing.world import SteppingWorld
@@ -24,6 +25,7 @@ KEYS = {"outputs": ("ckpt", "log"), "checkpoints": ("ckpt",)}
 SHARING = {**KEYS, "restart_on": "new-machine"}
 GONE = NotFetched("its machine is gone")
 DOUBTED = Fetched(2, is_cut=True, may_be_whole=True)
+UNWATCHED = Fetched(2, may_be_whole=True)
 
 
 def save(world, folder, node="g-0"):
@@ -425,6 +427,82 @@ def test_a_wall_time_uses_no_try_if_the_next_machine_gets_some_of_the_work(answe
         reach_wall_time(world, answer)
 
     assert world.running["g-0"].life.resumes == ("/copy-2" if is_copied else "/results/g-0")
+
+
+def test_a_job_without_checkpoints_may_keep_its_work_elsewhere_and_uses_no_try():
+    world = World(job(retries=0, outputs=("progress",)))
+
+    for _ in range(3):
+        reach_wall_time(world, GONE)
+
+    assert "g-0" in world.running
+
+
+def test_an_unwatched_save_is_tried_before_the_copy():
+    world = World(job(retries=9, **KEYS))
+    save(world, "/copy")
+
+    reach_wall_time(world, UNWATCHED)
+    assert world.running["g-0"].life.resumes == "/results/g-0"
+
+    fetches(world, DOUBTED)
+    assert fail(world, 1)[1] == "/copy"
+
+
+def test_a_gang_prefers_its_copy_to_an_unwatched_save_in_doubt():
+    world = World(gang(count=2, retries=9, **SHARING))
+    save(world, "/copy")
+
+    fetches(world, UNWATCHED)
+
+    assert fail(world, 137)[1] == "/copy"
+
+
+def test_a_gang_prefers_the_files_that_it_began_with_to_a_first_save_in_doubt():
+    world = World(gang(count=2, retries=9, **SHARING))
+    gang_reaches_wall_time(world, Fetched(2, is_cut=False), Fetched(2, is_cut=False))
+
+    fetches(world, replace(DOUBTED, earlier="/earlier"))
+
+    assert fail(world, 137)[1] == "/earlier"
+
+
+def gang_reaches_wall_time(world, *answers):
+    for name, answer in zip(("g-0", "g-1"), answers, strict=True):
+        fetches(world, answer, name)
+        node = world.node(name)
+        end = LifeEnd(node.life.number, EndCause.STOPPED, is_last=True, expects_progress=True)
+        world.cluster.observe(
+            name, node.attempt, CommandEnded(node.record.bootstrap.session_id, end)
+        )
+    world.run(120)
+
+
+@pytest.mark.parametrize("setup", ["", "install"])
+@pytest.mark.parametrize("answer", [GONE, Fetched(1, missing=("ckpt",)), Fetched(2, is_cut=True)])
+def test_a_gang_that_starts_from_scratch_after_each_wall_time_uses_up_its_tries(answer, setup):
+    world = World(gang(count=2, retries=1, setup=setup, **SHARING))
+
+    for _ in range(2):
+        if setup:
+            world.exit("g-0")
+            world.exit("g-1")
+        assert len(world.running) == 2
+        gang_reaches_wall_time(world, answer, answer)
+
+    assert world.states == {"g-0": "failed", "g-1": "failed"}
+    assert "has lost its work, which uses up a try" in world.node("g-0").life.verdict
+
+
+@pytest.mark.parametrize("other", [GONE, Fetched(1, missing=("ckpt",))])
+def test_a_gang_uses_no_try_if_one_member_keeps_its_work(other):
+    world = World(gang(count=2, retries=0, **SHARING))
+
+    for _ in range(2):
+        gang_reaches_wall_time(world, other, Fetched(2))
+        gang_reaches_wall_time(world, Fetched(2), other)
+
+    assert len(world.running) == 2
 
 
 def test_a_job_never_goes_back_to_outputs_that_had_no_checkpoints():

@@ -135,7 +135,7 @@ class Expiry:
             why = ", and starts again on a new machine"
         elif await self._has_gang_progress(record, end.life) or outcome["has_progress"]:
             why = ", and resumes from its outputs on a new machine"
-            expects_progress = not lifecycle.together  # Another member may have the gang's work.
+            expects_progress = True
         else:
             cause = EndCause.TIME_LIMIT
             why = (
