@@ -240,7 +240,7 @@ class LifeRules:
         if result is JobResult.FAILED:
             reason = life.end.reason if life.end else ""
             verdict = self._blame(spec, "failed first") if lifecycle_of(node).together else reason
-            if self._groups.has_lost_work(spec.group_id, self._desired):
+            if life.lost_work and self._groups.has_lost_work(spec.group_id, self._desired):
                 verdict = life.lost_work
         return Conclude(spec.logical_node_id, node.attempt, life.number, result, verdict)
 
