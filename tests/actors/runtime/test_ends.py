@@ -142,10 +142,10 @@ def test_a_call_pending_during_close_raises_cluster_closed_and_has_no_effect(
     # Given a driver that hangs in one call, with another call in its mailbox or not
     reached, release, status = threading.Event(), threading.Event(), Driver.status
 
-    def hang(driver, now):
+    def hang(driver, now, **options):
         reached.set()
         release.wait(DEADLINE_S)
-        return status(driver, now)
+        return status(driver, now, **options)
 
     monkeypatch.setattr(Driver, "status", hang)
     cluster = start()
