@@ -117,7 +117,7 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
             starts.append(job_of(node.machine))
         elif node.wait_kind == WaitKind.RESTART and delay > SOON_S:
             times.append(delay)
-        elif is_queued or (is_stuck and not _moves_files(node)):
+        elif is_queued or node.needs_user or (is_stuck and not _moves_files(node)):
             times.append(AGAIN_S)
         elif node.wait_kind not in {WaitKind.TURN, WaitKind.GANG}:  # Those wait for other nodes.
             return None

@@ -51,7 +51,8 @@ def view_of_run(
     run = replace(run, spend=view_of(status.spend))
     stalls = *map(str, status.stalled), desired.provisioning.why_stalled(status)
     file = file if desired.file.file else shape
-    nodes = tuple(map(_view, desired.provisioning.with_waits(status)))
+    refused = desired.provisioning.refused(status)
+    nodes = tuple(_as_refused(n) if n.node in refused else n for n in map(_view, status.nodes))
     running = Counter(node.group for node in nodes if node.state == "running" and not node.is_pool)
     groups = _group_views(shape, file, status, running)
     differences = [*scales(file, shape), *(f"{node} is stopped" for node in shape.paused())]
@@ -160,6 +161,12 @@ def summary(status: ClusterStatus) -> str:
     if status.counts.wanted or not parts:
         parts.insert(0, f"{running} of {status.counts.wanted} nodes are running")
     return ", ".join(parts)
+
+
+def _as_refused(node: NodeView) -> NodeView:
+    # The remedy may be credit, a key or an edit.  The node's error says which.
+    text = "the next try, since its machine was refused (if you edit the file, run `apply`)"
+    return replace(node, waits_for=text, needs_user=True)
 
 
 def _view(node: NodeStatus) -> NodeView:

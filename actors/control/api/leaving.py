@@ -14,10 +14,13 @@ def kept_by(
     """Return the answer for a run whose reconciler is run by `keeper`, such as "the controller".
 
     `obstacle` says why that reconciler does not run at present.  With an obstacle, or a node that
-    can never start, only the jobs that have begun or start by themselves are sure to finish.
+    can never start or is refused a machine, only the jobs that have begun or start by themselves
+    are sure to finish.
     """
     if stuck := [node.node for node in nodes if node.wait_kind == WaitKind.NEVER_STARTS]:
         obstacle = obstacle or f"{some(stuck)} cannot start without a change"
+    if refused := [node.node for node in nodes if node.needs_user]:
+        obstacle = obstacle or f"a machine is refused for {some(refused)}; `status` says why"
     lines = [f"you can leave now: {keeper} keeps the run going"]
     if obstacle:
         lines = [f"too early to leave: {obstacle}"]

@@ -277,6 +277,10 @@ class NodeView(Struct, frozen=True, gc=False):
     """
     remarks: tuple[str, ...] = ()
     """These notes say what could not be checked for a current result, and which files are new."""
+    needs_user: bool = False
+    """Whether the provider refuses the node a machine for a cause that the user should mend, as
+    `error` says.  The run keeps asking.
+    """
 
     @property
     def is_service(self) -> bool:
@@ -292,7 +296,14 @@ class NodeView(Struct, frozen=True, gc=False):
         node: what it is waiting for, and its resource usage.
         """
         return replace(
-            self, state=state, waits_for=None, wait_kind=None, until=None, usage=None, is_idle=False
+            self,
+            state=state,
+            waits_for=None,
+            wait_kind=None,
+            until=None,
+            usage=None,
+            is_idle=False,
+            needs_user=False,
         )
 
 

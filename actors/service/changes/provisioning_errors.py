@@ -1,10 +1,9 @@
 """Decides whether to end a run whose nodes cannot get machines until the user acts."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from time import monotonic
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
@@ -17,7 +16,6 @@ GRACE_S = 2.0
 case other nodes get one.
 """
 LOOK_S = 0.5
-_A_CHANGE = "a change, since its machine is refused (after an edit of the file, run `apply`)"
 
 
 class _ProvisioningError(Struct, frozen=True):
@@ -68,20 +66,14 @@ class ProvisioningErrors:
         blocked = self._blocked(status) if self.goes_on else {}
         return _why(blocked) if blocked else None
 
-    def with_waits(self, status: ClusterStatus) -> Sequence[NodeStatus]:
-        """Return the nodes, and show that those whose request was refused wait for the user.
+    def refused(self, status: ClusterStatus) -> set[str]:
+        """Return the nodes whose request for a machine is refused until the user acts.
 
         As in `why_stalled()`, that holds only once the run has decided to carry on.
         """
-        if not (blocked := self._blocked(status) if self.goes_on else {}):
-            return status.nodes
-
-        def shown(node: NodeStatus) -> NodeStatus:
-            if node.node not in blocked or node.lease_id or node.wait_kind is not WaitKind.POLL:
-                return node
-            return replace(node, waits_for=_A_CHANGE, wait_kind=WaitKind.NEVER_STARTS, until=None)
-
-        return tuple(map(shown, status.nodes))
+        blocked = self._blocked(status) if self.goes_on else {}
+        asking = (n for n in status.nodes if not n.lease_id and n.wait_kind is WaitKind.POLL)
+        return {node.node for node in asking if node.node in blocked} if blocked else set()
 
     def look(self, cluster: RunningCluster, warn: Callable[[str], None]) -> None:
         """Check on the nodes that cannot get a machine.  Call this regularly.

@@ -48,6 +48,7 @@ def status(*nodes):
         (node("starting", "8", "queue", starts_alone=True), Trigger(("7", "8"))),
         (node("starting", "8", "queue"), Trigger(("7", "8"), ("8",))),
         (node("starting", wait="queue"), Trigger(("7",), seconds=AGAIN_S)),
+        (node("starting", wait="poll", needs_user=True), Trigger(("7",), seconds=AGAIN_S)),
         (node("restarting", wait="restart", seconds=40), Trigger(("7",), seconds=40)),
         (node("restarting", wait="restart", seconds=2), None),
         (node("setup", "8"), Trigger(("7", "8"), seconds=SETUP_S)),

@@ -104,7 +104,8 @@ def test_a_forgotten_dependency_is_notified_and_changes_the_answer_until_it_is_r
     status = until(between_passes, lambda: alice("status"), takes_s=30)
 
     # then
-    assert status["leaving"]["lines"] == ["too early to leave: t-1 cannot start without a change"]
+    [answer] = status["leaving"]["lines"]
+    assert answer == "too early to leave: a machine is refused for t-1; `status` says why"
     assert "`apply`" in status["nodes"][1]["waits_for"]
     assert "remove a --dependency" in status["nodes"][1]["error"]
     assert "t-1 gets no machine" in (home / "notes").read_text()

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterShape, Group, connect
+from cluster_reconciler.actors.control.api.leaving import kept_by
 from cluster_reconciler.actors.control.errors import OutOfBudget
 from cluster_reconciler.actors.control.run_dir.folder import run_folders
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, StartFailed
@@ -328,6 +329,10 @@ def test_a_cluster_partly_blocked_by_a_cloud_quota_keeps_running_and_converges_o
 
     assert "no machine: the quota is used up" in said
     assert "1 of 2 nodes are running" in said
+    [refused] = until(lambda: [node for node in connect().status().nodes if node.needs_user])
+    assert (refused.wait_kind, refused.error) == ("poll", "the quota is used up; ask for more")
+    assert refused.waits_for.startswith("the next try")
+    assert kept_by("the controller", [refused]).safe == "later"
     shop.knobs()
     until(lambda: connect().status(details=False).converged)
     user("down")
