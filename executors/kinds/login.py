@@ -245,7 +245,9 @@ class _SchedulerSettings:
     poll_interval: Annotated[
         timedelta | None,
         Key(
-            "The minimum time between two listings of the run's jobs or pods.", expected=above_zero
+            "The time between regular listings of the run's jobs or pods. "
+            "A stop, or a pass on Slurm, may list sooner.",
+            expected=above_zero,
         ),
     ]
 
