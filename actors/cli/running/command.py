@@ -178,7 +178,8 @@ def logs(options: Options, output: Output) -> int:
     if not has_lines and options.tail != 0 and not isinstance(files, RunFolder):
         output.inform(
             "no log is kept: nothing was printed, the run had no outputs, or the log was removed "
-            "from .results/logs in the outputs folder"
+            "from .results/logs in the outputs folder; another user's log can be read only after "
+            "they have run `chmod -R a+rX` on .results"
         )
     return DONE
 
