@@ -12,6 +12,7 @@ from cluster_reconciler.actors.cli.controller.route import report, verb_for
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
 from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
 
 _MODULES = {
@@ -103,7 +104,7 @@ def _run(
         parser.error(f"expected a verb: {', '.join(parser.verbs)}")
     elif options.verb in {"up", "run"} and options.no_wait and not options.detach:
         parser.error("--no-wait needs -d, which keeps the run in the background")
-    elif options.verb not in _WITHOUT_STATE and (refusal := foreign_state_refusal()):
+    elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
         return report(RequestRefused(refusal), options, output)
     else:
         verb = choose(options) or _own_verb(options.verb, options)
@@ -112,6 +113,18 @@ def _run(
             signal.signal(signal.SIGINT, signal.default_int_handler)
         return verb(options, output)
     return exit_codes.DONE
+
+
+def _state_refusal(options: Options) -> str:
+    """Return the message that refuses a foreign state directory, or "" if it may be used."""
+    if (refusal := foreign_state_refusal()) and (run := getattr(options, "pass_of", None)):
+        from cluster_reconciler.executors.providers.slurm import chain  # noqa: PLC0415  # slow
+
+        # Such a job cannot be told what the user trusts, and its `up` has accepted the directory.
+        if chain.is_pass_of_earlier_release():
+            trust.extend(str(run.parent.parent))
+            return foreign_state_refusal()
+    return refusal
 
 
 def _own_verb(name: str, options: Options) -> Verb:

@@ -36,6 +36,7 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.kinds.slurm import WITHOUT_PASSES
 from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.chain import FAILURES_FILE, Chain, Trigger
 from cluster_reconciler.executors.providers.slurm.clients import FIRST_CONF
@@ -196,8 +197,10 @@ class Passes:
         inherited = Inheritance.unseal(self._folder, sealed)
         own = {name: os.environ[name] for name in _OF_THIS_HOST if name in os.environ}
         own[FIRST_CONF] = inherited.environment.get("SLURM_CONF", "")
+        trusted = os.environ.get(trust.VARIABLE, "")
         os.environ.clear()
         os.environ.update(inherited.environment | own)
+        trust.extend(trusted)
         self._environment = inherited.environment
         self._requirements_key = inherited.requirements_key or self._requirements_key
         applied = run_identity.stored_file(record) or loaded

@@ -44,7 +44,12 @@ from cluster_reconciler.executors.node.machine import is_locked, marked, read_re
 from cluster_reconciler.executors.node.stable_paths import find_work, move_back
 from cluster_reconciler.executors.node.task_directories import current_task_in, end_turn, machine_of
 from cluster_reconciler.executors.node.trees.delivery import is_folder
-from cluster_reconciler.executors.node.trust import make_private, secure_state_folder
+from cluster_reconciler.executors.node.trust import (
+    VARIABLE,
+    make_private,
+    secure_state_folder,
+    why_foreign_below,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -80,6 +85,7 @@ class NodeDirectories:
         self._find_root = partial(host_folder, state_folder(state_dir), alias, known)
         self._default_folder = "" if state_dir else state_folder(None)
         """The state directory, unless the shape file has named it."""
+        self._named_folder = state_folder(state_dir) if state_dir else ""
         self._held: dict[str, int] = {}
         self._lock_s = LOCK_S
 
@@ -90,18 +96,39 @@ class NodeDirectories:
         """
         return self._find_root()
 
-    def make_root(self) -> None:
-        """Create the root for a new node.  Raises OSError, also if the state directory is foreign.
+    def make_root(self, name: str = "") -> None:
+        """Create the root for the node `name`.  Raises OSError, also if there is a `refusal`."""
+        if not (refusal := self.refusal(name)):
+            make_private(self.root)
+            refusal = self.refusal(name)  # Another user may have made it first.
+        if refusal:
+            raise PermissionError(refusal)
 
-        A `state_dir` from the shape file is used on purpose, and is left as it is.
+    def refusal(self, name: str = "") -> str:
+        """Return the message that refuses a foreign folder for the node `name`, or "" if none is.
+
+        A `state_dir` from the shape file is used on purpose, so only the folders below it count.
+        They keep their modes, because the nodes of a colleague may run in them.
         """
-        base = self._default_folder
-        if base and (why := secure_state_folder(base)):
-            raise PermissionError(
-                f"the state directory {base} is not used, because {why}; "
-                "set the provider's `state_dir` to choose a folder on purpose"
-            )
-        make_private(self.root)
+        if base := self._default_folder:
+            why, repair = secure_state_folder(base)
+            way_out = "set the provider's `state_dir` to choose a folder on purpose"
+            way_out = f"{repair}, or {way_out}" if repair else way_out
+            return why and f"the state directory {base} is not used, because {why}; {way_out}"
+        # A node that an earlier release has started in a colleague's folder keeps running.
+        above = [] if name and self.has_lived(name) else [self._root_as_named()]
+        for folder in (*above, self.folder(name)):
+            if why := why_foreign_below(self._named_folder, folder):
+                return (
+                    f"{folder} is not used, because {why}, and its files can run programs as you; "
+                    "set the provider's `state_dir` to a folder that only you use or, if you trust "
+                    f"this one, list it in {VARIABLE} on that host"
+                )
+        return ""
+
+    def _root_as_named(self) -> str:
+        """Return the path of the root before its links were resolved, whose owners count too."""
+        return self.root
 
     def aliases(self) -> list[str]:
         """Return the names by which reconcilers have connected to this host."""
@@ -177,7 +204,7 @@ class NodeDirectories:
             takes: an earlier directory whose slot to inherit.  It is deleted if it existed only to
                 reserve the slot.
         """
-        self.make_root()
+        self.make_root(name)
         with self._locked():
             existing = self._entry(name)
             earlier = takes if takes and self._entry(takes) else name

@@ -81,6 +81,10 @@ class SharedDirectories(NodeDirectories):
             self.root = os.path.realpath(root)
             self._default_folder = self._default_folder and state
 
+    def _root_as_named(self) -> str:
+        named = os.path.join(self._named_folder, MACHINES)
+        return named if os.path.realpath(named) == self.root else self.root
+
     def claim(
         self,
         name: str,
@@ -91,7 +95,7 @@ class SharedDirectories(NodeDirectories):
         """Create and lock the node's directory, and return its slot number on the machine.  That is
         always 0, because a Slurm job or pod has only one node.
         """
-        self.make_root()
+        self.make_root(name)
         os.makedirs(self.folder(name), 0o700, exist_ok=True)
         if not self.read(name, RECORD_FILE):
             self.write(name, RECORD_FILE, {"tags": tags, "slot": 0, "counts": False})

@@ -49,30 +49,55 @@ def open_trusted(path: str, flags: int) -> int:
     return descriptor
 
 
-def secure_state_folder(path: str) -> str:
+def secure_state_folder(path: str) -> tuple[str, str]:
     """Close a state folder to other users if it is this user's, and return why it is foreign.
 
-    Return "" if it can be used or does not exist.
+    The second text says how this user can repair it, or is "" if only another user can.  Both are
+    "" if the folder can be used or created.
     """
     above = os.path.dirname(path)
     try:
-        # The owner of the folder above can swap the state folder while it is in use.  That is
-        # accepted of a group's or a service's folder, but not of one that anybody could have made.
-        is_anybodys = os.stat(os.path.dirname(above)).st_mode & stat.S_IWOTH
-        if is_anybodys and _why_of_another_user(above, os.stat(above)) and not _is_listed(path):
-            return f"{above} belongs to another user"
+        if not _is_listed(path) and (fault := _fault_of_folder_above(above)):
+            return fault
         facts = os.stat(path)
         if why := _why_of_another_user(path, facts):
-            return why
+            return why, ""
         if facts.st_uid == os.geteuid() and stat.S_ISDIR(facts.st_mode):
             if facts.st_mode & 0o022 and (name := _entry_of_another_user(path)):
-                return f"another user has put {name} into it"
+                return f"another user has put {name} into it", f"move {name} out of it"
             if facts.st_mode & 0o077:
                 os.chmod(path, stat.S_IMODE(facts.st_mode) & ~0o077)
-            return ""
+            return "", ""
     except OSError:  # It is missing, or its file system is read-only or has no modes.
         pass
-    return why_foreign(path) if os.path.isdir(path) else ""
+    return why_foreign(path) if os.path.isdir(path) else "", ""
+
+
+def why_foreign_below(named: str, path: str) -> str:
+    """Return why `path` is foreign, which this program keeps below the folder `named`.
+
+    A disk may show another owner or mode for this user's own files, as NFS does with `root_squash`.
+    So `path` is accepted if it looks like a file that this user creates in `named`.
+    """
+    if not (why := why_foreign(path)):
+        return ""
+    sample = os.path.join(named, f".owner-{os.urandom(8).hex()}")
+    try:
+        os.mkdir(sample, 0o700)
+        own = os.lstat(sample)
+        os.rmdir(sample)
+        link, target = os.lstat(path), os.stat(path)
+    except OSError:
+        return why
+    is_more_open = target.st_mode & ~own.st_mode & stat.S_IWOTH
+    return "" if own.st_uid == link.st_uid == target.st_uid and not is_more_open else why
+
+
+def extend(entries: str) -> None:
+    """Add `entries`, in the format of VARIABLE, to what this process and its children trust."""
+    joined = f"{os.environ.get(VARIABLE, '')}{os.pathsep}{entries}".split(os.pathsep)
+    if entries:
+        os.environ[VARIABLE] = os.pathsep.join(dict.fromkeys(filter(None, joined)))
 
 
 def make_private(folder: str | os.PathLike[str]) -> None:
@@ -81,6 +106,25 @@ def make_private(folder: str | os.PathLike[str]) -> None:
     if not os.path.lexists(above):
         make_private(above)
     os.makedirs(folder, 0o700, exist_ok=True)
+
+
+def _fault_of_folder_above(above: str) -> tuple[str, str] | None:
+    """Return why a stranger could swap a state folder in `above`, and how to repair that.
+
+    The owner of `above` can swap it too.  That is accepted of a group's or a service's folder, but
+    not of one that anybody could have made.  Raises OSError.
+    """
+    facts = os.stat(above)
+    is_anybodys = os.stat(os.path.dirname(above)).st_mode & stat.S_IWOTH
+    if is_anybodys and _why_of_another_user(above, facts):
+        return f"{above} belongs to another user", ""
+    is_open = facts.st_mode & stat.S_IWOTH and not facts.st_mode & stat.S_ISVTX
+    if is_open and not _has_no_real_owner(above, facts):
+        import shlex  # noqa: PLC0415 - only a refusal needs it
+
+        repair = f"run `chmod +t {shlex.quote(above)}`" if facts.st_uid == os.geteuid() else ""
+        return f"anybody may replace what is in {above}", repair
+    return None
 
 
 def _entry_of_another_user(folder: str) -> str:

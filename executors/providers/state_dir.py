@@ -36,15 +36,18 @@ def foreign_state_refusal() -> str:
 
 
 def _refusal_of(folder: Path) -> str:
-    if not (why := trust.secure_state_folder(str(folder))):
+    why, repair = trust.secure_state_folder(str(folder))
+    if not why:
         return ""
     import shlex  # noqa: PLC0415  # only a refusal needs it
 
+    way_out = repair or "set XDG_STATE_HOME to a folder of your own"
+    or_as_owner = "" if repair else ", or as its owner"
     return (
         f"the state directory {folder} is not used, because {why}, and its files can run programs "
-        "as you; set XDG_STATE_HOME to a folder of your own.  The machines of its runs are not "
-        "stopped: to reach them, use `ps` and `down` as its owner or, if you trust its files, with "
-        f"{trust.VARIABLE}={shlex.quote(str(folder))}"
+        f"as you; {way_out}.  The machines of its runs are not stopped: to reach them, use `ps` "
+        f"and `down` with {trust.VARIABLE}={shlex.quote(str(folder))} if you trust its files"
+        f"{or_as_owner}"
     )
 
 

@@ -394,9 +394,13 @@ class Agent:
         keeper.send(encoded(spec) + encoded(request["hello"]))
 
     def on_make_root(self, _request: Message) -> Message:
-        """Create the folder of the node directories, by which a job knows the login host's disk."""
-        self._directories.make_root()
-        return {}
+        """Create the folder of the node directories, by which a job knows the login host's disk.
+
+        The answer has the `refusal` of a foreign folder.
+        """
+        with suppress(OSError):  # The machines may have a disk of their own.
+            self._directories.make_root()
+        return {"refusal": self._directories.refusal()}
 
     def on_prepare_start(self, request: Message) -> None:
         """Create the directory of a node that still waits in a scheduler's queue, in a worker

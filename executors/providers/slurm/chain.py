@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster_reconciler.executors.machines import Throttled
+from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.slurm.clients import Clients
 from cluster_reconciler.executors.providers.slurm.jobs import FORMAT, Job
@@ -34,6 +35,7 @@ awaited job has run for another CHECK_MINUTES.
 """
 _NEEDED = (
     r"PATH|HOME|USER|LOGNAME|LANG|LC_(ALL|CTYPE)|TZ|LD_LIBRARY_PATH|PYTHON[A-Z8]+|XDG_\w+|KRB5\w+"
+    rf"|SUDO_UID|{trust.VARIABLE}"
 )
 """Matches the variables that a pass needs to start.  Slurm stores a job's environment in clear."""
 _SEALED = "# sealed: "
@@ -70,6 +72,9 @@ _PROBE = """#!/bin/sh
 trap {mark} EXIT
 for folder in {folders}; do [ -w "$folder" ] || exit 10; done
 {python} -P -c 'import cluster_reconciler.actors.service.supervisor' || exit 11
+{python} -P -c '
+from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
+raise SystemExit(foreign_state_refusal() or 0)' || exit 15
 {python} -I -c '
 import fcntl, sys
 try: fcntl.lockf(open(sys.argv[1]), fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -89,6 +94,8 @@ _FAULTS = {
     "(XDG_STATE_HOME can name another disk)",
     13: "jobs on {host} cannot use `sbatch` and `scontrol`",
     14: "your limit on submitted jobs leaves no room for a task beside two jobs of the reconciler",
+    15: "{host} sees the state directory as another user's, or as open to anybody (if you trust "
+    f"it, list it in {trust.VARIABLE})",
 }
 _CANNOT_RUN, _NO_ROOM = 11, 14
 
@@ -108,6 +115,11 @@ class Trigger(NamedTuple):
         """Return the value for Slurm's `--dependency`, in which `?` means "or"."""
         ends = (f"afterany:{job}" for job in self.ends)
         return "?".join([*ends, *(f"after:{job}" for job in self.starts)])
+
+
+def is_pass_of_earlier_release() -> bool:
+    """Return whether this pass runs in a job whose script and variables are those of 0.5.0."""
+    return "SLURM_JOB_ID" in os.environ and _OWN_SCRIPT not in os.environ
 
 
 def _check_after(job: Job) -> str:
@@ -172,7 +184,7 @@ class Chain:
         self._script = f"{script}{_SEALED}{sealed}\n"
 
     def sealed(self) -> str:
-        """Return the text that the passes carry.  Slurm shows a script only to its owner."""
+        """Return the encrypted text that the passes carry in their batch script."""
         if not (found := re.search(rf"(?m)^{_SEALED}(\S+)", self._script_of_a_pass())):
             raise ProviderError("Slurm has no job of the run's reconciler any more")
         return found[1]

@@ -166,6 +166,7 @@ def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkey
     [
         ("python", "", 0),
         ("python", 'case "$*" in *supervisor*) exit 137 ;; esac', 11),
+        ("python", 'case "$*" in *foreign_state*) exit 1 ;; esac', 15),
         ("scontrol", '[ "$1" != update ] && echo batch_script', 13),
     ],
 )
@@ -177,6 +178,14 @@ def test_the_trial_job_must_import_the_reconciler_and_update_a_job(
         site.program(name, line if name == program else "echo batch_script")
 
     assert subprocess.run(["sh", "script"], cwd=site.folder, check=False).returncode == code
+
+
+def test_a_pass_is_told_which_files_the_user_trusts(site, chain, monkeypatch):
+    monkeypatch.setenv("CLUSTER_RECONCILER_TRUST", "/lab")
+
+    chain.begin(0)
+
+    assert "CLUSTER_RECONCILER_TRUST=/lab\n" in (site.folder / "environment").read_text()
 
 
 def test_a_refused_start_leaves_the_passes_of_an_earlier_one(site, run):

@@ -5,12 +5,18 @@ import os
 import pytest
 
 from cluster_reconciler import RequestRefused, connect
+from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.shapes.syntax.reading import read_document
 from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.node.directories import NodeDirectories
+from cluster_reconciler.executors.node.keeper.life import LIFE_FILE
 from cluster_reconciler.executors.node.shared_directories import SharedDirectories
-from cluster_reconciler.executors.providers.state_dir import default_state_dir, user_text
+from cluster_reconciler.executors.providers.state_dir import (
+    default_state_dir,
+    foreign_state_refusal,
+    user_text,
+)
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 
@@ -83,7 +89,7 @@ def test_a_home_that_shows_another_owner_is_trusted_unless_anybody_may_write_it(
     (home / "link").symlink_to(made(tmp_path / "outside", OTHER))
 
     assert trust.why_foreign(file) == why
-    assert bool(trust.secure_state_folder(str(home / "state"))) == bool(why)
+    assert bool(trust.secure_state_folder(str(home / "state"))[0]) == bool(why)
     assert trust.why_foreign(str(home / "link")) == THEIRS
     assert trust.why_foreign(made(home / "of a third", THIRD))
 
@@ -98,7 +104,7 @@ def test_an_own_state_directory_is_used_in_a_groups_folder_and_with_a_file_of_ro
     state.chmod(0o775)
     monkeypatch.setattr(os, "geteuid", lambda: THIRD)
 
-    assert trust.secure_state_folder(str(state)) == ""
+    assert trust.secure_state_folder(str(state)) == ("", "")
     assert state.stat().st_mode & 0o777 == 0o700
 
 
@@ -176,3 +182,90 @@ def test_a_state_directory_is_refused_here_and_on_hosts_if_another_user_has_a_pa
             directories.claim("node", {}, None)
     SharedDirectories(str(state)).make_root()
     assert (state / "machines").is_dir()
+
+
+@pytest.mark.parametrize(("owner", "way_out"), [(0, "`chmod +t "), (OTHER, "set XDG_STATE_HOME")])
+def test_a_state_directory_that_anybody_can_swap_is_refused_with_a_way_out(
+    tmp_path, owner, way_out
+):
+    (above := tmp_path / "state").mkdir()
+    os.chown(above, owner, owner)
+    above.chmod(0o777)
+
+    assert way_out in foreign_state_refusal()
+    with pytest.raises(PermissionError, match="anybody may replace"):
+        SharedDirectories(None).claim("node", {}, None)
+    above.chmod(0o1777)
+    assert foreign_state_refusal() == ""
+
+
+@pytest.mark.parametrize("kind", [NodeDirectories, SharedDirectories])
+@pytest.mark.parametrize(
+    ("part", "owner", "mode"), [("", OTHER, 0o755), ("", 0, 0o1777), ("node", OTHER, 0o755)]
+)
+def test_a_foreign_folder_below_a_named_state_dir_is_used_only_if_it_is_listed(
+    tmp_path, monkeypatch, kind, part, owner, mode
+):
+    directories = kind(str(tmp_path / "lab"))
+    os.makedirs(folder := directories.folder(part), exist_ok=True)
+    os.chown(folder, owner, owner)
+    os.chmod(folder, mode)
+
+    with pytest.raises(PermissionError, match="to a folder that only you use"):
+        directories.claim("node", {}, None)
+    monkeypatch.setenv(trust.VARIABLE, str(tmp_path / "lab"))
+    directories.claim("node", {}, None)
+    directories.release("node")
+
+    assert os.stat(folder).st_mode & 0o7777 == mode
+
+
+def test_another_users_link_below_a_named_state_dir_is_refused(tmp_path):
+    (link := tmp_path / "machines").symlink_to(tmp_path / "elsewhere")
+    os.lchown(link, OTHER, OTHER)
+
+    with pytest.raises(PermissionError, match=THEIRS):
+        SharedDirectories(str(tmp_path)).claim("node", {}, None)
+
+
+def test_a_node_that_has_started_in_a_colleagues_folder_is_taken_over(tmp_path):
+    made(tmp_path / "machines" / "node" / LIFE_FILE)
+    os.chown(tmp_path / "machines", OTHER, OTHER)
+    directories = SharedDirectories(str(tmp_path))
+
+    assert directories.refusal("node") == ""
+    assert THEIRS in directories.refusal("new")
+
+
+def test_a_named_state_dir_is_used_on_a_disk_that_shows_own_files_as_anothers(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(os, "geteuid", lambda: THIRD)
+    mkdir = os.mkdir
+    monkeypatch.setattr(
+        os, "mkdir", lambda path, mode: (mkdir(path, mode), os.chown(path, OTHER, -1))
+    )
+
+    SharedDirectories(str(tmp_path)).make_root()
+
+    assert os.listdir(tmp_path) == ["machines"]
+    assert trust.why_foreign(str(tmp_path / "machines")) == THEIRS
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_only_a_pass_of_an_earlier_release_trusts_the_state_directory_of_its_run(
+    tmp_path, monkeypatch, capsys, is_earlier
+):
+    state = tmp_path / "state" / "cluster-reconciler"
+    state.mkdir(parents=True)
+    os.chown(state, OTHER, OTHER)
+    monkeypatch.setenv(trust.VARIABLE, "")
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    if not is_earlier:
+        monkeypatch.setenv("CLUSTER_RECONCILER_PASS_SCRIPT", "script")
+
+    words = ["up", "--service", f"--pass-of={state}/runs/1"]
+    code = main(words, choose=lambda _: lambda *_: 0)
+
+    assert code == (0 if is_earlier else 2)
+    assert ("is not used" in capsys.readouterr().err) != is_earlier

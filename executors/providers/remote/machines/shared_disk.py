@@ -105,7 +105,7 @@ class DiskLink:
         if self._root is None:
             try:
                 async with self.used() as link:
-                    with suppress(AgentFailed):  # The machines may have a disk of their own.
+                    with suppress(AgentFailed):  # A slow disk still has its path.
                         await link.ask_within(ANSWER_S, "make_root")
                     self._root = link.machine["root"]
             except Unreachable as error:
@@ -200,8 +200,11 @@ class SharedDisk:
         """Return the path of the node's directory on the shared disk, minus the trailing machine
         id.
 
-        Raises ProviderError if the login host cannot be reached.
+        Raises ProviderError if the login host cannot be reached, or if the folder above that
+        directory is foreign, since a queued job runs whatever start it finds there.
         """
+        if refusal := self._links.run(self._host.ask("make_root"))["refusal"]:
+            raise ProviderError(refusal, needs_user=True)
         return f"{self._links.run(self._host.link()).machine['root']}/{self._name(identity, '')}"
 
     @asynccontextmanager
