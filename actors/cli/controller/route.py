@@ -115,6 +115,10 @@ def _of_files(words: list[str], options: Options, runs: list[Controlled]) -> Ver
     if options.verb == "offers" and options.names:
         first = options.names[0]
         files = [first] if first.lower().endswith(_SUFFIXES) or os.sep in first else files
+    if options.verb in {"doctor", "offers"} and PROJECT_FILE in {*files} - {*words}:
+        from cluster_reconciler.actors.control.run_dir.found import admitted
+
+        admitted(os.path.abspath(PROJECT_FILE))  # Both create the file's providers.
     for file in files:
         host, _, name = _keys_in(file, reads_all=bool(runs))
         if options.verb == "up" and (why := why_not_at(host, full_name(file), name)):

@@ -1,6 +1,7 @@
 """The futures of `ClusterExecutor`, on a run in memory and a clock that the test moves."""
 
 import json
+import os
 import pickle
 import sys
 import threading
@@ -437,11 +438,15 @@ def test_a_call_that_a_running_reconciler_refuses_fails_alone_and_at_once(run):
     assert earlier.result(DEADLINE_S) == "value"
 
 
-def test_an_earlier_outcome_that_anybody_may_write_needs_trust(run, monkeypatch):
+@pytest.mark.parametrize(("owner", "mode"), [(-1, 0o666), (54321, 0o644)])
+def test_a_foreign_earlier_outcome_needs_trust(run, monkeypatch, owner, mode):
+    if owner != -1 and os.geteuid() != 0:
+        pytest.skip("only root can give files away")
     monkeypatch.setattr(executor, "read_outcome", outcomes.read_outcome)
     head = {"key": Packer().pack(abs, [1], {}).key, "kind": "returned"}
     (run.path / "call.outcome").write_bytes(f"{json.dumps(head)}\n".encode() + pickle.dumps(1))
-    (run.path / "call.outcome").chmod(0o666)
+    (run.path / "call.outcome").chmod(mode)
+    os.chown(run.path / "call.outcome", owner, -1)
     run.earlier(1, "succeeded")
 
     error = ClusterExecutor("t", resume=True).submit(abs, 1).exception(DEADLINE_S)

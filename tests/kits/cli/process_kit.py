@@ -19,9 +19,10 @@ class Command:
     """The command line with these words, or another Python program."""
 
     def __init__(
-        self, folder, *words, program=MODULE, out=None, err=None, stdin=subprocess.DEVNULL, **env
-    ):
-        """`out` and `err`: files or descriptors for stdout and stderr."""
+        self, folder, *words, program=MODULE, out=None, err=None, stdin=subprocess.DEVNULL,
+        user=None, **env,
+    ):  # fmt: skip
+        """`out` and `err`: files or descriptors for stdout and stderr.  `user`: a uid to run as."""
         self.state = folder / "state"
         self._out, self._errors = folder / "stdout", folder / "stderr"
         with self._errors.open("wb") as errors, self._out.open("wb") as stdout:
@@ -33,6 +34,7 @@ class Command:
                 stdout=stdout if out is None else out,
                 stderr=errors if err is None else err,
                 start_new_session=True,
+                **({} if user is None else {"user": user, "group": user, "extra_groups": []}),
             )
 
     @property
