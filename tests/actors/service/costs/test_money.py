@@ -328,7 +328,8 @@ def test_a_cluster_partly_blocked_by_a_cloud_quota_keeps_running_and_converges_o
     said = user("up -d", 4)
 
     assert "no machine: the quota is used up" in said
-    assert "1 of 2 nodes are running" in said
+    assert " of 2 nodes are running" in said  # The other node may still be starting.
+    until(lambda: [node for node in connect().status().nodes if node.state == "running"])
     [refused] = until(lambda: [node for node in connect().status().nodes if node.needs_user])
     assert (refused.wait_kind, refused.error) == ("poll", "the quota is used up; ask for more")
     assert refused.waits_for.startswith("the next try")
