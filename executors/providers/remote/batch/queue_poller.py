@@ -98,8 +98,8 @@ class QueueRecord(LeaseRecord):
     was_queued: bool = False
     """Whether the machine was still in the scheduler's queue at the latest check for its address.
     """
-    was_sought: bool = False
-    """Whether a listing was made out of turn to stop the machine's command."""
+    sought_since: float | None = None
+    """When the stop that is under way first needed a listing out of turn, or None."""
     cut_off: Node | None = None
     """The node on this machine that could not be stopped because the scheduler's server was down,
     or None.

@@ -4,7 +4,6 @@ No call waits for a listing that the rate limit does not allow soon.  Instead it
 newest listing, which `QueuePoller` keeps recent, and says when to ask again.
 """
 
-import threading
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
@@ -55,6 +54,8 @@ from cluster_reconciler.messages import (
 AWAY = scheduler_wait("an answer of its server", WaitKind.SCHEDULER)
 AWAY_PAUSE = timedelta(seconds=2)
 DESTROY_AGAIN_S = 10.0
+SHARED_S = 10.0
+"""The seconds for which one listing serves all stops that cannot reach their machines."""
 CONFIRM_S, CONFIRM_MOST = 1.5, 16
 """Destroying a machine waits up to CONFIRM_S seconds for the scheduler to list it as gone.  With
 more than CONFIRM_MOST machines there is no wait, because it would hold up the others and cause
@@ -77,7 +78,6 @@ class Scheduler:
         runner.links.broke, runner.links.warns = poller.wake, False
         self.fetch, self.take_back = leases.fetch, leases.take_back
         self._stored: StoredStarts | None = None
-        self._locating = threading.Lock()
         if leases.disk is not None and machines.can.create_with_starter:
             self._stored = stored = StoredStarts(leases, leases.disk)
             leases.orders.starter, leases.configure = stored.starter, stored.configure
@@ -321,7 +321,7 @@ class Scheduler:
                 return end if end.is_last else None
             self._locate(record)
             end = self._stop(record, machine, life) or listed_end(record)
-            record.exit_code = self._exit_code(identity, end)
+            record.exit_code, record.sought_since = self._exit_code(identity, end), None
             if end is None and (node := self._cut_off_by_server(record)) is not None:
                 cause = f"its result cannot be read: {node.link.trouble()}"
                 raise ProviderError(cause, retry_after=0)
@@ -340,12 +340,10 @@ class Scheduler:
             or record.identity not in self.records
         ):
             return
-        run_id = record.identity.run_id
-        with self._locating:
-            is_unplaced = record.listed is None or record.listed.is_queued
-            if is_unplaced and not (record.cause or record.was_sought):
-                record.was_sought = True
-                self._listing.refresh_out_of_turn(run_id)
+        is_unplaced = record.listed is None or record.listed.is_queued
+        if is_unplaced and not record.cause:
+            record.sought_since = record.sought_since or monotonic()
+            self._listing.refresh_out_of_turn(record.identity.run_id, record.sought_since)
         if record.is_new and record.listed is None and not record.cause:
             record.waits(NEXT_LISTING if self._listing.is_slow else UNLISTED)
             raise ProviderError("its machine is not listed yet", retry_after=0)
@@ -378,7 +376,12 @@ class Scheduler:
                 end = replace(end, is_last=True)  # A scheduler ends a machine with TERM.
             end = leases.expiry.explain(record, machine, end)
         except ProviderError as error:
-            listed = record.listed
+            listed, node = record.listed, record.node
+            if node is not None and not (record.answers or record.cause):
+                # Only a listing can tell the next try that the machine has ended.
+                record.sought_since = record.sought_since or monotonic()
+                since = max(node.link.down_since, record.sought_since - SHARED_S)
+                self._listing.refresh_out_of_turn(record.identity.run_id, since)
             if listed is None or not (listed.alive and listed.is_queued):
                 raise
             why = listed.waiting or "its machine is suspended"

@@ -40,6 +40,8 @@ SLOW_S = 10.0
 """If a scheduler's machines may be listed less often than once in this many seconds, callers avoid
 waiting for a new list.  See `Listing.is_slow`.
 """
+AGAIN_S = 5.0
+"""The least seconds from a request for the machine list that failed to one that is out of turn."""
 
 
 class Listed(Struct, frozen=True):
@@ -359,10 +361,24 @@ class QueueListing(Listing):
         """
         wait_for_future(self._soon(run_id), SOON_S)
 
-    def refresh_out_of_turn(self, run_id: RunId) -> None:
-        """Update the cached machine list even if the rate limit forbids it, and wait briefly."""
-        self._pacer.skip_pause()
-        wait_for_future(self.ask(run_id), SOON_S)
+    def refresh_out_of_turn(self, run_id: RunId, since: float) -> None:
+        """Update the cached machine list if it is from before the monotonic time `since`, even if
+        the rate limit forbids it, and wait briefly.
+
+        Callers share a request that is under way, and a failed one is repeated only after AGAIN_S.
+        """
+        with self._lock:
+            calls = self.calls(run_id)
+            if calls.newest is not None and calls.newest.began >= since:
+                return
+            if calls.last is not None and calls.is_running and not calls.hangs:
+                answer = calls.last
+            elif calls.error and monotonic() < calls.began + AGAIN_S:
+                return
+            else:
+                self._pacer.skip_pause()
+                answer = self.ask(run_id)
+        wait_for_future(answer, SOON_S)
 
     def of_owner(self) -> Sequence[Machine]:
         """Return this user's machines of all runs.  The result is cached, so that garbage

@@ -3,6 +3,8 @@
 import os
 import signal
 from datetime import timedelta
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -205,6 +207,53 @@ def test_a_long_poll_interval_is_respected_and_does_not_delay_shutdown(tmp_path)
 
     assert (scheduler.held(), scheduler.calls["list"]) == ([], 1)
     assert (cluster.possibly_left(), events(cluster, EventKind.WARNING)) == ((), [])
+
+
+def test_a_stop_repeats_a_listing_out_of_turn_until_one_succeeds(tmp_path, monkeypatch):
+    # given a job that may have started by itself since the last listing, and an outage
+    scheduler = Scheduler(tmp_path, poll_interval=NEVER_S, is_full=True)
+    with providing(scheduler) as provider:
+        provider.list_leases(1)
+        machine = provider.create_lease(attempt(0), spec()).lease.lease_id
+        provider._source.records[attempt(0)].has_stored_start = True
+        locate = partial(provider._source._locate, provider._source.records[attempt(0)])
+        scheduler.is_away = True
+        monkeypatch.setattr(listing, "AGAIN_S", NEVER_S)
+        for _ in range(3):
+            with pytest.raises(ProviderError, match="not listed yet"):
+                locate()
+        assert scheduler.calls["list"] == 2
+
+        # when
+        scheduler.is_away = False
+        monkeypatch.setattr(listing, "AGAIN_S", 0)
+        for _ in range(3):
+            locate()
+
+        # then
+        assert (scheduler.held(), scheduler.calls["list"]) == ([machine], 3)
+
+
+@pytest.mark.process
+def test_a_stop_that_cannot_reach_its_job_lists_once_out_of_turn(tmp_path, monkeypatch):
+    # given a connected job that is cancelled long before the next listing
+    scheduler = Scheduler(tmp_path, poll_interval=NEVER_S)
+    with providing(scheduler) as provider:
+        machine = provider.create_lease(attempt(0), spec()).lease.lease_id
+        source, record = provider._source, provider._source.records[attempt(0)]
+        until(lambda: source.lookup_endpoint(attempt(0), machine).endpoint, "it is connected")
+        scheduler.end(machine, "it was cancelled")
+        until(lambda: not record.answers, "its link is down")
+        monkeypatch.setattr(source.leases, "stop", Mock(side_effect=link.Unreachable("no job")))
+
+        # when
+        for _ in range(3):
+            with pytest.raises(link.Unreachable):
+                source.stop(attempt(0), machine, 1)
+
+        # then
+        assert "it was cancelled" in record.cause
+        assert scheduler.calls["list"] == 2
 
 
 def test_cleaning_up_a_leftover_job_asks_the_scheduler_for_its_job_list_only_once(tmp_path):
