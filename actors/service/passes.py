@@ -108,14 +108,17 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
     for node in nodes:
         delay = (node.until - status.at).total_seconds() if node.until else 0.0
         is_queued = node.wait_kind in {WaitKind.QUEUE, WaitKind.NEVER_STARTS}
+        # A new pass lists the jobs at once, which this one may not do again for a long time.
+        is_unlisted = poll_s > SOON_S and _awaits_listing(node)
         if node.state in {node.result, "stopped", "queued"} and not node.machine:
             continue
         if node.machine and (node.starts_alone or node.state == "running"):
             pass
         elif node.state == "setup":
             times.append(SETUP_S)
-        elif node.machine and is_queued and node.state != "unreachable":
+        elif node.machine and (is_queued or is_unlisted) and node.state != "unreachable":
             starts.append(job_of(node.machine))
+            times += [poll_s] if is_unlisted else []  # Only a listing shows that it never starts.
         elif node.wait_kind == WaitKind.RESTART and delay > SOON_S:
             times.append(delay)
         elif is_queued or node.needs_user or (is_stuck and not _moves_files(node)):
@@ -143,6 +146,11 @@ def _delayed(trigger: Trigger, nodes: Sequence[NodeView], poll_s: float) -> Trig
     if is_unlisted or (trigger.seconds is not None and trigger.seconds <= poll_s):
         return Trigger(seconds=poll_s)
     return trigger._replace(earliest=poll_s)
+
+
+def _awaits_listing(node: NodeView) -> bool:
+    """Return whether the node's start waits for a listing that shows its job."""
+    return node.state == "starting" and node.wait_kind == WaitKind.SCHEDULER
 
 
 def _moves_files(node: NodeView) -> bool:
@@ -173,8 +181,8 @@ class Passes:
         self._armed: Trigger | None = None
         self._seen: object = None
         self._armed_at = self._due = self._moved_at = 0.0
-        self._poll_s = 0.0
-        """The `poll_interval` of the shape file."""
+        self._poll_s = self._armed_poll_s = 0.0
+        """The `poll_interval` of the shape file, and the one that the queued passes obey."""
         self._probe_due = self._probe_gap = 0.0
 
     @property
@@ -206,6 +214,7 @@ class Passes:
         applied = run_identity.stored_file(record) or loaded
         digests = pass_requirements.named_in(loaded) | pass_requirements.named_in(applied)
         pass_requirements.restore(self._folder, self._requirements_key, digests)
+        self._poll_s = self._armed_poll_s = _poll_interval(applied)
         self._define(applied, inherited, sealed)
         held = handed_over.HELD
         held.variables.update(inherited.secrets.variables)
@@ -269,6 +278,7 @@ class Passes:
     def _probe(self, file: LoadedShape, is_over: Callable[[], bool]) -> str | None:
         self._chain.clear()
         self._forget_failures()
+        self._poll_s = self._armed_poll_s = _poll_interval(file)
         self._define(file)
         self._chain.begin(PROBE_S + self._guard_s)
         self._armed_at = monotonic()
@@ -312,8 +322,6 @@ class Passes:
         groups = file.shape.groups
         if not groups:
             return False
-        intervals = (file.providers[g.provider].settings.get("poll_interval") for g in groups)
-        self._poll_s = max(duration("poll_interval", i or 0).total_seconds() for i in intervals)
         own = file.providers[groups[0].provider].settings.get("reconciler_sbatch", "")
         options = pass_options(own, SlurmOptions.of(groups[0].shape.options))
         if given is None:
@@ -337,6 +345,7 @@ class Passes:
         if (seen := _progress(status)) != self._seen:
             self._seen, self._moved_at = seen, now
         is_stuck = now > self._moved_at + STUCK_S
+        self._poll_s = _poll_interval(file)  # `apply` may have changed it.
         trigger = trigger_of(status, is_stuck=is_stuck, poll_s=self._poll_s)
         if trigger and now == self._moved_at:
             return False  # The driver may be between two steps.
@@ -347,7 +356,10 @@ class Passes:
             if self._is_outdated:
                 self._chain.renew(self._guard_s)
                 self._is_outdated, self._armed_at = False, 0.0
-            is_same = _events(trigger) == _events(self._armed)
+            has_new_interval = self._poll_s != self._armed_poll_s
+            if has_new_interval:
+                run.update(pass_interval=self._poll_s)
+            is_same = _events(trigger) == _events(self._armed) and not has_new_interval
             if not is_same or (not self._job and now > self._armed_at + self._guard_s / 2):
                 self._arm(trigger, adds_spare=trigger is not None)
         except (OSError, ProviderError) as error:
@@ -382,7 +394,7 @@ class Passes:
                 self._forget_failures()
                 self._chain.requeue()
             raise
-        self._armed, self._armed_at = trigger, monotonic()
+        self._armed, self._armed_at, self._armed_poll_s = trigger, monotonic(), self._poll_s
 
     def _forget_failures(self) -> None:
         with suppress(OSError):
@@ -400,6 +412,12 @@ class Passes:
             self._chain.clear()
         except ProviderError as error:
             self._warn(f"{error}; `scancel --name={self._chain.name}` ends the reconciler's jobs")
+
+
+def _poll_interval(file: LoadedShape) -> float:
+    """Return the seconds of the longest `poll_interval` among the providers of the groups."""
+    given = (file.providers[g.provider].settings.get("poll_interval") for g in file.shape.groups)
+    return max((duration("poll_interval", i or 0).total_seconds() for i in given), default=0.0)
 
 
 def _events(trigger: Trigger | None) -> object:

@@ -206,6 +206,8 @@ class DesiredShape:
         old = replace(self.started, shape=running, retry=self.retry)
         new = replace(new, shape=shape, generation=shape.generation)
         report = plan_report(Loading(old.file, old, (), ()), replace(loading, loaded=new))
+        if self.has_passes:
+            report = live_settings.with_interval_of_passes(report)
         made = {provider.kind for provider in self.cluster.internals.providers}
         lacking = {*report.refused_providers, *({g.provider for g in shape.groups} - made)}
         report = replace(report, refused_providers=tuple(sorted(lacking)))

@@ -111,6 +111,17 @@ def refuse_for_passes(old: LoadedShape, new: LoadedShape) -> None:
         )
 
 
+def with_interval_of_passes(report: PlanReport) -> PlanReport:
+    """Return the plan with a new `poll_interval` marked as immediate, as it is for passes."""
+    settings = (
+        replace(change, takes_effect="at_once")
+        if change.path.endswith(".poll_interval")
+        else change
+        for change in report.settings
+    )
+    return replace(report, settings=tuple(settings))
+
+
 def _pass_options(file: LoadedShape) -> set[str]:
     group = file.shape.groups[0]
     own = file.providers[group.provider].settings.get("reconciler_sbatch", "")

@@ -4,9 +4,11 @@ import os
 import subprocess
 import sys
 from contextlib import closing
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.leaving import kept_by
 from cluster_reconciler.actors.control.api.reports import NodeView
@@ -143,6 +145,29 @@ def test_a_pass_that_cannot_postpone_its_successor_counts_as_failed(site, run, m
         passes.Passes(run.folder, print, is_job=True).makes_way()
 
     assert (site.folder / FAILURES_FILE).exists()
+
+
+def test_a_poll_interval_that_is_lowered_during_a_pass_moves_the_next_pass(site, run, monkeypatch):
+    # given a pass that has queued its successor for an hour from now
+    site.queue(("2", "pass", "BeginTime"))
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    monkeypatch.setattr(passes, "monotonic", lambda: now)
+    job = NodeView("t-0", "t", "p", "starting", machine="8", wait_kind="scheduler")
+    status = Mock(finished=False, nodes=[replace(job, starts_alone=True)])
+    settings = {"poll_interval": "1h"}
+    file = Mock(shape=Mock(groups=[Mock(provider="p")]), providers={"p": Mock(settings=settings)})
+    is_done = partial(passes.Passes(run.folder, print, is_job=True).is_done, run, file)
+    for now in 1, 2:
+        assert is_done(lambda: status) == (now == 2)
+
+    # when
+    now, settings["poll_interval"] = 3, "5s"
+    assert is_done(lambda: status)
+
+    # then
+    times = [call.partition("StartTime=")[2] for call in site.calls("scontrol")]
+    assert times == ["now+3600", "now+5"]
+    run.update.assert_called_with(pass_interval=5)
 
 
 def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkeypatch):

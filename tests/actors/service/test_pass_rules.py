@@ -14,6 +14,8 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, Run
 from cluster_reconciler.actors.control.run_dir import folder as folders
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.service.changes import file_edits
+from cluster_reconciler.actors.service.changes.desired_shape import settings_of
+from cluster_reconciler.actors.service.changes.live_settings import with_interval_of_passes
 from cluster_reconciler.actors.service.passes import (
     AGAIN_S,
     IDLE_S,
@@ -21,6 +23,7 @@ from cluster_reconciler.actors.service.passes import (
     Inheritance,
     trigger_of,
 )
+from cluster_reconciler.actors.shapes.comparison import plan_report
 from cluster_reconciler.actors.shapes.shape_file import load
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.slurm.chain import Trigger
@@ -67,6 +70,7 @@ def test_a_pass_ends_when_only_slurm_has_work_left(other, trigger):
         (node("restarting", wait="restart", seconds=40), Trigger(seconds=120)),
         (node("restarting", wait="restart", seconds=400), Trigger(("7",), (), 400, 120)),
         (node("starting", "8", "scheduler", starts_alone=True), Trigger(seconds=120)),
+        (node("starting", "8", "scheduler"), Trigger(("7", "8"), ("8",), 120)),
         (node("starting", "8", "queue"), Trigger(("7", "8"), ("8",))),
         (node("setup", "8"), Trigger(("7", "8"), seconds=SETUP_S)),
     ],
@@ -127,6 +131,19 @@ def test_a_pass_takes_the_groups_account_but_not_its_resources():
     group = SlurmOptions(partition="gpu", account="lab", qos="long", gpu="4", sbatch="--exclusive")
     expected = "--nodes=1 --ntasks=1 --requeue --account=lab --time=15 --partition=cpu"
     assert pass_options("--partition=cpu", group) == expected.split()
+
+
+def test_a_new_poll_interval_needs_no_new_start_of_passes(tmp_path):
+    def loading(interval):
+        (file := tmp_path / "cluster.toml").write_text(
+            f'[providers.c]\nkind = "slurm"\nreconciler = "job"\npoll_interval = "{interval}"\n'
+            '[groups.t]\nprovider = "c"\ncommand = "true"\nrestart = "never"\n'
+        )
+        return load(str(file))
+
+    report = with_interval_of_passes(plan_report(loading("1h"), loading("5s")))
+
+    assert settings_of(report) == (('providers.c.poll_interval: "1h" -> "5s"',), ())
 
 
 def test_each_batch_script_hides_the_secrets_with_a_pad_of_its_own(tmp_path):
