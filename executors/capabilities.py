@@ -117,7 +117,8 @@ class Capabilities(Struct, frozen=True):
     """
     why_never_starts: Callable[[RunNodeGroupSpec], str] | None = None
     """The provider's optional method that asks its scheduler whether a group could ever get
-    machines.  It returns the cause and the remedy if not, and otherwise "".
+    machines.  It returns the cause and the remedy if not, and otherwise "".  It may skip a group
+    whose own request for machines would show the cause at once.
     """
     lacks_shared_disk: bool = False
     """Whether the provider has found that its jobs do not see the disk that should keep results."""

@@ -1,7 +1,7 @@
-"""Refuses a step with `after` that its scheduler would never start.
+"""Refuses a group that its scheduler would never start, if that would show after the user has left.
 
-Other groups ask for machines at once, so their refusal ends the start.  A later step asks only when
-the user has left.
+A step with `after` asks for its machines that late.  Any other group asks at once, but the answer
+is late if the scheduler's queue is seldom listed.  The provider knows which groups need the check.
 """
 
 from collections import Counter
@@ -16,14 +16,14 @@ from cluster_reconciler.messages.addresses import group_of
 
 
 def check_start(shape: ClusterShape, providers: Sequence[Provider], stored: Stored | None) -> None:
-    """Raise RequestRefused if a later step that has work left could never get a machine."""
+    """Raise RequestRefused if a group that has work left could never get a machine."""
     resting = stored.resting if stored else ()
     done = Counter(group_of(job.node) for job in resting if job.life and job.life.has_succeeded)
     _check((group for group in shape.groups if group.count > done[group.group_id]), providers)
 
 
 def check_change(new: ClusterShape, running: ClusterShape, providers: Sequence[Provider]) -> None:
-    """Raise RequestRefused if a later step asks anew for a machine that it could never get."""
+    """Raise RequestRefused if a group asks anew for a machine that it could never get."""
     before = {group.group_id: group.shape for group in running.groups}
     changed = (group for group in new.groups if group.shape != before.get(group.group_id))
     _check((group for group in changed if group.count), providers)
@@ -32,5 +32,5 @@ def check_change(new: ClusterShape, running: ClusterShape, providers: Sequence[P
 def _check(groups: Iterable[RunNodeGroupSpec], providers: Sequence[Provider]) -> None:
     checks = by_kind(providers, lambda can: can.why_never_starts)
     for group in groups:
-        if group.after and group.provider in checks and (why := checks[group.provider](group)):
+        if group.provider in checks and (why := checks[group.provider](group)):
             raise RequestRefused(f"group {group.group_id} would get no machine: {why}")

@@ -3,9 +3,11 @@
 import os
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+
+from msgspec.structs import replace
 
 from cluster_reconciler.executors.machines import Throttled
 from cluster_reconciler.executors.provider import ProviderError
@@ -94,19 +96,54 @@ def why_never(clients: Clients, limits: Limits, options: SlurmOptions, words: Se
     """
     try:
         names, _ = _estimate(clients, options, words)
+        if not _why_not_in(names, clients, limits, options, words):
+            return ""
     except ProviderError as error:
         if not error.error.needs_user:
             raise
-        # `--test-only` also fails while the hosts that fit are down, but a submission does not.
-        # Slurm would not compare a held job with its hosts.
-        trial = "--begin=now+600", "--job-name=cluster-reconciler.trial"
-        job = clients.submit([*words, *trial], _EMPTY)
-        try:
-            listed = clients.output("squeue", "--noheader", f"--jobs={job}", "--format=in|%P")
-        finally:
-            clients.output("scancel", "--quiet", job)
-        names = listed.rpartition("in|")[2].strip().split(",")
-    obstacle = _obstacle(clients, "", names, options)
+    # Only a queued job justifies a refusal.  `--test-only` names one of several partitions, hides
+    # what the site changes, and also fails while the hosts that fit are down.
+    names, options = _as_queued(clients, options, words)
+    return _why_not_in(names, clients, limits, options, words)
+
+
+def _as_queued(
+    clients: Clients, options: SlurmOptions, words: Sequence[str]
+) -> tuple[list[str], SlurmOptions]:
+    """Submit and cancel a trial job.  Return its partitions, and `options` with the account, QoS
+    and time that Slurm gave it.
+    """
+    # It begins late instead of being held, since Slurm would not compare a held job with its hosts.
+    trial = "--begin=now+600", "--job-name=cluster-reconciler.trial"
+    job = clients.submit([*words, *trial], _EMPTY)
+    try:
+        listed = clients.output("squeue", "--noheader", f"--jobs={job}", "--format=in|%P|%a|%q|%l")
+    finally:
+        clients.output("scancel", "--quiet", job)
+    row = re.search(r"in\|(\S*)\|(.*)\|(.*)\|(\S*)", listed.replace("(null)", ""))
+    if row is None:
+        return [], options
+    names, account, qos, limit = row.groups()
+    seconds = request.seconds_on_clock(limit)
+    return names.split(","), replace(
+        options,
+        account=account or options.account,
+        qos=qos or options.qos,
+        time=f"{seconds}s" if seconds and options.time else options.time,
+    )
+
+
+def _why_not_in(
+    names: Sequence[str],
+    clients: Clients,
+    limits: Limits,
+    options: SlurmOptions,
+    words: Sequence[str],
+) -> str:
+    """Return why none of the partitions `names` would start the job, or ""."""
+    # Slurm may ignore a partition's lists of accounts and QoS unless it enforces associations.
+    keys = _KEYS if limits.enforces_associations() else ()
+    obstacle = _obstacle(clients, "", names, options, keys)
     if obstacle and obstacle.level == "error":
         return f"{obstacle.text}; {obstacle.advice}"
     return limits.foresee(options, words, ",".join(names)) if any(names) else ""
@@ -197,7 +234,7 @@ def _estimate(
 
 def _trial(clients: Clients, topic: str, options: SlurmOptions, words: Sequence[str]) -> Finding:
     names, estimate = _estimate(clients, options, words)
-    if obstacle := _obstacle(clients, topic, names, options):
+    if obstacle := _obstacle(clients, topic, names, options, _KEYS):
         return obstacle
     if estimate is None:
         return Finding(topic, "ok", "Slurm would accept its jobs")
@@ -236,17 +273,18 @@ def _failed(topic: str, error: ProviderError) -> Finding:
 
 
 def _obstacle(
-    clients: Clients, topic: str, names: Sequence[str], options: SlurmOptions
+    clients: Clients, topic: str, names: Sequence[str], options: SlurmOptions, keys: Collection[str]
 ) -> Finding | None:
     """Return why none of these partitions admits the job, or None if one does or that is unknown.
 
     By default Slurm accepts a forbidden job, even with `--test-only`, and never starts it.
+    `keys` are those of `_KEYS` to check.
     """
     worst = []
     with suppress(ProviderError):
         all_settings = partitions.settings(clients.output(*partitions.SHOW))
         for settings in (all_settings[name] for name in all_settings if name in names):
-            if not (obstacles := [*_obstacles(clients, topic, settings, options)]):
+            if not (obstacles := [*_obstacles(clients, topic, settings, options, keys)]):
                 return None
             worst.append(max(obstacles, key=lambda finding: finding.level == "error"))
         return min(worst, key=lambda finding: finding.level == "error", default=None)
@@ -254,14 +292,19 @@ def _obstacle(
 
 
 def _obstacles(
-    clients: Clients, topic: str, settings: Mapping[str, str], options: SlurmOptions
+    clients: Clients,
+    topic: str,
+    settings: Mapping[str, str],
+    options: SlurmOptions,
+    keys: Collection[str],
 ) -> Iterator[Finding]:
     partition = f"partition {settings['PartitionName']}"
     groups = settings.get("AllowGroups", "ALL")  # Since 23.02, Slurm does not refuse such a job.
     if groups != "ALL" and {*groups.split(",")}.isdisjoint(clients.output("id", "-Gn").split()):
         cause = f"{partition} allows none of your Unix groups (AllowGroups={groups})"
         yield Finding(topic, "error", cause, "change `partition`")
-    for key, (ending, noun) in _KEYS.items():
+    for key in keys:
+        ending, noun = _KEYS[key]
         allowed = settings.get(f"Allow{ending}", "ALL")
         denied = settings.get(f"Deny{ending}", "")
         if allowed == "ALL" and not denied:

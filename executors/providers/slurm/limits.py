@@ -63,8 +63,7 @@ class Limits:
     def foresee(self, options: SlurmOptions, words: Sequence[str], partition: str) -> str:
         """Return the limit that a job with the `sbatch` options `words` would exceed, or "".
 
-        A site may choose the QoS of a job that names none.  Such a job must therefore exceed a
-        limit with each QoS that the user has.
+        A job that names no QoS must exceed a limit with each QoS that it may get by default.
         """
         wanted = options.resources
         amounts = {
@@ -80,10 +79,11 @@ class Limits:
         )
         self.expect(job.name, words)
         causes = []
-        for qos in [options.qos] if options.qos else self._qos_of_user():
+        for qos in [options.qos] if options.qos else self._default_qos():
             of_qos = job._replace(qos=qos)
             found = [self._by_time(of_qos)]
-            if "," not in partition:  # Each partition may have a QoS of its own.
+            # A partition's own QoS takes precedence, so there must be one known partition.
+            if self._partition(job) and self._enforces("limits", "safe"):
                 found.append(self._by_wall_time(of_qos))
                 found += (
                     self._by_qos(of_qos, *limit) for limit in (_OF_A_JOB, *_OF_A_QOS.values())
@@ -91,11 +91,25 @@ class Limits:
             causes.append(next(filter(None, found), ""))
         return causes[0] if all(causes) else ""
 
-    def _qos_of_user(self) -> list[str]:
-        """Return the names of the QoS that the user may have, or [""] if Slurm does not say."""
+    def enforces_associations(self) -> bool:
+        """Return whether Slurm is known to check the account of each job."""
+        return self._enforces("associations", "limits", "safe", "qos", "wckeys")
+
+    def _enforces(self, *flags: str) -> bool:
+        """Return whether AccountingStorageEnforce is known to have one of `flags`, or "all"."""
+        config = self._ask("scontrol", "show", "config")
+        setting = re.search(r"(?m)^AccountingStorageEnforce *= *(\S+)", config)
+        return setting is not None and not {"all", *flags}.isdisjoint(setting[1].split(","))
+
+    def _default_qos(self) -> list[str]:
+        """Return the QoS that the user's jobs may get by default, or [""] if Slurm does not say."""
         user = "".join(self._ask("id", "-un").split()[-1:])
-        rows = self._rows("associations", f"users={user}", "format=User,QOS")
-        return sorted({name for _, names in rows for name in names.split(",")}) or [""]
+        rows = self._rows("associations", f"users={user}", "format=DefaultQOS,QOS")
+        defaults: set[str] = set()
+        for default, listed in rows:
+            names = [default] if default else listed.split(",")
+            defaults.update(["normal"] if "normal" in names else names)
+        return sorted(defaults) or [""]
 
     def _by_wall_time(self, job: Job) -> str:
         """Return a message if the job's time is above the limit of its QoS, or else ""."""

@@ -36,6 +36,7 @@ from cluster_reconciler.executors.providers.common.first_process import (
 from cluster_reconciler.executors.providers.common.keeper_program import in_new_python
 from cluster_reconciler.executors.providers.remote.agent.runner import full_path
 from cluster_reconciler.executors.providers.remote.machines.checked_machines import SETTLE_TIME
+from cluster_reconciler.executors.providers.remote.machines.listing import SLOW_S
 from cluster_reconciler.executors.providers.remote.machines.unfit_hosts import UnfitHosts
 from cluster_reconciler.executors.providers.remote.provider import MachinesProvider
 from cluster_reconciler.executors.providers.remote.transport.host_names import parse_host
@@ -380,19 +381,26 @@ class SlurmMachines:
         return [*findings]
 
     def why_never(self, group: RunNodeGroupSpec) -> str:
-        """Return why Slurm would never start the group's jobs, or "" if it may or does not say."""
-        cause = self._why_never(group.shape, hosts=1)
+        """Return why Slurm would never start the group's jobs, or "" if it may or does not say.
+
+        A group without `after` submits at once, and the next listing shows a limit that it exceeds.
+        So it is checked only if `poll_interval` delays that listing until the user may have left.
+        """
+        if not group.after and self.traits.pace.list <= SLOW_S:
+            return ""
+        cause = self._why_never(group, hosts=1)
         if cause and group.count > 1 and shares_job(group.shape, group.boot):
-            return self._why_never(group.shape, hosts=group.count) and cause
+            return self._why_never(group, hosts=group.count) and cause
         return cause
 
-    def _why_never(self, shape: DesiredNodeShape, *, hosts: int) -> str:
+    def _why_never(self, group: RunNodeGroupSpec, *, hosts: int) -> str:
         try:
-            options = SlurmOptions.of(shape.options)
+            options = SlurmOptions.of(group.shape.options)
             words = [*self._sbatch_words(options), *[f"--nodes={hosts}"] * (hosts > 1)]
             return diagnosis.why_never(self._clients, self._limits, options, words)
         except ProviderError as error:
-            return str(error) if error.error.needs_user else ""
+            # Without `after`, the group's own `sbatch` reports this refusal at once.
+            return str(error) if error.error.needs_user and group.after else ""
 
 
 def _python3_or_ours() -> str:

@@ -66,6 +66,8 @@ def time_above_limit(hosts: Sequence[Hosts], names: str, time: str, seconds: int
     `time` is the requested duration as text, for the message.  `seconds` is the same duration as a
     number, with None or 0 for unlimited.
     """
+    if names and {*names.split(",")} - {group.partition for group in hosts}:
+        return ""  # A partition that Slurm hides from the user may allow it.
     limits = {
         seconds_on_clock(group.time_limit) or 0: group.time_limit
         for group in of_partitions(hosts, names)

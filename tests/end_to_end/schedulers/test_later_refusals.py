@@ -55,7 +55,9 @@ def test_a_later_step_that_can_never_start_is_refused_at_the_start(alice):
 
     # then
     assert "group last would get no machine: time = 05:00:00 is above the partition's" in refusal
-    assert alice.cluster.jobs("all").keys() <= earlier.keys()
+    submitted = {name for job, name in alice.cluster.jobs("all").items() if job not in earlier}
+    assert submitted <= {"cluster-reconciler.trial"}
+    assert not alice.cluster.jobs()
 
 
 def test_a_later_step_may_wait_for_drained_hosts_but_apply_refuses_what_can_never_start(alice):
