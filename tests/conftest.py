@@ -113,6 +113,12 @@ def pytest_collection_modifyitems(items):
         items.insert(items.index(first) + 1, second)
 
 
+def pytest_runtest_logreport(report):
+    """Name a failure at once in CI, where the summary may be half an hour away."""
+    if report.failed and os.environ.get("CI") and "PYTEST_XDIST_WORKER" not in os.environ:
+        sys.stderr.write(f"\nFailed: {report.nodeid}\n")
+
+
 def pytest_report_header():
     return f"TEST_SEED={SEED}"
 
