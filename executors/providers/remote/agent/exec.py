@@ -23,10 +23,17 @@ from cluster_reconciler.executors.node.trees.stream import Reader
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.exec import Setting, first_bytes
 from cluster_reconciler.executors.providers.remote.agent.bulk import open_bulk
-from cluster_reconciler.executors.providers.remote.agent.link import AgentFailed, Link, Message
+from cluster_reconciler.executors.providers.remote.agent.link import (
+    AgentFailed,
+    Link,
+    Message,
+    happens,
+)
 from cluster_reconciler.executors.providers.remote.agent.node import Node
 from cluster_reconciler.executors.providers.remote.transport.channel import Fault
 
+LOGIN_S = 20.0
+"""The most seconds for which a request waits for the first connection to its machine."""
 PIECES_AT_ONCE = 24
 """The most data chunks that an `exec` tunnel has in flight in each direction.  More would help with
 high latency, but would delay other requests on a slow connection.
@@ -39,9 +46,10 @@ _relays: set[asyncio.Task[None]] = set()
 async def open_exec(node: Node, request: Request | Sync) -> socket.socket:
     """Start an exec or a file sync in the node, and return the client's socket to it."""
     link = node.link
-    folder = f"{node.link.machine.get('root')}/{node.name}"
+    await happens(link.tried, LOGIN_S)  # A reconciler that has just started is still connecting.
     if not link.up.is_set():
         raise ProviderError(link.trouble())
+    folder = f"{link.machine.get('root')}/{node.name}"
     setting = Setting.of(node.session.spec if node.session else None)
     where: Order = {"folder": folder, "work": f"{folder}/work", "is_remote": True}
     where["env"] = link.variables()
