@@ -171,7 +171,9 @@ class Life(Struct, frozen=True, gc=False, omit_defaults=True):
     command resumes.
     """
     has_progress: bool = False
-    """Whether checkpoints were copied from the machine since the command last started."""
+    """Whether a save made since the command last started was copied, or was fetched and chosen for
+    the next try.
+    """
     was_preempted: bool = False
     """Whether a node with `checkpoints` has lost its machine since the command last started."""
     preemptions: int = 0

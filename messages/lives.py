@@ -230,6 +230,10 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     """True if `is_cut` is a mere doubt, such as a save shortly before a kill, and nothing shows
     that the checkpoints are incomplete.  `is_cut` is then unset if that save was unwatched.
     """
+    has_new_save: bool | UnsetType = UNSET
+    """True if the checkpoints are not known to be complete, but were saved since the command last
+    started.  The reconciler fills it in.
+    """
 
 
 @final

@@ -1,7 +1,7 @@
-"""Judges from file times whether a job's fetched checkpoints are complete.
+"""Judges from file times whether a job's fetched checkpoints are new and complete.
 
-Remote nodes judge that themselves.  This module serves the providers that leave `Fetched.is_cut`
-unset, such as local processes and Docker.
+Remote nodes judge themselves whether they are complete.  This module does so where `Fetched.is_cut`
+is unset, as for local processes and Docker.
 """
 
 import time
@@ -43,6 +43,7 @@ def judged(
     fetched: OperationOutcome, folder: str, node: ManagedNode, kill: Kill | None
 ) -> OperationOutcome:
     """Mark the checkpoints fetched to `folder` as complete, if no kill has interrupted their save.
+    Otherwise note whether they include a new save.
 
     `kill` is the last kill on the node's machine.  It may have ended a try before the last.
     """
@@ -50,7 +51,7 @@ def judged(
         return fetched
     life = life_of(node)
     globs = lifecycle_of(node).checkpoints
-    if fetched.is_cut is not UNSET or not globs or life.has_succeeded or life.is_setup:
+    if fetched.is_cut is False or not globs or life.has_succeeded or life.is_setup:
         return fetched
     with suppress(OSError):
         files = CheckpointScan(folder, globs).entries
@@ -63,6 +64,9 @@ def judged(
                 kill.began < saved <= written < kill.signalled - 2 * QUIET_S
                 or kill.signalled + HANDLER_S < saved <= written <= kill.exited
             )
-            if is_unharmed or (saved > life.began_at.timestamp() and not life.was_killed):
+            is_new = saved > life.began_at.timestamp()
+            if fetched.is_cut is UNSET and (is_unharmed or (is_new and not life.was_killed)):
                 return replace(fetched, is_cut=False)
+            if is_new:
+                return replace(fetched, has_new_save=True)
     return fetched

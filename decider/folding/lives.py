@@ -322,7 +322,9 @@ def _choose_resume_source(node: ManagedNode, life: Life, fetched: Fetched) -> Li
     has_none = checkpoints.has_none(node, fetched)
     is_unfit = wanted and (checkpoints.is_passed_over(node, life, fetched) or has_none)
     if life.result is JobResult.SUCCEEDED or (fetched.files and not is_unfit):
-        has_progress = life.has_progress or fetched.is_cut is False
+        # A doubted save counts too.  If it is torn, the try that loads it fails and is counted.
+        has_saved = fetched.is_cut is False or fetched.has_new_save is True
+        has_progress = life.has_progress or has_saved
         copies = checkpoints.used_last(life)
         return replace(life, saved_to="", saved_at=None, has_progress=has_progress, copies=copies)
     if not (life.was_killed and fetched.files):

@@ -41,3 +41,22 @@ def test_a_save_counts_as_complete_only_if_the_kill_cannot_have_interrupted_it(
     os.utime(tmp_path / "ckpt", (0, time.time() - saved_s_ago))
 
     assert (judged(Fetched(1), str(tmp_path), node, kill).is_cut is False) == is_whole
+
+
+@pytest.mark.usefixtures("quiet_log")
+@pytest.mark.parametrize("fetched", [Fetched(2), Fetched(2, is_cut=True, may_be_whole=True)])
+@pytest.mark.parametrize(("saved_s_ago", "is_new"), [(1, True), (9000, False)])
+def test_a_save_in_doubt_is_new_only_if_this_try_wrote_more_than_its_settings(
+    tmp_path, fetched, saved_s_ago, is_new
+):
+    now = datetime.now(UTC)
+    node = World(job(outputs=("ckpt",), checkpoints=("ckpt",))).node("g-0")
+    node = replace(node, life=Life(1, began_at=now - HOUR, end=Ending(EndCause.LOST, now)))
+    (tmp_path / "ckpt").mkdir()
+    (tmp_path / "ckpt/settings").write_text("lr")
+    (tmp_path / "ckpt/model").write_text("many weights")
+    os.utime(tmp_path / "ckpt/model", (0, time.time() - saved_s_ago))
+
+    answer = judged(fetched, str(tmp_path), node, None)
+
+    assert answer == (replace(fetched, has_new_save=True) if is_new else fetched)

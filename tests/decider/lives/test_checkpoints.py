@@ -429,6 +429,57 @@ def test_a_wall_time_uses_no_try_if_the_next_machine_gets_some_of_the_work(answe
     assert world.running["g-0"].life.resumes == ("/copy-2" if is_copied else "/results/g-0")
 
 
+def preempt(world, answer):
+    fetches(world, answer)
+    world.lose("g-0")
+    world.run(120)
+
+
+@pytest.mark.parametrize("answer", [DOUBTED, UNWATCHED, Fetched(2)])
+def test_a_preemption_uses_no_try_if_the_job_continues_from_a_new_save_in_doubt(answer):
+    world = World(job(retries=1, **KEYS))
+
+    for _ in range(3):
+        preempt(world, replace(answer, has_new_save=True))
+
+    life = world.running["g-0"].life
+    assert (life.resumes, life.variables["CLUSTER_RECONCILER_TRY"]) == ("/results/g-0", "1")
+    assert "without a new save" not in str(world.told("warning"))
+
+
+@pytest.mark.parametrize("answer", [DOUBTED, Fetched(2, is_cut=True, has_new_save=True)])
+def test_a_preemption_uses_a_try_if_the_fetched_save_is_old_or_torn(answer):
+    world = World(job(retries=1, **KEYS))
+
+    for _ in range(2):
+        preempt(world, answer)
+
+    assert world.states == {"g-0": "failed"}
+
+
+def test_a_new_save_in_doubt_that_does_not_load_uses_a_try_and_leads_back_to_the_older_one():
+    world = World(job(retries=1, **KEYS))
+    preempt(world, Fetched(2, is_cut=False))
+    preempt(world, replace(DOUBTED, has_new_save=True, earlier="/whole"))
+
+    fetches(world, replace(DOUBTED, earlier="/torn"))
+
+    assert fail(world, 1)[1] == "/whole"
+    assert world.running["g-0"].life.variables["CLUSTER_RECONCILER_TRY"] == "2"
+
+
+def test_a_job_that_fails_just_after_a_new_save_is_not_advised_to_start_from_scratch():
+    world = World(job(retries=1, **KEYS))
+    preempt(world, DOUBTED)
+
+    fetches(world, replace(DOUBTED, has_new_save=True))
+    world.exit("g-0", code=137)
+    world.run(120)
+
+    assert world.states == {"g-0": "failed"}
+    assert "from scratch" not in str(world.told("warning"))
+
+
 def test_a_job_without_checkpoints_may_keep_its_work_elsewhere_and_uses_no_try():
     world = World(job(retries=0, outputs=("progress",)))
 

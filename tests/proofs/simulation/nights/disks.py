@@ -201,7 +201,8 @@ class Disks:
             if is_cut and life.end and life.end.expects_progress:
                 self._world.laws.was_in_vain(life)
             if is_doubted:
-                is_cut, answer = True, replace(answer, may_be_whole=True)
+                self._world.laws.copied(life)
+                is_cut, answer = True, replace(answer, may_be_whole=True, has_new_save=True)
             missing = () if files else (CHECKPOINT,)
             self.answers[identity] = replace(
                 answer, earlier=earlier, is_cut=is_cut, missing=missing
