@@ -114,7 +114,7 @@ def trigger_of(status: RunStatus, *, is_stuck: bool = False, poll_s: float = 0) 
             continue
         if node.machine and (node.starts_alone or node.state == "running"):
             pass
-        elif node.state == "setup":
+        elif node.state == "setup" and node.wait_kind != WaitKind.POLL:  # It is connected.
             times.append(SETUP_S)
         elif node.machine and (is_queued or is_unlisted) and node.state != "unreachable":
             starts.append(job_of(node.machine))
@@ -180,7 +180,7 @@ class Passes:
         self._is_probing = self._is_off = self._is_outdated = self._has_begun_chain = False
         self._armed: Trigger | None = None
         self._seen: object = None
-        self._armed_at = self._due = self._moved_at = 0.0
+        self._armed_at = self._due = self._moved_at = self._busy_at = 0.0
         self._poll_s = self._armed_poll_s = 0.0
         """The `poll_interval` of the shape file, and the one that the queued passes obey."""
         self._probe_due = self._probe_gap = 0.0
@@ -347,8 +347,12 @@ class Passes:
         is_stuck = now > self._moved_at + STUCK_S
         self._poll_s = _poll_interval(file)  # `apply` may have changed it.
         trigger = trigger_of(status, is_stuck=is_stuck, poll_s=self._poll_s)
-        if trigger and now == self._moved_at:
-            return False  # The driver may be between two steps.
+        if trigger is None or now == self._moved_at:
+            self._busy_at = now
+        # The driver may be between two steps, or about to hear that a setup has ended.
+        needs_pass = any(node.state == "setup" and not node.starts_alone for node in status.nodes)
+        if trigger and now <= self._busy_at + (SOON_S if needs_pass else 0.0):
+            return False
         try:
             if self._is_probing and not self._hear_probe(run):
                 return False

@@ -170,6 +170,17 @@ def test_a_poll_interval_that_is_lowered_during_a_pass_moves_the_next_pass(site,
     run.update.assert_called_with(pass_interval=5)
 
 
+def test_a_pass_stays_to_hear_of_a_setup_once_it_has_reached_its_job(site, run, monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_ID", "1")
+    monkeypatch.setattr(passes, "monotonic", lambda: now)
+    file = Mock(shape=Mock(groups=[]))
+    is_done = partial(passes.Passes(run.folder, print, is_job=True).is_done, run, file)
+
+    for now, wait in (1, "poll"), (20, "poll"), (21, "other"), (26, "other"):
+        job = NodeView("t-0", "t", "p", "setup", machine="8", wait_kind=wait)
+        assert is_done(Mock(return_value=Mock(finished=False, nodes=[job]))) == (now == 26)
+
+
 def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkeypatch):
     # given a site that takes new jobs, but refuses `scontrol update`
     site.queue(("9", "pass", "BeginTime"))

@@ -55,6 +55,7 @@ def status(*nodes):
         (node("restarting", wait="restart", seconds=40), Trigger(("7",), seconds=40)),
         (node("restarting", wait="restart", seconds=2), None),
         (node("setup", "8"), Trigger(("7", "8"), seconds=SETUP_S)),
+        (node("setup", "8", "poll"), None),
         (node("starting"), None),
         (node("finishing", "8", "fetch"), None),
     ],
