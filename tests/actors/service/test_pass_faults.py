@@ -154,14 +154,14 @@ def test_a_poll_interval_that_is_lowered_during_a_pass_moves_the_next_pass(site,
     monkeypatch.setattr(passes, "monotonic", lambda: now)
     job = NodeView("t-0", "t", "p", "starting", machine="8", wait_kind="scheduler")
     status = Mock(finished=False, nodes=[replace(job, starts_alone=True)])
-    settings = {"poll_interval": "1h"}
+    settings = {"poll_interval": 3600}
     file = Mock(shape=Mock(groups=[Mock(provider="p")]), providers={"p": Mock(settings=settings)})
     is_done = partial(passes.Passes(run.folder, print, is_job=True).is_done, run, file)
     for now in 1, 2:
         assert is_done(lambda: status) == (now == 2)
 
     # when
-    now, settings["poll_interval"] = 3, "5s"
+    now, settings["poll_interval"] = 3, 5
     assert is_done(lambda: status)
 
     # then
@@ -189,10 +189,9 @@ def test_a_start_is_refused_if_queued_passes_cannot_be_changed(site, run, monkey
     site.program("scancel", "rm script")
     site.program("scontrol", REFUSE)
     run.folder.queue.return_value = None
-    monkeypatch.setattr(passes.Passes, "_define", Mock())
 
     with pytest.raises(RequestRefused, match="scontrol has failed"):
-        passes.Passes(run.folder, print).begin(run, Mock(), lambda: False)
+        passes.Passes(run.folder, print).begin(run, Mock(shape=Mock(groups=[])), lambda: False)
 
     assert site.calls("scancel") == ["--quiet 9"]
 
