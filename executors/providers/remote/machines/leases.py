@@ -261,13 +261,15 @@ class Leases(Generic[R]):
             record.waits(Wait(f"its address: {late}"))
             return EndpointLookup()
         self.orders.check_price(record)
-        can_avoid = self._machines.traits.sells or self._machines.can.create_avoiding
-        hardware = record.host if can_avoid else ""
         if node is None:
             return None
-        answer = self._runner.endpoint(node, hardware or None)
-        if answer is None:
+        answer = self._runner.endpoint(node, None)
+        if answer is None or answer.endpoint is None:
             return None
+        # The listing that gave the address may reach the record only during the login.
+        can_avoid = self._machines.traits.sells or self._machines.can.create_avoiding
+        if can_avoid and record.host:
+            answer = replace(answer, endpoint=replace(answer.endpoint, hardware=record.host))
         if record.is_unused:  # A machine on which no command can start is given back at once.
             try:
                 with suppress(Unreachable):  # The start tries it again.
