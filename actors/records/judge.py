@@ -28,6 +28,7 @@ from cluster_reconciler.executors.made_from import (
 )
 from cluster_reconciler.executors.matrix_files import paths_of
 from cluster_reconciler.executors.named_inputs import left_out_of
+from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.executors.workdir_code import JobTimes, edits_among
@@ -218,8 +219,9 @@ class FreshnessJudge:
         key = sources.workdir, now.workdir, *sources.arguments, *sources.inputs.values()
         if key not in self._gaps:
             # A `workdir` such as the home folder holds the state of the runs too.
-            state = os.path.realpath(default_state_dir())
-            sources = replace(sources, left_out=(*sources.left_out, state))
+            with suppress(ProviderError):  # Without a home there is no such state.
+                state = os.path.realpath(default_state_dir())
+                sources = replace(sources, left_out=(*sources.left_out, state))
             self._gaps[key] = self._fingerprinter.gaps_of(sources, now, times)
         return self._gaps[key]
 
