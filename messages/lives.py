@@ -227,12 +227,15 @@ class Fetched(Struct, frozen=True, gc=False, tag=True):
     presume certain files.
     """
     may_be_whole: bool | UnsetType = UNSET
-    """True if `is_cut` is a mere doubt, such as a save shortly before a kill, and nothing shows
-    that the checkpoints are incomplete.  `is_cut` is then unset if that save was unwatched.
+    """Says that the checkpoints are only doubted: nothing shows them to be incomplete, but they
+    were saved shortly before a kill.
+
+    `is_cut` is then True, or unset if nobody was watching the node during that save.
     """
     has_new_save: bool | UnsetType = UNSET
-    """True if the checkpoints are not known to be complete, but were saved since the command last
-    started.  The reconciler fills it in.
+    """Says that the command has saved its checkpoints since it last started.
+
+    The reconciler fills it in, unless `is_cut` is False, which implies it.
     """
 
 

@@ -97,10 +97,19 @@ def machine():
 
 def as_stranger(*words, stdin=""):
     return subprocess.run(
-        [*map(str, words)], user=STRANGER, group=STRANGER, extra_groups=[], cwd="/", input=stdin,
-        env={"PATH": "/usr/bin:/bin"}, capture_output=True, text=True, errors="replace",
-        check=False, timeout=DEADLINE_S,
-    )  # fmt: skip
+        [*map(str, words)],
+        user=STRANGER,
+        group=STRANGER,
+        extra_groups=[],
+        cwd="/",
+        input=stdin,
+        env={"PATH": "/usr/bin:/bin"},
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
+        timeout=DEADLINE_S,
+    )
 
 
 def stranger_may(flag, path):

@@ -89,9 +89,12 @@ workdir = "."
 """
 KEYS_OF_EXAMPLE = 'state_dir = "~/scratch"\npoll_interval = "120s"'
 VARIABLES = (
-    "SLURM_CLUSTERS=test", "SBATCH_ACCOUNT=lab", "SBATCH_PARTITION=long", "SBATCH_QOS=high",
+    "SLURM_CLUSTERS=test",
+    "SBATCH_ACCOUNT=lab",
+    "SBATCH_PARTITION=long",
+    "SBATCH_QOS=high",
     "SBATCH_RESERVATION=ours",
-)  # fmt: skip
+)
 PLACE = "echo $SLURM_JOB_PARTITION $SLURM_JOB_QOS $SLURM_JOB_RESERVATION >>~/places"
 CALLS = f"""
 import os, sys

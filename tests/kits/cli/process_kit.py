@@ -19,9 +19,16 @@ class Command:
     """The command line with these words, or another Python program."""
 
     def __init__(
-        self, folder, *words, program=MODULE, out=None, err=None, stdin=subprocess.DEVNULL,
-        user=None, **env,
-    ):  # fmt: skip
+        self,
+        folder,
+        *words,
+        program=MODULE,
+        out=None,
+        err=None,
+        stdin=subprocess.DEVNULL,
+        user=None,
+        **env,
+    ):
         """`out` and `err`: files or descriptors for stdout and stderr.  `user`: a uid to run as."""
         self.state = folder / "state"
         self._out, self._errors = folder / "stdout", folder / "stderr"
