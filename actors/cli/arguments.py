@@ -171,8 +171,11 @@ Verb = Callable[[Options, Output], int]
 """A function that runs a subcommand, and returns its exit code."""
 
 
-def make_parser() -> Parser:
-    """Build the argument parser.  The parsed options name the chosen subcommand in `verb`."""
+def make_parser(only: str | None = None) -> Parser:
+    """Build the argument parser.  The parsed options name the chosen subcommand in `verb`.
+
+    With `only`, the parser knows just that subcommand, and is much quicker to build.
+    """
     about = "Run jobs and services on your own, shared or rented machines."
     parser = Parser(prog=PROGRAM, description=about, allow_abbrev=False)
     parser.add_argument("--version", action="store_true", help="print the version")
@@ -184,6 +187,8 @@ def make_parser() -> Parser:
     data.add_argument("--no-color", action="store_true", help="no colours, as with NO_COLOR=1")
 
     def verb(name: str, does: str, example: str, *parents: Parser) -> Parser:
+        if only not in {None, name}:
+            return _UnusedParser()
         made = verbs.add_parser(name, help=does, parents=parents, allow_abbrev=False)
         made.description, made.epilog = does, f"example: {PROGRAM} {name} {example}"
         return made
@@ -226,7 +231,8 @@ def make_parser() -> Parser:
     _add_trace_verbs(verb, data)
     _add_bench(verb("bench", "measure the reconciler's own overhead", "--nodes 1000 --quick", data))
     verb("schema", "print the JSON schema of a shape file", "> cluster.schema.json")
-    parser.list_verbs_by_task()
+    if only is None:
+        parser.list_verbs_by_task()
     return parser
 
 
@@ -554,6 +560,18 @@ def _add_file(parser: Parser, name: str, **rest: Any) -> None:  # noqa: ANN401  
     """Add an optional argument for a shape file."""
     about = f"a shape in TOML, YAML or JSON; default: {PROJECT_FILE}"
     parser.add_argument(name, metavar="[FILE]", help=about, **rest).required = False
+
+
+class _UnusedParser(Parser):
+    """Stands in for the parser of a subcommand that was not chosen, and drops its arguments."""
+
+    def __init__(self) -> None:
+        pass  # The base class searches the disk for translations.
+
+    def _drop(self, *_given: object, **_named: object) -> Any:  # noqa: ANN401  # as each of these
+        return self
+
+    add_argument = add_argument_group = add_mutually_exclusive_group = set_defaults = _drop
 
 
 class _Ignored(argparse.Action):

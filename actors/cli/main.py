@@ -10,7 +10,7 @@ from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.arguments import Options, Verb, make_parser
 from cluster_reconciler.actors.cli.controller.route import report, verb_for
 from cluster_reconciler.actors.cli.output import Output, as_json, prepare_streams
-from cluster_reconciler.actors.cli.usage import PROGRAM, WrongUsage
+from cluster_reconciler.actors.cli.usage import PROGRAM, VERBS, WrongUsage
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.executors.node import trust
 from cluster_reconciler.executors.providers.state_dir import foreign_state_refusal
@@ -90,7 +90,7 @@ def _run(
     imported: Callable[[], object],
     choose: Callable[[Options], Verb | None],
 ) -> int:
-    parser = make_parser()
+    parser = make_parser(only=words[0] if words and words[0] in VERBS else None)
     for subparser in (parser, *parser.verbs.values()):
         subparser.color = "--no-color" not in words
     options = parser.parse_args(words, Options())

@@ -25,6 +25,7 @@ VERBS_BY_TASK = {
     "debug and measure": ("trace", "replay", "bench"),
 }
 """Maps each section heading of `--help` to the subcommands listed under it."""
+VERBS = {name for names in VERBS_BY_TASK.values() for name in names}
 
 FIRST_STEPS = f"""\
 first steps:

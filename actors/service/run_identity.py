@@ -27,7 +27,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource, as_fo
 from cluster_reconciler.actors.service.chosen_provider import load_for_run
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.shapes.syntax.reading import Opener
-from cluster_reconciler.executors.kinds import DEFAULT, built_in
+from cluster_reconciler.executors.kinds import DEFAULT, VARIABLES, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.messages import ProviderKind
 
@@ -253,7 +253,7 @@ def outputs_in_pods(loaded: LoadedShape) -> dict[str, timedelta]:
 
 def engine_variables() -> dict[str, str]:
     """Return the environment variables that say where providers connect, such as `DOCKER_HOST`."""
-    names = (name for kind in built_in().values() for name in kind.variables)
+    names = (name for of_kind in VARIABLES.values() for name in of_kind)
     return {name: os.environ[name] for name in names if name in os.environ}
 
 
@@ -278,5 +278,5 @@ def use_engine_of(loaded: LoadedShape, stored: dict[str, str]) -> None:
     plug-in might.
     """
     used = {entry.kind for entry in loaded.providers.values()}
-    kinds = (kind for name, kind in built_in().items() if name in used or not kind.rents)
-    use_engine(stored, {*stored, *(name for kind in kinds for name in kind.variables)})
+    kinds = (kind for kind in VARIABLES if kind in used or not kind_of(kind).rents)
+    use_engine(stored, {*stored, *(name for kind in kinds for name in VARIABLES[kind])})

@@ -20,6 +20,28 @@ BUILT_IN = {
     "ec2": "cluster_reconciler.executors.kinds.ec2",
 }
 
+VARIABLES = {
+    "docker": (
+        "DOCKER_HOST",
+        "DOCKER_CONTEXT",
+        "DOCKER_CONFIG",
+        "DOCKER_CERT_PATH",
+        "DOCKER_TLS_VERIFY",
+    ),
+    "slurm": ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS"),
+    "ec2": (
+        "AWS_PROFILE",
+        "AWS_DEFAULT_PROFILE",
+        "AWS_CONFIG_FILE",
+        "AWS_SHARED_CREDENTIALS_FILE",
+        "AWS_ENDPOINT_URL",
+        "AWS_ENDPOINT_URL_EC2",
+    ),
+}
+"""The `Kind.variables` of the built-in kinds.  Every run stores the values of all of them, and
+should not have to import the kinds for that.
+"""
+
 ONCE_FREE = BUILT_IN.keys() - {"process", "ssh", "docker"}
 """The provider kinds, such as "ec2", that were not always built in.  A run that an older release
 saved may use one of these names for a plug-in.

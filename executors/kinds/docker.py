@@ -4,7 +4,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Annotated
 
-from cluster_reconciler.executors.kinds import common_keys
+from cluster_reconciler.executors.kinds import VARIABLES, common_keys
 from cluster_reconciler.executors.kinds.key import (
     OPTION,
     Findings,
@@ -123,13 +123,7 @@ class _Docker(Kind):
     opt_in = OF_DOCKER
     extras = {"docker": "docker"}
     sets_any_variable = True
-    variables = (
-        "DOCKER_HOST",
-        "DOCKER_CONTEXT",
-        "DOCKER_CONFIG",
-        "DOCKER_CERT_PATH",
-        "DOCKER_TLS_VERIFY",
-    )
+    variables = VARIABLES["docker"]
     unread = "a docker provider does not read this; remove it"
     example_image = "python:3.12"
 

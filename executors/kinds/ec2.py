@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
-from cluster_reconciler.executors.kinds import login
+from cluster_reconciler.executors.kinds import VARIABLES, login
 from cluster_reconciler.executors.kinds.key import (
     OPTION,
     Findings,
@@ -120,14 +120,7 @@ class _Ec2(login.CloudKind):
     )
     also_reads = ("shape.gpu_name", "shape.min_gpu_ram_mb", "shape.provider_labels")
     extras = {"ec2": "boto3", "ssh": "asyncssh"}
-    variables = (
-        "AWS_PROFILE",
-        "AWS_DEFAULT_PROFILE",
-        "AWS_CONFIG_FILE",
-        "AWS_SHARED_CREDENTIALS_FILE",
-        "AWS_ENDPOINT_URL",
-        "AWS_ENDPOINT_URL_EC2",
-    )
+    variables = VARIABLES["ec2"]
     unread = "an ec2 provider does not read this: the instance type decides it"
     unread_parts = {"boot.ssh_user": "an ec2 provider does not read this; write user instead"}
 

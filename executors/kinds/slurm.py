@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
-from cluster_reconciler.executors.kinds import common_keys, login
+from cluster_reconciler.executors.kinds import VARIABLES, common_keys, login
 from cluster_reconciler.executors.kinds.key import (
     OPTION,
     Alternatives,
@@ -145,7 +145,7 @@ class _Slurm(login.SchedulerKind):
     settings = declared(_Settings) | login.SchedulerKind.settings
     group_keys = declared(GroupKeys)
     opt_in = OF_REMOTE
-    variables = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
+    variables = VARIABLES["slurm"]
     unread = "a slurm provider does not read this; ask for it with an option in sbatch"
 
     def make(self, request: Request) -> Provider:

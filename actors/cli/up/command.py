@@ -7,6 +7,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -22,7 +23,6 @@ from cluster_reconciler.actors.control.api.reports import Quote
 from cluster_reconciler.actors.control.client.launch import STARTED, StartReport, take_secrets
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.metrics.collector import MetricsCollector
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
 from cluster_reconciler.actors.service.run_service import RunSettings
@@ -33,6 +33,9 @@ from cluster_reconciler.actors.start.reconciler import open_run
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.messages.start_mode import Mode
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.metrics.collector import MetricsCollector
 
 _CODES = {
     RunEnd.COMPLETED: exit_codes.DONE,

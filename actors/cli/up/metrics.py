@@ -2,21 +2,28 @@
 run has shut down.
 """
 
+# ruff: noqa: PLC0415  # most runs serve no metrics
+
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.metrics.address import MetricsAddress
-from cluster_reconciler.actors.metrics.collector import MetricsCollector, refuse_without_library
 from cluster_reconciler.actors.runtime.errors import ClusterError
 from cluster_reconciler.actors.service.report import RunListener
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.metrics.collector import MetricsCollector
 
 
 def metrics_address(options: Options) -> MetricsAddress | None:
     """Parse and check `--metrics`.  Return None if it was not given.  Raises RequestRefused."""
     if options.metrics is None:
         return None
+    from cluster_reconciler.actors.metrics.collector import refuse_without_library
+
     try:
         address = MetricsAddress.parse(options.metrics)
         refuse_without_library()
@@ -42,7 +49,7 @@ def print_address(
 
 def serve_metrics(
     address: MetricsAddress, screen: RunListener, cleanup: ExitStack, *, is_ending: bool
-) -> MetricsCollector | None:
+) -> "MetricsCollector | None":
     """Start the metrics server, and return its collector.  Raises ClusterError if it cannot start.
 
     Set `is_ending` if the run is being shut down.  A failure then only prints a warning and returns
@@ -51,7 +58,8 @@ def serve_metrics(
     The caller must hold the run's lock, which ensures that no earlier reconciler still uses the
     port.
     """
-    from cluster_reconciler.actors.metrics.server import MetricsServer  # noqa: PLC0415
+    from cluster_reconciler.actors.metrics.collector import MetricsCollector
+    from cluster_reconciler.actors.metrics.server import MetricsServer
 
     collector = MetricsCollector()
     try:

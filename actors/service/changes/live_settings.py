@@ -14,7 +14,6 @@ from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.capabilities import by_kind
 from cluster_reconciler.executors.kinds import BUILT_IN, kind_of
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
-from cluster_reconciler.executors.providers.slurm.request import SlurmOptions, pass_options
 from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.secret_references import is_read
 from cluster_reconciler.executors.text import some
@@ -123,11 +122,13 @@ def with_interval_of_passes(report: PlanReport) -> PlanReport:
 
 
 def _pass_options(file: LoadedShape) -> set[str]:
+    from cluster_reconciler.executors.providers.slurm import request  # noqa: PLC0415  # slow
+
     group = file.shape.groups[0]
     own = file.providers[group.provider].settings.get("reconciler_sbatch", "")
     # A task that ran out of memory must be able to get `memory`, which costs a pass only 1 GB.
     options = {key: value for key, value in group.shape.options.items() if key != "memory"}
-    return {*pass_options(own, SlurmOptions.of(options))}
+    return {*request.pass_options(own, request.SlurmOptions.of(options))}
 
 
 def _variables(file: LoadedShape) -> set[str]:

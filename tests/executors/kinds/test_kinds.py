@@ -163,3 +163,9 @@ def test_each_group_setting_correctly_declares_whether_changing_it_replaces_node
         assert key.help
         is_of_nodes = key.destination[0] in LogicalNodeSpec.__struct_fields__
         assert key.replaces == (is_of_nodes and key.name not in {*in_place, *of_next}), key.name
+
+
+def test_the_table_of_variables_has_those_of_every_built_in_kind():
+    declared = {name: kind.variables for name, kind in kinds.built_in().items() if kind.variables}
+
+    assert declared == kinds.VARIABLES
