@@ -14,6 +14,7 @@ import subprocess
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property
+from operator import attrgetter
 from pathlib import Path
 from threading import Event
 
@@ -30,6 +31,9 @@ One lists the tracked paths, and the other holds the commit.
 """
 MIRRORED_PATCH = ".git/mirrored-patch"
 """The file in a mirrored folder that holds its uncommitted changes."""
+_STORE_MARKS = ".lock", ".code", ".logs"
+"""The endings of the names that `_of_stores` looks at."""
+_NAME = attrgetter("name")
 
 Folder = str | os.PathLike[str]
 
@@ -56,16 +60,22 @@ def paths_in(
         ignore rules.  If `rules` is None, only tracked paths are copied.
         """
         rules = None if rules is None else rules + gitignore.rules_in(here)
-        entries = _entries_in(here)
-        if asks_git and any(entry.name == ".git" for entry in entries):
+        entries, marks = [], set()
+        for entry in _unsorted_entries_in(here):  # Most of a large folder may be left out.
+            raise_if_set(stop)
+            if entry.name == ".git" or entry.name.endswith(_STORE_MARKS):
+                marks.add(entry.name)
+            if entry.name != ".git" and not is_left_out(above + entry.name):
+                entries.append(entry)
+        if asks_git and ".git" in marks:
             tracked = _Tracked(here, tracked)
             if os.path.exists(f"{here}/{MIRRORED}"):  # The laptop has chosen, by rules of its own.
                 rules = None
-        of_stores = _of_stores({entry.name for entry in entries})
-        for entry in entries:
+        of_stores = _of_stores(marks)
+        for entry in sorted(entries, key=_NAME):
             raise_if_set(stop)
             path = above + entry.name
-            if entry.name == ".git" or entry.name in of_stores or is_left_out(path):
+            if entry.name in of_stores:
                 continue
             is_dir = entry.is_dir(follow_symlinks=False)
             is_ignored = rules is None or _is_generated(entry) or gitignore.is_ignored(entry, rules)
@@ -87,20 +97,18 @@ def paths_in(
 
 def all_in(folder: str, stop: Event | None = None) -> Iterator[str]:
     """Yield the relative paths of everything in the folder, parents first, or raise OSError."""
-    for entry in _entries_in(folder):
+    for entry in sorted(_unsorted_entries_in(folder), key=_NAME):
         raise_if_set(stop)
         yield entry.name
         if entry.is_dir(follow_symlinks=False):
             yield from (f"{entry.name}/{path}" for path in all_in(entry.path, stop))
 
 
-def _entries_in(folder: str) -> list[os.DirEntry[str]]:
-    entries = (
-        entry
-        for entry in os.scandir(folder)
-        if entry.is_symlink() or entry.is_file() or entry.is_dir()
-    )
-    return sorted(entries, key=lambda entry: entry.name)
+def _unsorted_entries_in(folder: str) -> Iterator[os.DirEntry[str]]:
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.is_symlink() or entry.is_file() or entry.is_dir():
+                yield entry
 
 
 def _is_generated(entry: os.DirEntry[str]) -> bool:
