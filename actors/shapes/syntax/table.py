@@ -11,6 +11,7 @@ import re
 from collections import deque
 from collections.abc import Iterator
 from functools import partial
+from itertools import islice
 
 from msgspec import Struct
 
@@ -124,13 +125,11 @@ def _lines_in(text: str, remarks: list[str]) -> Iterator[tuple[int, list[str]]]:
     separator = stated[1] if stated else next(iter(used), ",")
     cells_in = partial(csv.reader, delimiter=separator, skipinitialspace=True, strict=True)
     reader = cells_in(io.StringIO(text, newline=None))
-    if separator == "\t" and '"' in text:
-        # Spreadsheets quote cells between tabs too, but most programs write them as they are.
-        try:
-            deque(cells_in(io.StringIO(text, newline=None)), maxlen=0)
-        except csv.Error:
-            reader = cells_in(io.StringIO(text, newline=None), quoting=csv.QUOTE_NONE)
-            remarks.append("not all of its quotes enclose a cell, so all are kept as text")
+    # Spreadsheets quote cells between tabs too, but most programs write them as they are.
+    may_have_plain_quotes = separator == "\t" and '"' in text
+    if may_have_plain_quotes and not _can_read(cells_in(io.StringIO(text, newline=None))):
+        reader = cells_in(io.StringIO(text, newline=None), quoting=csv.QUOTE_NONE)
+        remarks.append("not all of its quotes enclose a cell, so all are kept as text")
     number = 1
     try:
         for cells in reader:
@@ -138,11 +137,21 @@ def _lines_in(text: str, remarks: list[str]) -> Iterator[tuple[int, list[str]]]:
                 yield number, [cell.strip() for cell in cells]
             number = reader.line_num + 1
     except (csv.Error, ValueError) as error:
-        if "field limit" in str(error):
+        lines = islice(io.StringIO(text, newline=None), number - 1, reader.line_num)
+        # A reader that is not strict accepts any quotes, and so fails only at a long cell.
+        if not _can_read(csv.reader(lines, reader.dialect, strict=False)):
             found = f"a cell of more than {csv.field_size_limit()} characters in line {number}"
             hint = "keep long texts in files, and name those; or close a quote that is open"
             raise BadTable(found, hint) from error
         raise BadTable(f"in line {number}: {error}", "check its quotes") from error
+
+
+def _can_read(reader: Iterator[list[str]]) -> bool:
+    try:
+        deque(reader, maxlen=0)
+    except csv.Error:
+        return False
+    return True
 
 
 def _check_names(number: int, names: list[str]) -> None:
