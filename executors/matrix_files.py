@@ -7,6 +7,7 @@ import fnmatch
 import glob
 import os
 import re
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -52,19 +53,7 @@ class Matches(Struct, frozen=True):
 
 def matches_of(files: MatrixFiles) -> Matches:
     """Return the present matches.  Each shard asks, so unchanged folders are not read again."""
-    last = _last_matches(files)
-    began = time.monotonic()
-    for known in [known for known, until in last.copy() if began < until]:
-        # A link's target can appear without any change in the searched folders.
-        versions = known.folders | dict.fromkeys(known.broken, _ABSENT)
-        if all(_version_of(files, path) == was for path, was in versions.items()):
-            return known
-    settled = time.time_ns() - SETTLED_NS
-    matches = _Search(files).matches()
-    if all(changed < settled for _, changed in matches.folders.values()):
-        now = time.monotonic()
-        last[:] = [(matches, now + REUSE_S + REUSE_FACTOR * (now - began))]
-    return matches
+    return _searches_for(files).matches()
 
 
 def paths_of(files: MatrixFiles, value: str) -> list[str]:
@@ -158,10 +147,47 @@ def _expression(part: str) -> re.Pattern[str]:
     return re.compile(rf"{re.escape(part)}\Z|{hidden}{fnmatch.translate(part)}")
 
 
-@lru_cache(maxsize=8)
-def _last_matches(_files: MatrixFiles) -> list[tuple[Matches, float]]:
-    """Return the place for a pattern's last result, with the monotonic time when it expires."""
-    return []
+class _Searches:
+    """Runs the searches for one pattern, one at a time, and shares their results.
+
+    The shards of a group start together, and a search of its own would give each a list of the
+    files of all.
+    """
+
+    def __init__(self, files: MatrixFiles) -> None:
+        self._files = files
+        self._lock = threading.Lock()
+        self._last: Matches | None = None
+        self._began = self._reusable_until = float("-inf")
+
+    def matches(self) -> Matches:
+        asked_at = time.monotonic()
+        with self._lock:
+            if self._last is None or not self._is_current(self._last, asked_at):
+                self._last = None  # Two long lists need not be in memory at once.
+                self._last = self._search()
+            return self._last
+
+    def _is_current(self, known: Matches, asked_at: float) -> bool:
+        if asked_at < self._began:
+            return True
+        # A link's target can appear without any change in the searched folders.
+        versions = known.folders | dict.fromkeys(known.broken, _ABSENT)
+        return asked_at < self._reusable_until and all(
+            _version_of(self._files, path) == was for path, was in versions.items()
+        )
+
+    def _search(self) -> Matches:
+        self._began = self._reusable_until = time.monotonic()
+        settled = time.time_ns() - SETTLED_NS
+        matches = _Search(self._files).matches()
+        if all(changed < settled for _, changed in matches.folders.values()):
+            now = time.monotonic()
+            self._reusable_until = now + REUSE_S + REUSE_FACTOR * (now - self._began)
+        return matches
+
+
+_searches_for = lru_cache(maxsize=8)(_Searches)
 
 
 def _version_of(files: MatrixFiles, path: str) -> tuple[int, int]:

@@ -1,7 +1,10 @@
 """Rows that come from files or from a table, and which of those are refused."""
 
+import itertools
 import json
 import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from types import SimpleNamespace
 
@@ -154,6 +157,36 @@ def test_a_remembered_search_expires_where_folders_keep_their_times(project, mon
     assert len(rows(project, TEXTS)) == 2
 
 
+def test_shards_that_wait_for_a_search_share_the_next_one(project, monkeypatch):
+    shards, asked, searches = 4, threading.Semaphore(0), []
+    ticks, search = itertools.count(), matrix_files._Search.matches
+
+    def monotonic():
+        now = next(ticks)
+        asked.release()
+        return now
+
+    def once_all_have_asked(self):
+        for _ in range(0 if searches else shards + 1):  # The search reads the clock too.
+            assert asked.acquire(timeout=60)
+        searches.append(self)
+        return search(self)
+
+    # At the time 0, the folder has changed too recently for a result to be remembered.
+    clock = SimpleNamespace(monotonic=monotonic, time_ns=lambda: 0)
+    monkeypatch.setattr(matrix_files, "time", clock)
+    monkeypatch.setattr(matrix_files._Search, "matches", once_all_have_asked)
+    files = MatrixFiles("f", str(project), "texts/*.txt", shards)
+
+    with ThreadPoolExecutor(shards) as threads:
+        found = [*threads.map(matrix_files.matches_of, [files] * shards)]
+
+    assert len(searches) <= 2
+    assert all([*matches.by_value.values()] == [["texts/a.txt"]] for matches in found)
+    (project / "texts/a.txt").unlink()
+    assert matrix_files.matches_of(files).by_value == {}
+
+
 def test_an_unreadable_file_leaves_only_its_own_task_unchecked(project, monkeypatch):
     def refusing(path, stop):
         if path.endswith("b.md"):
@@ -295,6 +328,12 @@ def test_a_cell_that_is_too_long_is_refused_with_the_limit(project):
     (project / "r.csv").write_text(f"text\n{'x' * 140_000}\n")
 
     assert "more than 131072 characters in line 2" in faults(project, "matrix = 'r.csv'")
+
+
+def test_a_wrong_quote_is_not_blamed_on_a_long_cell_in_a_later_line(project):
+    (project / "r.csv").write_text(f'text\n"a"b\n{"x" * 140_000}\n')
+
+    assert "check its quotes" in faults(project, "matrix = 'r.csv'")
 
 
 @pytest.mark.parametrize(("value", "is_noticed"), [("texts/a.txt", True), ("/a:/usr/bin", False)])
