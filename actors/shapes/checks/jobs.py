@@ -569,8 +569,8 @@ def _search(
 
     def search() -> None:
         with suppress(ProviderError):  # The copy itself reports what cannot be read.
-            links.extend(copied_files.links_outside(folder, matched))
             skipped = [*fetched_to, *matched]
+            links.extend(copied_files.links_outside(folder, skipped))
             files = copied_files.files_in(folder, skipped) if outputs else []
             for globs in outputs:
                 if matches := copied_files.matching(files, globs):

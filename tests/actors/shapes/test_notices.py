@@ -62,6 +62,18 @@ def test_an_unquoted_environment_variable_value_is_accepted_only_if_it_is_a_plai
         assert fault.endswith("put it in quotes")
 
 
+def test_fetched_outputs_are_not_searched_for_links_because_they_are_not_copied(tmp_path, capsys):
+    (tmp_path / "outputs/a-0").mkdir(parents=True)
+    (tmp_path / "outputs/a-0/data").symlink_to("/absent")
+    (file := tmp_path / "shape.toml").write_text(
+        '[groups.a]\ncopy = "."\ncommand = "true"\nrestart = "never"\noutputs = ["out"]'
+    )
+
+    assert main(["validate", str(file)]) == 0
+
+    assert "without their targets" not in "".join(capsys.readouterr())
+
+
 def test_validation_gives_one_notice_for_symlinks_that_point_outside_the_copied_project_folder(
     tmp_path,
 ):
