@@ -144,11 +144,13 @@ def inputs_tree(
             put_content("", resumes)
         if life.shared:
             sources = merged(sources, [*map(current_folder, life.shared)], life.checkpoints, stop)
+        has_outputs = False
         for given in life.inputs:
             if not os.path.isdir(folder := current_folder(given)):
                 continue
-            if not is_folder(sources.get("outputs", "")):
+            if not (has_outputs or is_folder(sources.get("outputs", ""))):
                 put("outputs", os.path.realpath(folder))  # Only its mode and time are used.
+            has_outputs = True
             top = f"outputs/{os.path.basename(given)}"
             put(top, f"{folder}/")  # The slash follows a link.
             put_content(f"{top}/", folder)

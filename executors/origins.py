@@ -189,7 +189,7 @@ def find(folder: str, fetch: str, listed: Listing = names_in) -> str | None:
     outputs there.
     """
     for candidate in versions_of(folder, listed):
-        if (origin := read(candidate)) and fetch in origin.ids:
+        if fetch in (fetches_of(candidate) or ()):
             return candidate
     return folder if os.path.isdir(folder) and read(folder) is None else None
 

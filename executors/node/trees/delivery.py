@@ -228,12 +228,14 @@ def hard_link(first: str, full: str) -> bool:
 
 
 def _make_folder(full: str) -> None:
-    if is_folder(full):
-        os.chmod(full, 0o700)  # Its files are still to come.
-        return
-    with suppress(FileNotFoundError):
-        os.unlink(full)
-    os.mkdir(full, 0o700)
+    try:
+        os.mkdir(full, 0o700)
+    except FileExistsError:
+        if is_folder(full):
+            os.chmod(full, 0o700)  # Its files are still to come.
+        else:
+            os.unlink(full)
+            os.mkdir(full, 0o700)
 
 
 def _take_back(work: str, paths: set[str]) -> None:

@@ -54,8 +54,10 @@ def is_folder(path: Path) -> bool:
         return False
 
 
-def remove_tree(path: Path) -> bool:
+def remove_tree(path: Path, *, is_large: bool = False) -> bool:
     """Delete a file or a whole folder, and return whether nothing is left.
+
+    A folder that `is_large` is left to `rm`, which is faster and does not hold up other threads.
 
     Raises OSError if another file system is mounted there, whose files must not be deleted.
     """
@@ -65,6 +67,8 @@ def remove_tree(path: Path) -> bool:
         refuse_mounts(path)
     else:
         return True
+    if is_large:
+        _try_on(path, "rm", "-rf")
     try:
         shutil.rmtree(path)
     except FileNotFoundError:
@@ -92,15 +96,19 @@ def remove_flat(path: Path, names: Iterable[str]) -> bool:
 
 def _remove_what_resists(path: Path) -> None:
     """Delete a folder with `chmod` and `rm`, if it is read-only or too deep for `shutil.rmtree`."""
-    for command in (("chmod", "-R", "u+rwx"), ("rm", "-rf")):
-        with suppress(OSError, subprocess.TimeoutExpired):
-            subprocess.run(
-                [*command, "--", str(path)],
-                stdin=subprocess.DEVNULL,
-                capture_output=True,
-                timeout=REMOVE_SECONDS,
-                check=False,
-            )
+    _try_on(path, "chmod", "-R", "u+rwx")
+    _try_on(path, "rm", "-rf")
+
+
+def _try_on(path: Path, *command: str) -> None:
+    with suppress(OSError, subprocess.TimeoutExpired):
+        subprocess.run(
+            [*command, "--", str(path)],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=REMOVE_SECONDS,
+            check=False,
+        )
 
 
 def refuse_mounts(path: Path) -> None:

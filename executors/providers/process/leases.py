@@ -22,6 +22,7 @@ from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.files import is_worth_keeping, left_behind
 from cluster_reconciler.executors.node.machine import boot_id, own_pid
 from cluster_reconciler.executors.node.stable_paths import LINK, find_work, move_back
+from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, brought
 from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.providers.process.ended import EndedLogs
 from cluster_reconciler.executors.providers.process.files import (
@@ -49,6 +50,7 @@ from cluster_reconciler.executors.synced import write_synced
 from cluster_reconciler.messages import AttemptIdentity, RunId
 
 SLUG_MAX = 60
+MANY_FILES = 500
 MACHINE_FACTS_S = 5.0
 """The seconds for which this machine's name and hardware details are cached.  They are written into
 each new node directory.
@@ -102,6 +104,13 @@ def _remove_empty_work(path: Path) -> bool:
         if not os.path.islink(f"{path}/{LINK}"):
             os.rmdir(f"{path}/work")
             return True
+    return False
+
+
+def _got_many_files(path: Path) -> bool:
+    """Return whether so many files were copied to the node in `path` that `rm` is worth a start."""
+    with contextlib.suppress(OSError):
+        return any(len(brought(str(path), kind)) >= MANY_FILES for kind in (CODE, INPUTS))
     return False
 
 
@@ -225,9 +234,11 @@ class LeaseDirectories:
             regain(directory)
         refuse_mounts(path)
         lost, names = list[str](), set[str]()
+        is_large = False
         if is_folder(path):
             if not (_remove_empty_work(path) or self._spare_outputs(path)):
                 lost = left_behind(str(path), f"{path}/work")
+                is_large = _got_many_files(path)
             try:
                 names = set(os.listdir(path))
                 self.ended.keep(path, names)
@@ -235,7 +246,9 @@ class LeaseDirectories:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
             # The identity first: after an interruption, the rest does not count as a lease.
             remove_tree(path / "identity.json")
-        if not (remove_flat(path, names - {"identity.json"}) or remove_tree(path)):
+        if not (
+            remove_flat(path, names - {"identity.json"}) or remove_tree(path, is_large=is_large)
+        ):
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)
         with contextlib.suppress(OSError):
             path.parent.rmdir()  # The run's directory, if this was its last lease.

@@ -21,6 +21,7 @@ from cluster_reconciler.executors.providers.process import (
 )
 from cluster_reconciler.executors.providers.process import files as process_files
 from cluster_reconciler.executors.providers.process.files import mounts_at, remove_tree
+from cluster_reconciler.executors.providers.process.leases import MANY_FILES
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseFacts, LocalEndpoint
 from tests.kits.process.process_kit import KIND, Ground
@@ -341,6 +342,22 @@ def test_a_node_whose_folders_have_no_permissions_can_still_be_listed_and_destro
     other = ground.create("n-1")
     assert [ground.destroy(node), ground.destroy(other)] == [True, True]
     assert not node.directory.exists()
+
+
+@pytest.mark.process
+def test_a_node_that_got_many_files_is_removed_by_rm_without_following_links(
+    ground, tmp_path, monkeypatch
+):
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data/precious").touch()
+    node = ground.create()
+    (node.directory / "work/data").symlink_to(tmp_path / "data")
+    (node.directory / "inputs.list").write_text("data\0" * MANY_FILES)
+    with monkeypatch.context() as patch:
+        patch.setattr("shutil.rmtree", Mock())
+        assert ground.destroy(node)
+    assert not node.directory.exists()
+    assert (tmp_path / "data/precious").exists()
 
 
 def test_remove_tree_returns_false_if_the_folder_could_not_be_removed(tmp_path, monkeypatch):
