@@ -417,7 +417,7 @@ class _Present(NamedTuple):
             yield CommandChanged(has_new_requirements=before != after)
         if _differs(old.env_file, now.env_file):
             yield EnvFileChanged()
-        if old.settings and now.settings:
+        if old.settings and now.settings and old.settings != now.settings:
             yield from _changed_settings(old.settings, now.settings)
         # An input that was added or removed changes the command's digest.
         for name, fingerprint in (now.inputs or {}).items():

@@ -432,6 +432,8 @@ def _plain(value: object) -> object:
     `msgspec.to_builtins` is not used, because it would hide values of the wrong type: it turns
     bytes and dates into strings, and sets into lists in arbitrary order.
     """
+    if type(value) is str:  # A `matrix` has thousands.
+        return value
     if isinstance(value, Struct):
         return {field: _field(field, getattr(value, field)) for field in value.__struct_fields__}
     if isinstance(value, dict):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, cached_property
+from operator import itemgetter
 from pathlib import Path
 
 from msgspec import Struct
@@ -163,6 +164,8 @@ class Records:
         """
         self.starts = starts
         self.faults = faults
+        self.sizes: dict[str, dict[str, int]] = {}
+        """The size that each file of records had before it was read, by its folder and name."""
         self._homes = homes
         self._listed = cache(origins.names_in)
         self._real = cache(os.path.realpath)
@@ -183,6 +186,10 @@ class Records:
         others = (other for other in self.starts if other.record.id != record.id)
         self.starts = sorted([*others, start], key=lambda each: each.record.sorts_at)
         self._homes |= {job.id: home for job, home in jobs}
+
+    def is_current(self) -> bool:
+        """Return whether no record was added or removed since these were read."""
+        return all(_files_in(folder, []) == sizes for folder, sizes in self.sizes.items())
 
     def jobs_of(self, run: str) -> list[JobRecord]:
         """Return the jobs of all starts of the run with this name, oldest first."""
@@ -360,9 +367,11 @@ def read(homes: Iterable[str], only: str = "") -> Records:
     faults: list[str] = []
     job_homes: dict[str, str] = {}
     kept: dict[bytes, JobRecord] = {}
+    sizes: dict[str, dict[str, int]] = {}
     for home in {os.path.realpath(home): os.path.abspath(home) for home in homes}.values():
         folder = f"{home}/{origins.RESULTS}"
-        for name in _files_in(folder, faults):
+        sizes[folder] = _files_in(folder, faults)
+        for name in sizes[folder]:
             if only and not re.search(rf"\b{re.escape(only)}(\b|_)", name):
                 continue
             content = read_file(f"{folder}/{name}", None if only else kept)
@@ -385,7 +394,9 @@ def read(homes: Iterable[str], only: str = "") -> Records:
                 start.record = record
                 start.project = project
     ordered = sorted(starts.values(), key=lambda start: (start.record.sorts_at, start.record.id))
-    return Records(ordered, faults, job_homes)
+    records = Records(ordered, faults, job_homes)
+    records.sizes = sizes
+    return records
 
 
 def condition_in(
@@ -406,8 +417,8 @@ def _names_by_inode(folder: str) -> dict[int, str]:
     return {}
 
 
-def _files_in(folder: str, faults: list[str]) -> list[str]:
-    """Return the names of the files of records, the shortest file first.
+def _files_in(folder: str, faults: list[str]) -> dict[str, int]:
+    """Return the size of each file of records by its name, the shortest file first.
 
     A sync tool may keep two versions of a file.  The longer is the newer, so it must be read last.
     """
@@ -420,12 +431,12 @@ def _files_in(folder: str, faults: list[str]) -> list[str]:
     try:
         # A copy from macOS leaves files called `._NAME`.
         names = sorted(n for n in os.listdir(folder) if n.endswith(SUFFIX) and n[0] != ".")
-        return sorted(names, key=size_of)
+        return dict(sorted(((name, size_of(name)) for name in names), key=itemgetter(1)))
     except (FileNotFoundError, NotADirectoryError):
         pass
     except OSError as error:
         faults.append(printable(f"{folder} cannot be read: {error.strerror}"))
-    return []
+    return {}
 
 
 def _guessed_start(name: str, jobs: list[JobRecord]) -> StartRecord:

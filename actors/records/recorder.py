@@ -489,7 +489,8 @@ class Recorder:
         self._use(replace(start, spent=spend.total, is_spent=spend.is_spent) if spend else start)
 
     def _stop(self, state: ClusterState, desired: ExpandedShape, at: datetime) -> None:
-        self._jobs.skip(Lives(state, desired, at, {}).why_skipped)
+        lives = cache(lambda: Lives(state, desired, at, {}))  # Only unfinished jobs need this.
+        self._jobs.skip(lambda name, group: lives().why_skipped(name, group))
         if desired.shape.groups:  # Otherwise the shutdown began under an earlier reconciler.
             wanted = state.nodes.keys() & {*desired.nodes, *desired.stopped}
             jobs = (name for name in sorted(wanted) if _is_job(state.nodes[name]))

@@ -109,7 +109,7 @@ class KeptFiles:
         source = origins.find(folder, job.fetch) if folder in self._filled else folder
         if source is None:
             raise FileNotFoundError(f"{folder} has moved to {origins.EARLIER}/")
-        placed = _bring(source, target, self._label_for(source, job, job.fetch))
+        placed = _bring(source, target, self._corrected_label(origins.read(source), job, job.fetch))
         self._filled.add(placed)
         # Checkpoints, and outputs without an id, are looked for only in their first place.
         if placed != target and not (job.fetch and job.is_settled):
@@ -136,12 +136,14 @@ class KeptFiles:
         return origin_of(job, next(start for start in self._found.starts if job.id in start.jobs))
 
     def _label(self, folder: str, job: JobRecord, fetch: str) -> None:
-        new = self._label_for(folder, job, fetch)
-        if new != origins.read(folder):
+        old = origins.read(folder)
+        if (new := self._corrected_label(old, job, fetch)) != old:
             origins.write(folder, new)
 
-    def _label_for(self, folder: str, job: JobRecord, fetch: str) -> origins.Origin:
-        new = origins.read(folder) or replace(self._origin_of(job), ids=(fetch or job.id,))
+    def _corrected_label(
+        self, old: origins.Origin | None, job: JobRecord, fetch: str
+    ) -> origins.Origin:
+        new = old or replace(self._origin_of(job), ids=(fetch or job.id,))
         if fetch and fetch not in new.ids:  # The folder was recognised by its content.
             new = replace(new, ids=(*new.ids, fetch))
         if new.run == job.run and fetch in {"", new.ids[0]}:

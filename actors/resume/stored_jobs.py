@@ -16,12 +16,7 @@ from cluster_reconciler.actors.records.writer import RecordFile, noted_start
 from cluster_reconciler.actors.resume import advice, gathering
 from cluster_reconciler.actors.resume.keeping import EarlierWork, StoreTrust, keep
 from cluster_reconciler.actors.resume.kept_files import KeptFiles
-from cluster_reconciler.actors.resume.progress import (
-    History,
-    Inform,
-    progress_of,
-    project_folder,
-)
+from cluster_reconciler.actors.resume.progress import Inform, Progress, project_folder
 from cluster_reconciler.actors.resume.refusals import refuse_without_inputs
 from cluster_reconciler.actors.resume.returning_rows import returning_to
 from cluster_reconciler.actors.resume.state_file import stored_in, write_store
@@ -35,18 +30,18 @@ def with_earlier_work(
     folder: RunFolder,
     start: LoadedShape,
     mode: Mode,
-    history: History | None,
+    progress: Progress | None,
     inform: Inform,
     wording: Wording,
 ) -> ClusterShape:
     """Write the results that a start keeps to its state file, and return the shape to start with.
 
-    Pass `history` if a new run begins from the records, and None for a takeover.  Raises
+    Pass `progress` if a new run begins from the records, and None for a takeover.  Raises
     RequestRefused.
     """
-    if not (mode.resumes and history):
+    if not (mode.resumes and progress):
         return _take_over(folder, start, mode, inform, wording)
-    progress = progress_of(start, mode, inform, history)
+    history = progress.history
     if not history.starts:
         return start.shape
     if mode is Mode.FAILED:

@@ -131,7 +131,7 @@ class RunningCluster(Orders):
         self._actor.watch(self._calls.driver_died)
 
     def _before_drain(self) -> None:
-        if not self.is_draining and self._driver.desired.lives:
+        if self._driver.desired.lives and not (self.is_draining or self.internals.last_jobs):
             with suppress(ClusterError):  # The drain meets the same error, and reports it.
                 self.internals.last_jobs = self.internals.moment(
                     partial(self.status, details=False)

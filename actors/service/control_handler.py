@@ -69,6 +69,11 @@ _Change = _Order | protocol.Price | protocol.Plan | protocol.Again | protocol.Ap
 _OfExec = protocol.Resolve | protocol.Open
 
 
+def _pause_after(began: float) -> float:
+    """Return the seconds until work that began at this time, and has just ended, is due again."""
+    return min(30.0, 50 * (monotonic() - began))
+
+
 class ControlHandler:
     """Answers commands such as `status` and `scale`, and saves the run's status, events and logs.
 
@@ -162,7 +167,7 @@ class ControlHandler:
         desired = self._desired
         if desired and (generation := desired.cluster.internals.generation) != self._generation:
             self._generation = generation
-            for group in (*desired.file.shape.groups, *desired.cluster.shape.groups):
+            for group in (*desired.file.shape.groups, *desired.cluster.internals.shape.groups):
                 self._has_jobs[group.group_id] = group.boot.is_job
         return self._has_jobs.get(group_of(node), True)
 
@@ -181,8 +186,10 @@ class ControlHandler:
         scalars = ScalarsFollower(self._run.folder.path, recorder, self._journal.flush)
         self._scalars = scalars
         self._started.set()
+        began = monotonic()
         self._store_status()
-        for work in (lambda: self._record(events), self._tick, lambda: scalars.run(self._closed)):
+        tick = partial(self._tick, began + _pause_after(began))
+        for work in (lambda: self._record(events), tick, lambda: scalars.run(self._closed)):
             thread = threading.Thread(target=work, name="journal", daemon=True)
             thread.start()
             self._threads.append(thread)
@@ -262,8 +269,9 @@ class ControlHandler:
         self._has_news = True
         self._has_new_result = self._has_new_result or event.kind is EventKind.RESULT
 
-    def _tick(self) -> None:
-        due, callers = 0.0, Callers()
+    def _tick(self, due: float) -> None:
+        """Do the periodic work.  The run's folder is first brought up to date at the time `due`."""
+        callers = Callers()
         while not self._closed.wait(TICK_S):
             self._journal.flush()
             desired = self._desired
@@ -285,7 +293,7 @@ class ControlHandler:
             if self._run.folder.is_ending() and not (desired and desired.is_spent):
                 self._end()
             self._store_status()
-            due = began + max(1.0, min(30.0, 50 * (monotonic() - began)))
+            due = began + max(1.0, _pause_after(began))
 
     def _store_status(self) -> None:
         """Write the status to the run's folder if it has changed.

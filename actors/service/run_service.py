@@ -86,6 +86,8 @@ class RunSettings(Struct, frozen=True, kw_only=True):
     """
     in_program: bool = False
     """Whether the run is served from a Python program, which decides when it ends."""
+    reports_nodes: bool = True
+    """Whether anybody sees the last status of the nodes, for which every provider is asked."""
     keep: bool = False
     """Whether the run stays up after its jobs have ended."""
     mode: Mode = Mode.PLAIN
@@ -136,6 +138,8 @@ class RunService:
         """
         self._late_readers: set[str] = set()
         """The providers that can read a node's last output even after its machine has ended."""
+        self.is_new_run = False
+        """Whether the run begins now, and so has no failed jobs from an earlier reconciler."""
         self.repeats: str | None = None
         """A warning that the previous run already spent this same budget, or None.  If it is set,
         the user must confirm the start explicitly.
@@ -307,6 +311,10 @@ class RunService:
     def report(self, text: str) -> None:
         """Tell the user something about the start or the end, and add it to the run's events."""
         self.tell(printable(text))
+        self.note(text)
+
+    def note(self, text: str) -> None:
+        """Add something that the user was told to the run's events."""
         if self._handler is not None:
             self._handler.note(text)
 
@@ -326,7 +334,7 @@ class RunService:
         is_managed = settings.in_program or (settings.background and not settings.is_detached)
         desired.provisioning.goes_on = is_managed or bool(desired.cluster.found) or self._has_worked
         shape = desired.cluster.internals.shape
-        if settings.mode.resumes and not self._is_sealed and has_jobs(shape):
+        if settings.mode.resumes and not (self.is_new_run or self._is_sealed) and has_jobs(shape):
             desired.cluster.rerun_failed()  # Those of a stored run that was taken over.
         if self._run is not None:
             desired.cluster.internals.hosts.serve(self.hint, self._run.folder.is_hurried)
@@ -402,6 +410,7 @@ class RunService:
             if not self.phase.advance(Phase.SEALED):
                 return
             before = cluster.internals.moment(partial(cluster.status, details=False))
+            cluster.internals.last_jobs = before  # The drain need not ask for it again.
             seen = before.status or cluster.status(details=False)
             status = view_of_run(self._info(desired), desired, before.desired.shape, seen)
             self._keep_results(at_the_end(status, before))

@@ -5,7 +5,7 @@ that thread in `_tasks`.  A task that returns a `RunEnd` ends the run.
 """
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import timedelta
@@ -346,11 +346,13 @@ class Supervisor:
         if isinstance(outcome, RunStatus):
             self.results = outcome
             return RunEnd.COMPLETED
+        # Only the latest events are kept for a late reader, and each kept result is one.
+        events = self._cluster.internals.subscriptions.gathered()
         service.begin(self._desired)
         caller.started(self._desired)
         # Do not print the leftover machines: the log has already reported them.
         self.reporter.note(leftovers=tuple(map(errors.named_leftover, self._cluster.leftovers)))
-        self._events = self._submit(Future.result, self._hear_events)
+        self._events = self._submit(Future.result, self._hear_events, events)
         self._await_convergence()
         if self._watcher is not None:
             applied = partial(self._tasks.put, self._await_convergence)
@@ -446,7 +448,7 @@ class Supervisor:
         future.add_done_callback(lambda done: self._tasks.put(partial(then, done)))
         return future
 
-    def _hear_events(self) -> None:
+    def _hear_events(self, events: Iterable[ClusterEvent]) -> None:
         """Read the cluster's events in a loop, and dispatch each to its handlers.  This runs on a
         worker thread.
 
@@ -454,7 +456,7 @@ class Supervisor:
         """
         cluster = self._cluster
         failures = Failures()
-        for event in cluster.internals.subscriptions.gathered():
+        for event in events:
             if not self.service.outcome.is_noise(event):
                 self._listener.event(event)
             self._limit.hear(event)
@@ -639,7 +641,7 @@ class Supervisor:
         with suppress(errors.ClusterError):  # The drain meets the same error, and reports it.
             self.service.seal(self._desired)
         self._announce_drain(limit)
-        if self.reporter.report.counts is None:
+        if self._settings.reports_nodes and self.reporter.report.counts is None:
             with suppress(Exception):  # As above.
                 before = cluster.internals.before_drain
                 if before and before.status:

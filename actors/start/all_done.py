@@ -1,5 +1,7 @@
 """Finds out from the records whether a resumed start has nothing to do."""
 
+from pathlib import Path
+
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -32,16 +34,49 @@ class AllDone(Struct, frozen=True):
     progress: Progress
 
 
-def all_done(loaded: LoadedShape, mode: Mode, inform: Inform) -> AllDone | None:
-    """Return the last run's results if it has ended and `mode` would run no job, or else None."""
+class Judgement(Struct, frozen=True):
+    """The verdicts on a run that has ended with a result for each task.
+
+    They are made before the run is locked.  If they leave work, the start goes on from them.
+    """
+
+    progress: Progress
+    lines: list[str]
+    """What the user was told meanwhile, such as warnings of damaged records."""
+    ended: list[Path]
+    """The folders of the runs that had ended before the records were read."""
+
+    def is_current(self) -> bool:
+        """Return whether no other start has come in between, not even one without records."""
+        return self.ended == _ended_folders() and self.progress.history.found.is_current()
+
+
+def judge_ended_run(loaded: LoadedShape, mode: Mode, inform: Inform) -> Judgement | None:
+    """Judge the last run's results, or return None unless it has ended with all of them."""
     if folders_with_id(loaded.shape.run_id):
         return None
+    ended = _ended_folders()
     history = history_of(loaded)
     if not _has_every_result(history, loaded):
         return None
-    progress = progress_of(loaded, mode, lambda line: inform(printable(line)), history)
+    lines: list[str] = []
+
+    def tell(line: str) -> None:
+        lines.append(line)
+        inform(printable(line))
+
+    return Judgement(progress_of(loaded, mode, tell, history), lines, ended)
+
+
+def _ended_folders() -> list[Path]:
+    return [past.path for past in ended_runs()]
+
+
+def all_done(loaded: LoadedShape, mode: Mode, progress: Progress) -> AllDone | None:
+    """Return the results of the judged run if `mode` would run no job, or else None."""
     if progress.to_run(mode):
         return None
+    history = progress.history
     last = history.starts[-1]
     status = with_assessment(RecordedSource(history.found, last).results(), progress.assessment)
     for past in ended_runs():

@@ -25,7 +25,7 @@ from cluster_reconciler.actors.resume.progress import Inform, history_of
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.service import run_identity, spent_budget
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.start.all_done import AllDone, all_done
+from cluster_reconciler.actors.start.all_done import AllDone, Judgement, all_done, judge_ended_run
 from cluster_reconciler.actors.start.program_notes import ProgramNotes, read_notes
 from cluster_reconciler.actors.start.table import Fact, Way
 from cluster_reconciler.actors.store.file import Stored
@@ -60,7 +60,11 @@ class LastRun:
     is looked up when it is first needed.  Make a new object after anything has changed.
     """
 
-    def __init__(self, request: StartRequest, folder: RunFolder) -> None:
+    def __init__(
+        self, request: StartRequest, folder: RunFolder, judgement: Judgement | None = None
+    ) -> None:
+        self.judgement = judgement
+        """The verdicts that this look or an earlier one has made.  They may be out of date."""
         self.request = request
         self.loaded = request.loaded
         self.folder = folder
@@ -139,7 +143,9 @@ class LastRun:
     @cached_property
     def all_done(self) -> AllDone | None:
         """Return the recorded results, if they leave this start nothing to do."""
-        return all_done(self.loaded, self.request.mode, self.request.inform)
+        mode = self.request.mode
+        self.judgement = judge_ended_run(self.loaded, mode, self.request.inform)
+        return all_done(self.loaded, mode, self.judgement.progress) if self.judgement else None
 
     @cached_property
     def why_same_budget(self) -> str | None:

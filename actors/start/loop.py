@@ -21,11 +21,12 @@ def follow_table(
 
     `find_folder` is called for each look, because the end of a run moves its folder.
     """
-    row = None
+    row = judgement = None
     while True:
-        last = LastRun(request, find_folder())
+        last = LastRun(request, find_folder(), judgement)
         row = next_row(request.way, request.mode, last, after=row)
         if isinstance(row.step, StartRefusal):
             raise error_for(row.step, last)
         if (outcome := actions[row.step](last)) is not None:
             return outcome
+        judgement = last.judgement

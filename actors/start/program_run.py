@@ -12,7 +12,7 @@ from cluster_reconciler.actors.control.run_dir.folder import Origin, RunFolder
 from cluster_reconciler.actors.control.run_dir.projects import full_name, inode_of
 from cluster_reconciler.actors.resume.advice import plain_start_warnings
 from cluster_reconciler.actors.resume.mending import follow_move, mend_store
-from cluster_reconciler.actors.resume.progress import History, project_folder
+from cluster_reconciler.actors.resume.progress import Progress, progress_of, project_folder
 from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
@@ -134,7 +134,8 @@ class Preparation:
         mode = self._request.mode
         if not mode.resumes:
             return self._loaded.shape
-        return self._with_earlier_work(checked_history(self._loaded, mode, ARGUMENTS))
+        history = checked_history(self._loaded, mode, ARGUMENTS)
+        return self._with_earlier_work(progress_of(self._loaded, mode, inform, history))
 
     def _take_over(self, last: LastRun) -> ClusterShape:
         if not self._request.mode.resumes:
@@ -144,9 +145,9 @@ class Preparation:
             self._loaded = replace(self._loaded, shape=shape)
         return self._with_earlier_work(None)
 
-    def _with_earlier_work(self, history: History | None) -> ClusterShape:
+    def _with_earlier_work(self, progress: Progress | None) -> ClusterShape:
         mode = self._request.mode
-        return with_earlier_work(self._folder, self._loaded, mode, history, inform, ARGUMENTS)
+        return with_earlier_work(self._folder, self._loaded, mode, progress, inform, ARGUMENTS)
 
 
 def _follow_move(last: LastRun) -> None:

@@ -9,8 +9,8 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.resume.progress import History
-from cluster_reconciler.actors.resume.refusals import checked_history
+from cluster_reconciler.actors.resume.progress import Progress, progress_of
+from cluster_reconciler.actors.resume.refusals import check_budget, checked_history
 from cluster_reconciler.actors.resume.stored_jobs import with_earlier_work
 from cluster_reconciler.actors.service import run_identity
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
@@ -149,17 +149,29 @@ class _OwnStart:
 
     def _begin(self, last: LastRun) -> DesiredShape:
         request = self._request
-        history = None
-        if request.mode.resumes:
-            history = checked_history(request.loaded, request.mode, request.wording)
+        self._service.is_new_run = True
         self._service.repeats = last.why_same_budget
-        return self._start(history)
+        return self._start(self._progress(last) if request.mode.resumes else None)
 
-    def _start(self, history: History | None) -> DesiredShape:
+    def _progress(self, last: LastRun) -> Progress:
+        """Judge the earlier results, unless the look for a start without work has just done so."""
+        request = self._request
+        judged = last.judgement
+        if judged and self._to_run.shape == request.loaded.shape and judged.is_current():
+            check_budget(
+                request.loaded.shape, judged.progress.history, request.mode, request.wording
+            )
+            for line in judged.lines:
+                self._service.note(line)
+            return judged.progress
+        history = checked_history(request.loaded, request.mode, request.wording)
+        return progress_of(self._to_run, request.mode, self._service.report, history)
+
+    def _start(self, progress: Progress | None) -> DesiredShape:
         service = self._service
         request = self._request
         folder = service.stored.folder
         shape = with_earlier_work(
-            folder, self._to_run, request.mode, history, service.report, request.wording
+            folder, self._to_run, request.mode, progress, service.report, request.wording
         )
         return service.start(self._file, replace(self._to_run, shape=shape), self._start_cluster)

@@ -109,6 +109,7 @@ def _settings(options: Options) -> RunSettings:
         stays=bool(options.watch or options.metrics or options.trace),
         takes_over=options.run,
         only_takes_over=options.only_takes_over,
+        reports_nodes=options.json or options.once,
         keep=options.keep,
         mode=mode_of(options),
     )
