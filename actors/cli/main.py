@@ -42,6 +42,7 @@ def main(
     exit_now: Callable[[int], object] | None = None,
     imported: Callable[[], object] = bool,
     choose: Callable[[Options], Verb | None] | None = None,
+    may_fork: bool = False,
 ) -> int:
     """Run the command-line program with `arguments` (by default `sys.argv`), and return its exit
     code.
@@ -52,12 +53,15 @@ def main(
     - `imported()` is called once the subcommand's module has been imported.
     - `choose(options)` may return a function to run in place of the subcommand.  The default
       forwards the subcommand to a controller host if the run is managed there.
+
+    With `may_fork`, `up -d` forks its reconciler, and this function returns in that process too.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
     prepare_streams()
     output = Output(colour="--no-color" not in words)
     try:
-        code = _run(words, output, imported, choose or partial(verb_for, words))
+        rerun = partial(main, exit_now=exit_now, imported=imported) if may_fork else None
+        code = _run(words, output, imported, choose or partial(verb_for, words), rerun)
     except SystemExit:  # argparse has printed the help.
         return exit_codes.DONE
     except WrongUsage as wrong:
@@ -89,6 +93,7 @@ def _run(
     output: Output,
     imported: Callable[[], object],
     choose: Callable[[Options], Verb | None],
+    run_in_fork: Callable[[list[str]], int] | None,
 ) -> int:
     parser = make_parser(only=words[0] if words and words[0] in VERBS else None)
     for subparser in (parser, *parser.verbs.values()):
@@ -107,12 +112,33 @@ def _run(
     elif options.verb not in _WITHOUT_STATE and (refusal := _state_refusal(options)):
         return report(RequestRefused(refusal), options, output)
     else:
-        verb = choose(options) or _own_verb(options.verb, options)
-        imported()
-        if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:  # See `program`.
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-        return verb(options, output)
+        forwarding = choose(options)
+        verb = forwarding or _own_verb(options.verb, options)
+        call = partial(_call, verb, options, output, imported)
+        # Not for `run`: `ps` would show its command line, which may hold secrets, until the end.
+        if run_in_fork and not forwarding and options.verb == "up" and options.detach:
+            return _with_spare(call, run_in_fork)
+        return call()
     return exit_codes.DONE
+
+
+def _call(verb: Verb, options: Options, output: Output, imported: Callable[[], object]) -> int:
+    imported()
+    if signal.getsignal(signal.SIGINT) == signal.SIG_DFL:  # See `program`.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    return verb(options, output)
+
+
+def _with_spare(call: Callable[[], int], run_in_fork: Callable[[list[str]], int]) -> int:
+    """Call the subcommand with a spare process at hand, which runs the reconciler if needed."""
+    from cluster_reconciler.actors.control.client import launch, spare  # noqa: PLC0415  # slow
+
+    if order := spare.fork():
+        return run_in_fork(launch.service_words(*order))
+    try:
+        return call()
+    finally:
+        spare.dismiss()
 
 
 def _state_refusal(options: Options) -> str:

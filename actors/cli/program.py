@@ -37,7 +37,7 @@ def run() -> int:
     from cluster_reconciler.actors.cli.exit_codes import after_signal  # noqa: PLC0415  # see above
     from cluster_reconciler.actors.cli.main import main  # noqa: PLC0415
 
-    code = main(exit_now=os._exit, imported=resume_collecting)
+    code = main(exit_now=os._exit, imported=resume_collecting, may_fork=True)
     if code == after_signal(signal.SIGINT):
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.raise_signal(signal.SIGINT)

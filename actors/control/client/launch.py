@@ -15,6 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from cluster_reconciler.actors.control.api.reports import ErrorReport, Quote
+from cluster_reconciler.actors.control.client import spare
 from cluster_reconciler.actors.control.errors import ControlError, RequestRefused
 from cluster_reconciler.executors.redaction import handed_over
 
@@ -48,28 +49,16 @@ class Launch:
 
     def __init__(self, arguments: Sequence[str]) -> None:
         """Start the reconciler with these options of `up`.  Raises OSError."""
-        self._socket, theirs = socket.socketpair()
-        nowhere, secrets = subprocess.DEVNULL, handed_over.HELD
-        arguments = ["--handed-over", *arguments] if secrets else arguments
-        try:
-            self._process = subprocess.Popen(
-                [*PROGRAM, "up", "--service", f"--report-to={theirs.fileno()}", *arguments],
-                stdin=subprocess.PIPE if secrets else nowhere,
-                stdout=nowhere,
-                stderr=nowhere,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,
-            )
-        except BaseException:
-            self._socket.close()
-            raise
-        finally:
-            theirs.close()
-        if self._process.stdin:
-            with suppress(OSError), self._process.stdin as pipe:  # `error` tells of an early end.
-                pipe.write(json.dumps(msgspec.to_builtins(secrets)).encode())
-        self.pid = self._process.pid
-        threading.Thread(target=self._process.wait, name="reconciler", daemon=True).start()
+        if not handed_over.HELD and (forked := spare.take()):
+            forked.begin(arguments)
+            self._socket = forked.channel
+            self.pid = forked.pid
+            reap: Callable[[], object] = forked.wait
+        else:
+            self._socket, process = _spawn(arguments)
+            self.pid = process.pid
+            reap = process.wait
+        threading.Thread(target=reap, name="reconciler", daemon=True).start()
 
     def error(self, seconds: float, agree: Callable[[Quote], None] = lambda _: None) -> str | None:
         """Wait up to `seconds` for the background reconciler to start, and return its error message
@@ -104,6 +93,36 @@ class Launch:
         with selectors.DefaultSelector() as waiting:
             waiting.register(self._socket, selectors.EVENT_READ)
             return bool(waiting.select(min(max(0.0, seconds), 3600)))
+
+
+def service_words(report_to: int, arguments: Sequence[str]) -> list[str]:
+    """Return the command line of a reconciler that reports its start on this descriptor."""
+    return ["up", "--service", f"--report-to={report_to}", *arguments]
+
+
+def _spawn(arguments: Sequence[str]) -> tuple[socket.socket, subprocess.Popen[bytes]]:
+    """Start a reconciler as a new program, and return a socket to it, and its process."""
+    ours, theirs = socket.socketpair()
+    nowhere, secrets = subprocess.DEVNULL, handed_over.HELD
+    arguments = ["--handed-over", *arguments] if secrets else arguments
+    try:
+        process = subprocess.Popen(
+            [*PROGRAM, *service_words(theirs.fileno(), arguments)],
+            stdin=subprocess.PIPE if secrets else nowhere,
+            stdout=nowhere,
+            stderr=nowhere,
+            pass_fds=[theirs.fileno()],
+            start_new_session=True,
+        )
+    except BaseException:
+        ours.close()
+        raise
+    finally:
+        theirs.close()
+    if process.stdin:
+        with suppress(OSError), process.stdin as pipe:  # `Launch.error` tells of an early end.
+            pipe.write(json.dumps(msgspec.to_builtins(secrets)).encode())
+    return ours, process
 
 
 def take_secrets() -> None:
