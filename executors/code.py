@@ -31,6 +31,7 @@ from cluster_reconciler.executors.copied_files import (
     raise_if_set,
 )
 from cluster_reconciler.executors.fingerprints import Content, Reading
+from cluster_reconciler.executors.fingerprints import tree_in as tree_in  # noqa: PLC0414
 from cluster_reconciler.executors.node.trees.delivery import copy_file, is_folder
 from cluster_reconciler.executors.node.trees.listing import (
     Changed,
@@ -66,20 +67,6 @@ def fingerprint(folder: Folder, left_out: Sequence[str] = (), *, stop: Event | N
 def fingerprint_in(name: str) -> str:
     """Return the content hash that is part of a code snapshot's file name or path."""
     return os.path.basename(name).removesuffix(SUFFIX)
-
-
-def tree_in(
-    folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
-) -> tuple[str, Tree]:
-    """Scan the files of `folder` that are copied to nodes, and return `(overall hash, file list)`.
-
-    Each file's `key` in the list is the hash of its content.  `left_out` says which paths to
-    exclude.
-    """
-    with explained():
-        paths = paths_in(folder, left_out, stop=stop)
-        reading = fingerprints.read(os.path.abspath(folder), paths, stop)
-        return reading.fingerprint(), reading.tree
 
 
 def frozen_tree_in(

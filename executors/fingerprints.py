@@ -11,13 +11,13 @@ import os
 import re
 import stat
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache
 from threading import Event, Lock
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.copied_files import raise_if_set
+from cluster_reconciler.executors.copied_files import Folder, explained, paths_in, raise_if_set
 from cluster_reconciler.executors.node.trees.listing import (
     PIECE_BYTES,
     Entry,
@@ -102,6 +102,20 @@ class Reading(Struct, frozen=True):
             if not (is_like and (shapes is None or os.path.join(real, entry.path) in shapes)):
                 total.add(entry.path, entry.mode, content.digest)
         return total.end()
+
+
+def tree_in(
+    folder: Folder, left_out: Sequence[str] = (), *, stop: Event | None = None
+) -> tuple[str, Tree]:
+    """Scan the files of `folder` that are copied to nodes, and return `(overall hash, file list)`.
+
+    Each file's `key` in the list is the hash of its content.  `left_out` says which paths to
+    exclude.  Raises ProviderError.
+    """
+    with explained():
+        paths = paths_in(folder, left_out, stop=stop)
+        reading = read(os.path.abspath(folder), paths, stop)
+        return reading.fingerprint(), reading.tree
 
 
 def read(

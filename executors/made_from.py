@@ -18,7 +18,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.executors import code, fingerprints, listings, workdir_code
+from cluster_reconciler.executors import fingerprints, listings, workdir_code
 from cluster_reconciler.executors.input_hashes import (
     UNREADABLE,
     HashedInput,
@@ -425,6 +425,8 @@ class Fingerprinter:
 
     def _code(self, sources: Sources, snapshot: str) -> str | None:
         if snapshot:
+            from cluster_reconciler.executors import code  # noqa: PLC0415  # only a reconciler has any
+
             name = code.fingerprint_in(snapshot)
             if name not in self._listings:
                 with suppress(ProviderError):
@@ -434,7 +436,7 @@ class Fingerprinter:
             return None if sources.has_workdir else ""
         with suppress(ProviderError, ValueError):
             started_files.recall()
-            name, tree = code.tree_in(sources.copy, sources.left_out, stop=self._stop)
+            name, tree = fingerprints.tree_in(sources.copy, sources.left_out, stop=self._stop)
             listing = _listing_of(tree, sources.copy)
             self._remember(name, listing)
             self._report_own_output(sources.copy, listing)

@@ -47,7 +47,9 @@ def run() -> int:
 def resume_collecting() -> None:
     """Turn garbage collection back on, once the imports are done."""
     gc.freeze()  # Modules live until the end, so collections need not visit them again.
-    if sys.argv[1:2] != ["results"]:  # It ends at once, and keeps nearly all that it reads.
+    # These end at once, import more as they go, and keep nearly all that they read.
+    is_brief = sys.argv[1:2] == ["results"] or sys.argv[1:] == ["status"]
+    if not is_brief:
         gc.enable()
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from itertools import islice
 from math import isnan
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from cluster_reconciler.actors.cli import exit_codes
 from cluster_reconciler.actors.cli.output import aligned
@@ -18,12 +18,15 @@ from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lin
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import files_of, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.summaries import JobRow, Judged, Summaries
+from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.system.text import printable
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.matrix import row_text
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.control.run_dir.summaries import JobRow
 
 ROWS_MAX = 20
 """The most jobs that the results table lists individually.  With more, jobs of the same group and
@@ -41,7 +44,7 @@ _COLUMNS = ("NODE", "STATE", "EXIT CODE", "DURATION", "OUTPUTS")
 
 
 def result_lines(
-    status: RunStatus, *, condensed: bool = True, numbers: Mapping[str, JobRow] | None = None
+    status: RunStatus, *, condensed: bool = True, numbers: Mapping[str, "JobRow"] | None = None
 ) -> Iterator[str]:
     """Yield the lines of a table of the jobs, with the cause below each failed job.
 
@@ -79,20 +82,20 @@ def result_text(status: RunStatus) -> str:
     return "\n".join([*lines, tally(node.state for node in jobs_of(status))])
 
 
-def _numbers_of(status: RunStatus) -> dict[str, JobRow]:
+def _numbers_of(status: RunStatus) -> dict[str, "JobRow"]:
     if not any(group.has_numbers for group in status.groups):
         return {}
-    from cluster_reconciler.actors.control.run_dir import recorded  # noqa: PLC0415  # slow
+    from cluster_reconciler.actors.control.run_dir import recorded, summaries  # noqa: PLC0415  # slow
 
     files = Connection(files_of(status.run), None, polls=True).readable()
     if isinstance(files, RunFolder) and not files.path.exists():
         return {}  # Without the run's records, a secret among the numbers would not be masked.
     judged = Judged(status, logs=recorded.kept_logs(files))
-    rows = Summaries().rows(judged, jobs_of(status), files)
+    rows = summaries.Summaries().rows(judged, jobs_of(status), files)
     return {row.node: row for row in rows if row.age is None}
 
 
-def by_metric(numbers: Mapping[str, JobRow]) -> dict[str, dict[str, float]]:
+def by_metric(numbers: Mapping[str, "JobRow"]) -> dict[str, dict[str, float]]:
     """Return each metric's value by node name, without texts and repeated settings."""
     metrics: dict[str, dict[str, float]] = {}
     for row in numbers.values():
@@ -109,7 +112,7 @@ def range_text(values: Iterable[float]) -> str:
     return " to ".join(dict.fromkeys(f"{n:.6g}" for n in ordered[:1] + ordered[-1:])) or "-"
 
 
-def _notes_on(jobs: Sequence[NodeView], numbers: Mapping[str, JobRow]) -> Iterator[str]:
+def _notes_on(jobs: Sequence[NodeView], numbers: Mapping[str, "JobRow"]) -> Iterator[str]:
     """Yield a line for each distinct reason why numbers are missing or inexact."""
     nodes: dict[str, list[str]] = {}
     for job in (job for job in jobs if job.node in numbers):

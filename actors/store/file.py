@@ -26,6 +26,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.store.version import VERSION, too_new
 from cluster_reconciler.decider.account import HOUR, Bill
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.state import Gathering, ManagedNode
@@ -46,10 +47,6 @@ from cluster_reconciler.messages.addresses import Addresses
 from cluster_reconciler.messages.matrix import Row, Rows
 from cluster_reconciler.messages.money import MARGIN, UNTIL_SPENT
 
-VERSION = 7
-"""The newest format version of the state file that this release can read.  Each file is written
-with the lowest version that can express its content.
-"""
 RESTING_MANY = 50
 _CHANGE = re.compile(rb'\{"version":\d+,"checksum":.*?"series":"\w+"\}')
 
@@ -60,14 +57,6 @@ class StoreRefused(PicklableError):
 
 class StoreTooNew(StoreRefused):
     """A newer release wrote the state file.  Ignoring the file could destroy healthy machines."""
-
-
-def too_new(file: object, found: int, known: int) -> str:
-    """Return the error message for a file whose format is newer than this release can read."""
-    return (
-        f"{file} was written by a newer release (format {found}; this one reads format {known}), "
-        "so the run is left as it is; upgrade cluster-reconciler"
-    )
 
 
 class StoredAttempt(Struct, frozen=True, gc=False, omit_defaults=True):

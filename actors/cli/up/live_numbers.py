@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import RunInfo
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.summaries import JobRow, Judged, Summaries
+from cluster_reconciler.actors.control.run_dir.judged import Judged
+from cluster_reconciler.actors.control.run_dir.summaries import JobRow, Summaries
 from cluster_reconciler.actors.logs.scalars import Printed
 from cluster_reconciler.actors.records.summary import summary_of
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from time import monotonic
 
 import msgspec
@@ -284,6 +283,8 @@ def socket_path(folder: Path) -> Iterator[str]:
         elif sys.platform == "linux":
             yield f"/proc/self/fd/{descriptor}/socket"
         else:  # A link in a private folder.  TMPDIR may be too long itself.
+            from tempfile import TemporaryDirectory  # noqa: PLC0415  # slow
+
             short = cleanup.enter_context(TemporaryDirectory(dir="/tmp"))
             os.symlink(folder.absolute(), f"{short}/run")
             yield f"{short}/run/socket"

@@ -10,8 +10,8 @@ from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.reader import Reader
 from cluster_reconciler.actors.control.errors import ControlError, NoAnswer
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
+from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles, StoredSource, saved_source
-from cluster_reconciler.actors.control.run_dir.summaries import Judged
 
 LookUp = Callable[[Connection, RunStatus, bool], RunStatus]
 """Adds to a status what has happened while no reconciler ran, given whether details are wanted."""

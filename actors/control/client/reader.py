@@ -8,7 +8,8 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Protocol, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -18,10 +19,13 @@ from cluster_reconciler.actors.control.api.reports import LogLine, NodeView, Run
 from cluster_reconciler.actors.control.api.result_table import ResultTable
 from cluster_reconciler.actors.control.client.tables import arranged, names_in
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
-from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
 from cluster_reconciler.actors.logs.journal import EventReader, OutputReader, by_time
 from cluster_reconciler.messages import Step
+
+if TYPE_CHECKING:
+    from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 
 LAST_LINES = 10
 FOLLOW_S = 0.1
@@ -69,7 +73,12 @@ class Reader:
 
     def __init__(self, source: Source) -> None:
         self.source = source
-        self._summaries = Summaries()
+
+    @cached_property
+    def _summaries(self) -> "Summaries":
+        from cluster_reconciler.actors.control.run_dir import summaries  # noqa: PLC0415  # slow
+
+        return summaries.Summaries()
 
     def judged(self, status: RunStatus) -> Judged:
         """Complete a status of this run with the verdicts on its results."""

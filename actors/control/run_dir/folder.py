@@ -32,6 +32,7 @@ from cluster_reconciler.actors.control.run_dir.projects import (
     moved_file,
     project_of,
 )
+from cluster_reconciler.actors.store import version as store_version
 from cluster_reconciler.executors.node.machine import boot_id, reopen
 from cluster_reconciler.executors.node.trust import make_private
 from cluster_reconciler.executors.outages import Unchecked
@@ -380,12 +381,10 @@ class RunFolder:
 
         The caller must not modify such a run.
         """
-        from cluster_reconciler.actors.store import file as store  # noqa: PLC0415  # slow
-
-        for name, known in ("run.json", VERSION), (self.store.name, store.VERSION):
+        for name, known in ("run.json", VERSION), (self.store.name, store_version.VERSION):
             stored = self._read(name, _Versioned)
             if stored and stored.version > known:
-                return store.too_new(self.path / name, stored.version, known)
+                return store_version.too_new(self.path / name, stored.version, known)
         return None
 
     def _read(self, name: str, kind: type[T]) -> T | None:

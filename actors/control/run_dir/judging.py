@@ -15,10 +15,10 @@ from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.archive import is_archived
 from cluster_reconciler.actors.control.run_dir.found import admitted
 from cluster_reconciler.actors.control.run_dir.intake import take_in
+from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.recorded import kept_logs, records_of, start_of
 from cluster_reconciler.actors.control.run_dir.results import with_accounts
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
-from cluster_reconciler.actors.control.run_dir.summaries import Judged
 from cluster_reconciler.actors.logs.scalars import Printed
 from cluster_reconciler.actors.records.groups import sources_in
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group

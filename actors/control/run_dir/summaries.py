@@ -11,7 +11,6 @@ from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import cache
 from itertools import islice
-from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,6 +27,7 @@ from cluster_reconciler.actors.control.api.result_table import (
     job_name,
 )
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
+from cluster_reconciler.actors.control.run_dir.judged import Judged
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
 from cluster_reconciler.actors.control.run_dir.stored import RunFiles
 from cluster_reconciler.actors.logs.journal import output_folder
@@ -52,23 +52,6 @@ _ENDED = {"succeeded", "failed", "stopped", "cancelled"}
 _WAITING = {"queued", "skipped", "setup"}
 """The states in which any numbers of a job are those of an earlier execution."""
 _Jobs = Sequence[tuple[NodeView, GroupView]]
-
-
-class Judged(Struct, frozen=True):
-    """A run's status with out-of-date results marked, and the metrics that its jobs reported."""
-
-    status: RunStatus
-    summaries: dict[str, Summary] = {}
-    """The recorded summaries, by node name.  Each counts if its file is gone, or it has a fault."""
-    warnings: tuple[str, ...] = ()
-    logs: dict[str, Path] = {}
-    """The folders of the logs that are no longer in the run's folder, by node name."""
-    printed: dict[str, Printed] = {}
-    """The recorded `scalars`, by node name.  They count if the log is gone."""
-    absent_summaries: dict[str, str] = {}
-    """The `absent_summary` of the records that are only in memory, by node name."""
-    is_complete: bool = False
-    """Whether `summaries` stands for all ended jobs, whose files and records then stay unread."""
 
 
 class JobRow(Struct, frozen=True, gc=False):

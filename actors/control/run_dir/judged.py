@@ -1,0 +1,29 @@
+"""A status together with what the records add to it."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.control.api.reports import RunStatus
+
+if TYPE_CHECKING:  # They are slow to import, and the status of a reconciler needs neither.
+    from cluster_reconciler.actors.logs.scalars import Printed
+    from cluster_reconciler.actors.records.summary import Summary
+
+
+class Judged(Struct, frozen=True):
+    """A run's status with out-of-date results marked, and the metrics that its jobs reported."""
+
+    status: RunStatus
+    summaries: "dict[str, Summary]" = {}
+    """The recorded summaries, by node name.  Each counts if its file is gone, or it has a fault."""
+    warnings: tuple[str, ...] = ()
+    logs: dict[str, Path] = {}
+    """The folders of the logs that are no longer in the run's folder, by node name."""
+    printed: "dict[str, Printed]" = {}
+    """The recorded `scalars`, by node name.  They count if the log is gone."""
+    absent_summaries: dict[str, str] = {}
+    """The `absent_summary` of the records that are only in memory, by node name."""
+    is_complete: bool = False
+    """Whether `summaries` stands for all ended jobs, whose files and records then stay unread."""
