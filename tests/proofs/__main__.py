@@ -179,6 +179,9 @@ PROOFS = {
     "live-costs": Proof("what the summaries of running jobs cost", "tests.proofs.live_costs"),
     "job-costs": Proof("what gangs and the plans of jobs cost", "tests.proofs.job_costs"),
     "call-costs": Proof("calls of functions, in turns with submitit", "tests.proofs.call_costs"),
+    "command-costs": Proof(
+        "what `status`, `results` and `up -d` of one job cost", "tests.proofs.command_costs"
+    ),
     "local-costs": Proof(
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",

@@ -4,77 +4,128 @@ import ast
 import subprocess
 import sys
 from importlib import import_module
+from pathlib import Path
 
 import pytest
 
+from cluster_reconciler.actors.cli.exit_codes import NOT_CONVERGED
+from cluster_reconciler.executors.kinds import BUILT_IN
 from tests.kits.cli.shape_file_kit import TOML, YAML
+from tests.kits.control.fixtures import user
 from tests.kits.waiting import DEADLINE_S
 
-OF_READING_SHAPES = ["cluster_reconciler.actors.shapes.shape_file", "tomllib"]
-LATE = (
-    "asyncio", "cluster_reconciler.actors.driver.driver",
-    "cluster_reconciler.actors.runtime.driver_actor", "cluster_reconciler.actors.trace.replay",
-    "cluster_reconciler.actors.runtime.cluster", "cluster_reconciler.executors.operations.executor",
-    "loguru", "multiprocessing", "pykka", *OF_READING_SHAPES, "rich.console", "rich.table",
-    "importlib.metadata", "shtab", "yaml",
-)  # fmt: skip
+__all__ = ["user"]
+
+OF_READING_SHAPES = {"actors.shapes.shape_file", "tomllib"}
+OF_JUDGING = {*OF_READING_SHAPES, "decider", "executors.made_from"}
+OF_DETACHING = {
+    *OF_JUDGING,
+    "actors.driver.driver",
+    "actors.runtime.cluster",
+    "asyncio",
+    "executors.code",
+    "executors.node.keeper.keeper",
+    "loguru",
+    "multiprocessing",
+    "pykka",
+    "tarfile",
+}
+OF_RECONCILING = {*OF_DETACHING, "actors.service.supervisor"}
+HEAVY = {
+    *OF_RECONCILING,
+    "actors.metrics.collector",
+    "actors.trace.replay",
+    "actors.web",
+    "aiohttp",
+    "asyncssh",
+    "boto3",
+    "docker",
+    "httpx",
+    "importlib.metadata",
+    "rich.console",
+    "rich.table",
+    "shtab",
+    "yaml",
+    *(f"executors.kinds.{kind}" for kind in BUILT_IN if kind != "process"),
+    *(f"executors.providers.{kind}" for kind in (*BUILT_IN, "remote") if kind != "process"),
+}
+"""The modules that a command may import only if its test names them."""
+JOB = '[groups.w]\ncommand = "{}"\nrestart = "never"\n'
+
+
+def imports_of(line, code=0):
+    """Run the command, and return how many of our modules it has imported, and all names."""
+    program = """
+import sys
+from cluster_reconciler.actors.cli.main import main
+code = main(sys.argv[1:])
+print(*sys.modules)
+sys.exit(code)
+"""
+    command = [sys.executable, "-c", program, *line.split()]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
+    assert done.returncode == code, done.stderr
+    names = done.stdout.splitlines()[-1].split()
+    ours = sum(name.startswith("cluster_reconciler.") for name in names)
+    return ours, {name.removeprefix("cluster_reconciler.") for name in names}
+
+
+def check_imports(line, most, heavy=frozenset(), code=0):
+    """Check that the command imports at most so many of our modules, and no other heavy ones."""
+    ours, names = imports_of(line, code)
+    assert (names & HEAVY) - heavy == set(), line
+    assert ours <= most, line
 
 
 @pytest.mark.process
 @pytest.mark.parametrize(
-    ("words", "expected"),
+    ("line", "most", "heavy"),
     [
-        (["--help"], []),
-        (["up", "--help"], []),
-        (["ps"], []),
-        (["validate", "shape.toml"], OF_READING_SHAPES),
-        (["validate", "shape.yaml"], [*OF_READING_SHAPES, "yaml"]),
+        ("--version", 32, {"importlib.metadata"}),
+        ("--help", 32, set()),
+        ("up --help", 32, set()),
+        ("ps", 130, set()),
+        ("validate shape.toml", 125, OF_READING_SHAPES),
+        ("validate shape.yaml", 125, {*OF_READING_SHAPES, "yaml"}),
     ],
 )
-def test_a_cli_subcommand_imports_only_the_modules_that_it_needs(
-    tmp_path, monkeypatch, words, expected
-):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    (tmp_path / "shape.toml").write_text(TOML)
-    (tmp_path / "shape.yaml").write_text(YAML)
-    program = f"""
-import sys
-from cluster_reconciler.actors.cli.main import main
-code = main({words!r})
-sys.exit(code or " ".join(name for name in {LATE!r} if name in sys.modules))
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=tmp_path, capture_output=True, text=True, check=False, timeout=DEADLINE_S,
-    )  # fmt: skip
-    assert done.stderr.split() == expected
+def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, heavy):
+    Path("shape.toml").write_text(TOML)
+    Path("shape.yaml").write_text(YAML)
+
+    check_imports(line, most, heavy)
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("words", [["up", "--once", "local.toml"], ["validate", "far.toml"]])
-def test_validating_a_file_or_starting_local_nodes_imports_no_remote_provider_libraries(
-    tmp_path, monkeypatch, words
-):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    local = '[groups.w]\ncommand = "echo up; exec sleep 60"\nready.output = "up"\n'
-    (tmp_path / "local.toml").write_text(local)
+def test_a_local_job_and_the_commands_on_its_ended_run_import_only_what_they_need(user):
+    Path("cluster.toml").write_text(JOB.format("true"))
+
+    check_imports("up", 560, OF_RECONCILING)
+    check_imports("status", 260, OF_JUDGING)
+    check_imports("results", 265, OF_JUDGING)
+    check_imports("wait", 260, OF_JUDGING)
+    check_imports("logs", 180, {"decider"})
+
+
+@pytest.mark.process
+def test_a_detached_start_and_the_commands_on_its_live_run_import_only_what_they_need(user):
+    Path("cluster.toml").write_text(JOB.format("sleep 600"))
+
+    check_imports("up -d", 495, OF_DETACHING)
+    check_imports("status", 127)
+    check_imports("logs", 127)
+    check_imports("wait --timeout 0.01s", 127, code=NOT_CONVERGED)
+    check_imports("down", 172, {"decider"})
+
+
+@pytest.mark.process
+def test_validating_a_file_with_remote_providers_imports_none_of_their_libraries(user):
     far = '[providers]\nssh.hosts = ["a.invalid"]\ndocker.image = "a"'
-    (tmp_path / "far.toml").write_text(local + far)
-    program = f"""
-import sys
-from cluster_reconciler.actors.cli.main import main
-assert main({words!r}) == 0
-print(*sys.modules)
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", program],
-        cwd=tmp_path, capture_output=True, text=True, check=True, timeout=DEADLINE_S,
-    )  # fmt: skip
-    modules = {name.rpartition(".providers.")[2] for name in done.stdout.splitlines()[-1].split()}
-    heavy = (
-        {"asyncssh", "remote", "docker"} if "up" in words else {"asyncssh", "asyncio", "docker.api"}
-    )
-    assert modules & heavy == set()
+    Path("cluster.toml").write_text(JOB.format("true") + far)
+
+    _, names = imports_of("validate")
+
+    assert names & {"asyncssh", "asyncio", "docker"} == set()
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,8 @@ from cluster_reconciler.actors.cli.output import as_json
 from cluster_reconciler.actors.cli.running.result_table import as_csv, as_text
 from cluster_reconciler.actors.control.api.reports import GroupView, NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
-from cluster_reconciler.actors.control.run_dir.summaries import Judged, Summaries
+from cluster_reconciler.actors.control.run_dir.judged import Judged
+from cluster_reconciler.actors.control.run_dir.summaries import Summaries
 from cluster_reconciler.actors.numbers import files
 from cluster_reconciler.actors.records.live import NOT_FETCHED, Label, write_label
 from cluster_reconciler.actors.shapes.shape_file import load
