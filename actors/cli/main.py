@@ -1,8 +1,10 @@
 """The entry point: parses the command line, runs a subcommand, and reports errors in one line."""
 
+import atexit
 import signal
 import sys
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 
@@ -117,7 +119,7 @@ def _run(
         call = partial(_call, verb, options, output, imported)
         # Not for `run`: `ps` would show its command line, which may hold secrets, until the end.
         if run_in_fork and not forwarding and options.verb == "up" and options.detach:
-            return _with_spare(call, run_in_fork)
+            return _with_spare(call, run_in_fork, output)
         return call()
     return exit_codes.DONE
 
@@ -129,16 +131,30 @@ def _call(verb: Verb, options: Options, output: Output, imported: Callable[[], o
     return verb(options, output)
 
 
-def _with_spare(call: Callable[[], int], run_in_fork: Callable[[list[str]], int]) -> int:
+def _with_spare(
+    call: Callable[[], int], run_in_fork: Callable[[list[str]], int], output: Output
+) -> int:
     """Call the subcommand with a spare process at hand, which runs the reconciler if needed."""
     from cluster_reconciler.actors.control.client import launch, spare  # noqa: PLC0415  # slow
 
     if order := spare.fork():
         return run_in_fork(launch.service_words(*order))
     try:
-        return call()
+        code = call()
     finally:
         spare.dismiss()
+    if code == exit_codes.DONE and output.last_step is None:
+        # Python's own shutdown would copy every page that this process shares with the reconciler.
+        output.last_step = _prepare_exit
+    return code
+
+
+def _prepare_exit() -> None:
+    """Do the parts of Python's shutdown that the log and plug-ins rely on."""
+    atexit._run_exitfuncs()
+    for stream in sys.stdout, sys.stderr:
+        with suppress(OSError, ValueError):
+            stream.flush()
 
 
 def _state_refusal(options: Options) -> str:

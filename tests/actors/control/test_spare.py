@@ -68,3 +68,16 @@ except ChildProcessError:
 """
 
     assert up([sys.executable, "-c", checking]).stdout == b"2 forked childless\n"
+
+
+def test_the_quick_exit_after_a_start_runs_exit_handlers_and_loses_no_output(user):
+    with_handler = """
+import atexit, sys
+from cluster_reconciler.actors.cli.program import run
+atexit.register(print, "handled")
+sys.exit(run())
+"""
+
+    done = up([sys.executable, "-c", with_handler])
+
+    assert (done.returncode, done.stdout.splitlines()[-1]) == (0, b"handled")
