@@ -85,7 +85,7 @@ class Options(argparse.Namespace):
     resume: bool
     stale: bool
     unattended: Unattended | None
-    report_to: int | None
+    report_to: int | None = None
     """The file descriptor on which a background reconciler reports whether it has started.  The `up
     -d` command that launched the reconciler reads the report.
     """

@@ -40,16 +40,17 @@ def configure_log(options: Options, output: Output, inform: Callable[[str], None
         inform((message if verbose > 1 else _TRACEBACK.sub(": ", message)).rstrip())
 
     logger.remove()
-    logger.add(
-        write,
-        level="ERROR" if options.quiet else _LEVELS[verbose],
-        format=_FORMAT,
-        colorize=output.colour and sys.stderr.isatty(),
-        diagnose=False,
-        backtrace=False,
-        # `up` prints the cluster's events already.
-        filter=lambda record: record["name"] != _EVENTS,
-    )
+    if options.report_to is None:  # A detached reconciler has no stderr, and a sink is slow to add.
+        logger.add(
+            write,
+            level="ERROR" if options.quiet else _LEVELS[verbose],
+            format=_FORMAT,
+            colorize=output.colour and sys.stderr.isatty(),
+            diagnose=False,
+            backtrace=False,
+            # `up` prints the cluster's events already.
+            filter=lambda record: record["name"] != _EVENTS,
+        )
     if options.log_file is not None:
         sink = _log_file(options.log_file, inform)
         level = _LEVELS[max(1, verbose)]

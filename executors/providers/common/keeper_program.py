@@ -242,22 +242,20 @@ def _packed(names: tuple[str, ...], *, compiled: bool) -> bytes:
 
 
 def _marshalled(names: tuple[str, ...], *, compiled: bool) -> bytes:
-    modules = []
-    for module in names:
-        name = f"{PACKAGE}.{module}"
-        source = source_of(module)
-        modules.append((name, _compiled(name, source) if compiled else source))
+    read = _compiled if compiled else source_of
+    modules = [(f"{PACKAGE}.{module}", read(module)) for module in names]
     # Every Python since 3.4 reads texts in version 4.  Compiled code may need a later one.
     return marshal.dumps(modules, marshal.version if compiled else 4)
 
 
-def _compiled(name: str, source: str) -> CodeType:
+def _compiled(module: str) -> CodeType:
     """Return the module's bytecode, from Python's cache if possible: compiling all modules takes
     0.1 s.
     """
+    name = f"{PACKAGE}.{module}"
     spec = find_spec(name)
     code = spec.loader.get_code(name) if spec and isinstance(spec.loader, InspectLoader) else None
-    return code or compile(source, name, "exec")
+    return code or compile(source_of(module), name, "exec")
 
 
 def _with_loader(data: bytes) -> bytes:

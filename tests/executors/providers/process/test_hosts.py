@@ -147,6 +147,7 @@ def test_a_running_process_provider_starts_nodes_after_the_package_files_disappe
 ):
     keeper_program.keeper_program.cache_clear()
     monkeypatch.setattr(keeper_program, "files", lambda _package: tmp_path)
+    monkeypatch.setattr(keeper_program, "find_spec", lambda _name: None)
 
     ground.start().wait_joined()
 
