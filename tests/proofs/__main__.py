@@ -186,6 +186,9 @@ PROOFS = {
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",
     ),
+    "task-costs": Proof(
+        "the system calls, syncs and CPU time of a trivial task", "tests.proofs.task_costs"
+    ),
     "folder-costs": Proof(
         "a task for each file, and shards, in turns with Snakemake and GNU parallel",
         "tests.proofs.folder_costs",

@@ -57,6 +57,13 @@ runpy.run_module("cluster_reconciler", run_name="__main__")
 """
 """From Linux 6.4 on, the thread that uses the CPU gets the signal.  Unlike cProfile this does not
 inflate small functions, and unlike a sampler of wall time it ignores waits."""
+TASKS = """name = "tasks"
+[groups.task]
+count = {count}
+parallel = {parallel}
+restart = "never"
+command = "echo $CLUSTER_RECONCILER_INDEX >> $HOME/witness"
+"""
 TRIAL = """echo $1 >> $HOME/witness
 echo "{\\"loss\\": $1}" > $2
 """
@@ -189,10 +196,7 @@ def tasks(part, words, files, count):
 
 
 def our_tasks(options, words=UP):
-    shape = (
-        f"name = 'tasks'\n[groups.task]\ncount = {options.tasks}\nparallel = {PARALLEL}\n"
-        "restart = 'never'\ncommand = 'echo $CLUSTER_RECONCILER_INDEX >> $HOME/witness'\n"
-    )
+    shape = TASKS.format(count=options.tasks, parallel=PARALLEL)
     return tasks("tasks", words, {"cluster.toml": shape}, options.tasks)
 
 
