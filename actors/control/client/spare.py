@@ -41,8 +41,8 @@ def fork() -> tuple[int, list[str]] | None:
     start, and with its options.
     """
     try:
-        # macOS, whose libraries do not survive a fork, has no /proc.
-        if len(os.listdir("/proc/self/task")) > 1:
+        # The system libraries of macOS do not survive a fork, and nor do the locks of threads.
+        if sys.platform != "linux" or len(os.listdir("/proc/self/task")) > 1:
             return None
         ours, theirs = socket.socketpair()
     except OSError:
