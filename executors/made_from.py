@@ -353,7 +353,7 @@ class Fingerprinter:
             when = "around the time when" if is_older or use.is_late else "while"
             self._warn(
                 f"{use.node}: its input {files} changed {when} it ran, so its result is stale; "
-                "a local job gets your original, so let it write to another folder"
+                "if the job itself writes there, let it write to another folder"
             )
             return f"{before or ''}{MIXED}{scan.fingerprint}"
         return scan.fingerprint if is_older else before
