@@ -166,7 +166,7 @@ class Keeper:
         self._reason: str | None = None
         self._end: End | None = None
         self._overdue_at = self._paid_until = NEVER
-        self._clean = False
+        self._clean = self._is_end_saved = False
         # On ext4 a file that replaces another goes to the disk at once.  Only an agent reads the
         # first state.
         self._save_at = time.monotonic() + BRIEF_S if "may_stay" in spec else 0.0
@@ -435,8 +435,8 @@ class Keeper:
             output.drain()
         if self._reason is not None and self._reason != how_it_ended(0):
             self._logs.note_in_file(self._reason.partition(DETAILS)[0])
-        if self._end is not None:
-            finish(self._spec["folder"], self._end)  # The disk may have been full the first time.
+        if self._end is not None and not self._is_end_saved:  # The disk may have room by now.
+            finish(self._spec["folder"], self._end)
         self._pod_log.flush()
         OF_KEEPER.keeper_ends(
             self._spec, self._end, was_asked=over.reason is None, hold=self.attachment.hold
@@ -491,7 +491,7 @@ class Keeper:
         # Date the end to the command's exit, because a gang blames its earliest failure.
         if command is not None:
             self._end["at"] -= time.monotonic() - command.begun - command.ran()
-        finish(self._spec["folder"], self._end)
+        self._is_end_saved = finish(self._spec["folder"], self._end)
 
     def _exit_reason(self, command: Command) -> str:
         for output in self._outputs:

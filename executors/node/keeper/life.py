@@ -1,7 +1,7 @@
 """Records the latest life (start of a command) on a machine, so that no life runs twice.
 
     FOLDER/life.json      the `LifeRecord`; only a keeper writes it, under the folder's lock
-    FOLDER/life.json.new  room for the record with its end, which a full disk cannot take away
+    FOLDER/life.json.new  the record with its end; until then room for it, against a full disk
     FOLDER/fence          a link to a number; no life up to it may begin
     FOLDER/unread         the last output of a life that has ended with nobody attached
     FOLDER/spool.N        all output of a job's latest life; see `spool.py`
@@ -9,6 +9,10 @@
 To start a life, find out whether a keeper runs, and then ask `decide`.  To stop one, call `fence`,
 end the keeper, and then ask `end_of`.  A keeper has written its record before it listens, and looks
 at the fence again after that, so a start cannot slip past a stop.
+
+An end costs one sync.  It is written into `life.json.new`, whose name is on the disk since the
+start, and synced there.  Only then is `life.json` overwritten, without a sync.  So if that file has
+no end or is torn, as after a power cut, the other one counts.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.executors.node.protocol import Cause, End, Life, LifeRecord
 
 LIFE_FILE, FENCE_FILE, UNREAD_FILE = "life.json", "fence", "unread"
+_NEW_FILE = f"{LIFE_FILE}.new"
 ROOM_BYTES = 4096
 SHORT_REASON = 200
 """The length to which the reason for a command's end is cut on a full disk.  That much always fits
@@ -49,6 +54,7 @@ Paths that do not fit are left out.  That loses no data: at worst, extra files o
 """
 RECORD_BYTES_MAX = 1024 * 1024
 UNREAD_BYTES_MAX = 16 * 1024 * 1024
+_NO_FILE = FileNotFoundError, NotADirectoryError, IsADirectoryError
 
 
 def read_life(folder: str) -> LifeRecord | None:
@@ -57,12 +63,22 @@ def read_life(folder: str) -> LifeRecord | None:
 
     Raises OSError if the record exists but cannot be read now.
     """
+    record = None
+    with suppress(*_NO_FILE):
+        record = _read(os.path.join(folder, LIFE_FILE))
+        if record is None or record["end"] is None:
+            ended = _read(os.path.join(folder, _NEW_FILE))
+            if ended and ended["end"] and (record is None or record["number"] == ended["number"]):
+                return ended
+    return record
+
+
+def _read(path: str) -> LifeRecord | None:
+    """Read the record in this file, or return None if it is damaged.  Raises OSError."""
     try:
-        with opened(os.path.join(folder, LIFE_FILE)) as file:
+        with opened(path) as file:
             record = json.loads(os.read(file, min(os.fstat(file).st_size, RECORD_BYTES_MAX)))
         is_whole = isinstance(record["number"], int) and {"digest", "boot", "end"} <= record.keys()
-    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
-        return None
     except (ValueError, LookupError, TypeError, RecursionError):
         return None
     return record if is_whole else None
@@ -209,12 +225,15 @@ def begin(folder: str, life: Life) -> End | None:
         with suppress(OSError):
             os.unlink(os.path.join(folder, UNREAD_FILE))
         remove_spool(folder)
-        _write(folder, record)
+        new = os.path.join(folder, _NEW_FILE)
+        _overwrite(new, encoded(record), sync=True)
+        os.replace(new, os.path.join(folder, LIFE_FILE))
     except OSError as error:
         cause = f"its start cannot be recorded in {folder}: {error.strerror}"
         return new_end(number, "start", f"{cause}; make room there")
     with suppress(OSError):
-        _overwrite(os.path.join(folder, f"{LIFE_FILE}.new"), b"", sync=False)
+        _overwrite(new, b"", sync=False)
+    _sync_folder(folder)
     return None
 
 
@@ -232,9 +251,11 @@ def finish(folder: str, end: End) -> bool:
     """
     for reason in (end["reason"], end["reason"][:SHORT_REASON]):
         with suppress(OSError):
-            record = read_life(folder)
+            record = None
+            with suppress(*_NO_FILE):
+                record = _read(os.path.join(folder, LIFE_FILE))
             if record is not None and record["number"] == end["life"] and record["end"] is None:
-                _write(folder, {**record, "end": {**end, "reason": reason}})
+                _write_end(folder, encoded({**record, "end": {**end, "reason": reason}}))
             return True
     return False
 
@@ -246,21 +267,27 @@ def _end_in(record: LifeRecord) -> End:
     return new_end(record["number"], "lost", reason)
 
 
-def _write(folder: str, record: LifeRecord) -> None:
-    path = os.path.join(folder, LIFE_FILE)
-    _overwrite(f"{path}.new", encoded(record), sync=True)
-    os.replace(f"{path}.new", path)
-    _sync_folder(folder)
+def _write_end(folder: str, record: bytes) -> None:
+    new = os.path.join(folder, _NEW_FILE)
+    has_room = os.path.lexists(new)  # The disk may have been full, or the command has removed it.
+    _overwrite(new, record, sync=True)
+    if not has_room:
+        _sync_folder(folder)
+    with suppress(OSError):  # The end is safe.
+        _overwrite(os.path.join(folder, LIFE_FILE), record, sync=False)
 
 
 def _overwrite(path: str, data: bytes, *, sync: bool) -> None:
-    """Overwrite the file in place, padded with spaces, so that it keeps its disk blocks."""
+    """Overwrite the file in place, padded with spaces, so that it keeps its disk blocks.
+
+    Without `sync`, the file must not be longer than the padded data.
+    """
     with opened(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW) as descriptor:
         rest = data = data.ljust(ROOM_BYTES)
         while rest:
             rest = rest[os.write(descriptor, rest) :]
-        os.ftruncate(descriptor, len(data))
         if sync:
+            os.ftruncate(descriptor, len(data))
             os.fsync(descriptor)
 
 

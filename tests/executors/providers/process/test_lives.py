@@ -395,3 +395,29 @@ def test_an_exited_command_is_flagged_for_cleanup_only_if_child_processes_remain
     assert [one.needs_stop for one in node.observed if type(one) is CommandEnded] == [needs_stop]
     assert live(ground, 2, "true", lifecycle).wait_end().life == 2
     assert ground.destroy(node) and not node.processes()
+
+
+@pytest.mark.parametrize("left", [slice(None), slice(50), slice(0)], ids=["old", "torn", "empty"])
+def test_a_jobs_end_survives_a_power_cut_that_loses_all_but_its_one_sync(
+    tmp_path, monkeypatch, left
+):
+    folder, file = str(tmp_path), tmp_path / record.LIFE_FILE
+    life = {"number": 1, "digest": "d", "may_end": True, "results": [], "in_gang": False}
+    synced = []
+
+    def fsync(descriptor):
+        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
+        synced.append(sorted(os.listdir(path)) if path.is_dir() else path.read_bytes())
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    record.begin(folder, life)
+    record.finish(folder, record.new_end(1, "exit", "done", 0))
+    start, names, end = synced
+
+    file.write_bytes(start[left])
+    (tmp_path / "life.json.new").write_bytes(end)
+
+    assert names == ["life.json", "life.json.new"]
+    assert record.decide(folder, 1, "d", runs=False)["code"] == 0
+    assert record.begin(folder, {**life, "number": 2}) is None
+    assert record.decide(folder, 2, "d", runs=False)["cause"] == "lost"
