@@ -37,7 +37,8 @@ class Processes:
 
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        self.has_namespace = os.getpid() == 1
+        self.own_pid = os.getpid()
+        self.has_namespace = self.own_pid == 1
         self.adopts = self.has_namespace or _adopt_orphans()
         self._ends: dict[int, Callable[[int], None]] = {}
 

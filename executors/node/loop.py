@@ -65,6 +65,8 @@ class Loop:
         """
         self.stop_signal: int | None = None
         """The signal by which somebody has asked this process to end."""
+        self.has_child_news = True
+        """Whether a child may have ended.  SIGCHLD sets this, and whoever reaps may clear it."""
         self._watched: dict[tuple[int, int], Callable[[], object]] = {}
         woken, wake = os.pipe()
         os.set_blocking(wake, False)
@@ -75,7 +77,9 @@ class Loop:
         signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Blocked signals are inherited.
 
     def _note(self, number: int, _frame: object) -> None:
-        if number != signal.SIGCHLD:
+        if number == signal.SIGCHLD:
+            self.has_child_news = True
+        else:
             self.stop_signal = number
 
     def watch(self, descriptor: int, call: Callable[[], object], events: int = _POLLIN) -> None:

@@ -77,6 +77,7 @@ class Connection:
         self._loop, self._reads, self._writes, self._handle = loop, reads, writes, handle
         self._unread = b""
         self._beat: Beat | None = None
+        self._wakes = False
         self._heard_at = time.monotonic()
         os.set_blocking(reads, False)
         os.set_blocking(writes, False)
@@ -120,9 +121,17 @@ class Connection:
         """
         beat = Beat(self._writes, b"\n", max(BEAT_MIN_S, seconds), self.send)
         if self._beat is None:
+            # The answer to the hello has just shown that, and a short job then needs no beat.
+            beat.at = time.monotonic() + beat.step
             self._loop.beats.append(self._offer_beat)
         self._beat = beat
-        wake_on_input(self._reads)
+        self.wake_on_input()
+
+    def wake_on_input(self) -> None:
+        """Make input on this connection resume the process if somebody has suspended it."""
+        if not self._wakes:
+            self._wakes = True
+            wake_on_input(self._reads)
 
     def pause(self, is_paused: bool) -> None:
         """Pause or resume reading from the connection."""

@@ -225,8 +225,9 @@ class Keeper:
         spec, shell, life = self._spec, self._shell, self._life
         if life is not None and fenced_up_to(spec["folder"]) >= life["number"]:
             raise Over("stopped", None)
-        with suppress(OSError):
-            os.unlink(UNREAD_FILE)  # It belongs to an earlier start.
+        if life is None:  # For a life, `begin` has done this.
+            with suppress(OSError):
+                os.unlink(UNREAD_FILE)  # It belongs to an earlier start.
         if "workdir" not in spec:
             with suppress(OSError):
                 # The record of `delivery.deliver`.  That module is not sent with a keeper.
@@ -659,7 +660,9 @@ class Keeper:
         self._save_at = NEVER if is_saved else now + SAVE_AGAIN_S
 
     def _tick(self, now: float) -> float:
-        self._processes.collect()
+        if self._loop.has_child_news:
+            self._loop.has_child_news = False
+            self._processes.collect()
         if now >= self._save_at:
             self._save(now)
         if self._holds_machine() and now >= self._hold_at:
@@ -677,7 +680,10 @@ class Keeper:
         state: State = {
             "t": "state",
             "stage": self._stage,
-            "pids": {"keeper": os.getpid(), **({"command": command.pid} if command else {})},
+            "pids": {
+                "keeper": self._processes.own_pid,
+                **({"command": command.pid} if command else {}),
+            },
             "lines": self._logs.recent.counts,
             "code": command.code if command else None,
             "reason": self._reason,

@@ -18,7 +18,6 @@ import sys
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.containment import Processes, find_prctl
-from cluster_reconciler.executors.node.keeper.connections import wake_on_input
 from cluster_reconciler.executors.node.keeper.keeper import Keeper
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, begin
 from cluster_reconciler.executors.node.keeper.logs import KEEPER_LOG, encoded
@@ -60,9 +59,22 @@ def keep(spec: Spec, rest: bytes) -> int | None:
     If this process can go on to run another node, return the connection's file descriptor.
     Otherwise return None.
     """
+    prepare_process(spec)
+    return keep_next(spec, rest)
+
+
+def prepare_process(spec: Spec) -> None:
+    """Set the descriptors, signals and limits of this process that its commands will inherit."""
     close_inherited(spec["owner_pidfd"])
     for number in _IGNORED:
         signal.signal(number, lambda _number, _frame: None)
+    if spec["open_files"] is not None:
+        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))
+
+
+def keep_next(spec: Spec, rest: bytes) -> int | None:
+    """Do what `keep` does, in a process that has called `prepare_process`."""
     try:
         _claim(spec["folder"])
     except BlockingIOError:
@@ -72,11 +84,8 @@ def keep(spec: Spec, rest: bytes) -> int | None:
     if spec["orphan_after"] > 0:  # The end of a login must not reach it.
         with suppress(PermissionError):  # It has a session of its own already.
             os.setsid()
-    if spec["open_files"] is not None:
-        hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-        resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))
     processes = Processes(spec["folder"])
-    first = os.getpid()
+    first = processes.own_pid
     parent = None
     if processes.adopts and not processes.has_namespace:
         parent = _fork_and_guard(processes)
@@ -86,7 +95,7 @@ def keep(spec: Spec, rest: bytes) -> int | None:
     except BaseException:
         processes.kill()
         raise
-    if os.getppid() == first:
+    if parent is not None and os.getppid() == first:
         os.kill(first, signal.SIGCONT)  # It has to end too, even if somebody has paused it.
     return connection
 
@@ -146,8 +155,8 @@ def _claim(folder: str) -> None:
     """Create the node's folder if necessary, make it the working directory, and lock it until this
     process exits.
     """
-    for path in (folder, os.path.join(folder, "work")):
-        if not os.path.isdir(path):
+    if not os.path.isdir(work := os.path.join(folder, "work")):
+        for path in (folder, work):
             os.makedirs(os.path.realpath(path), 0o700, exist_ok=True)
     os.chdir(folder)
     fcntl.flock(os.open("lock", os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -163,12 +172,14 @@ def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> 
         return None
     keeper = Keeper(spec, loop, processes, is_first=is_first)
     keeper.attachment.listen()
-    wake_on_input(0)
     connection = os.dup(0)
     first = keeper.attachment.connect(connection, os.dup(1))
+    first.wake_on_input()
     _release_stdio()
-    first.send(b"\n")  # A login script may have left its line unfinished.
+    first.unsent = b"\n"  # A login script may have left its line unfinished.
     first.feed(rest)
+    if first.unsent:  # Otherwise it has gone out with the answer to the hello.
+        first.send()
     if (owner := spec["owner_pidfd"]) is not None:
         # A fork of the reconciler may hold the connection open.
         os.set_inheritable(owner, False)
@@ -200,9 +211,10 @@ def _release_stdio() -> None:
     """Redirect the three standard streams to files, so that they do not keep an SSH channel
     open."""
     flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK
-    for number, path in enumerate((os.devnull, os.devnull, KEEPER_LOG)):
+    for path, numbers in (os.devnull, (0, 1)), (KEEPER_LOG, (2,)):
         opened = os.open(path, flags, 0o600)
-        os.dup2(opened, number)
+        for number in numbers:
+            os.dup2(opened, number)
         os.close(opened)
 
 

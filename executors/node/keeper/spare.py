@@ -17,7 +17,7 @@ import signal
 import sys
 
 from cluster_reconciler.executors.node.keeper.logs import encoded
-from cluster_reconciler.executors.node.keeper.main import keep, read_spec
+from cluster_reconciler.executors.node.keeper.main import keep_next, prepare_process, read_spec
 from cluster_reconciler.executors.node.loop import STOP_SIGNALS
 from cluster_reconciler.executors.node.machine import close_inherited, read_file
 
@@ -33,8 +33,9 @@ def keep_in_turn(mark: Callable[[bytes], None]) -> NoReturn:
     an empty path.
     """
     spec, rest = read_spec()
+    prepare_process(spec)  # First, or the limit that it sets would look like a task's change.
     traits = _traits() if spec.get("may_stay") and os.getpid() == 1 else None
-    while (connection := keep(spec, rest)) is not None and traits:
+    while (connection := keep_next(spec, rest)) is not None and traits:
         if not _is_alone() or _traits() != traits:
             break
         owner = spec["owner_pidfd"]

@@ -10,6 +10,7 @@ import pytest
 
 from cluster_reconciler.executors.node.machine import read
 from cluster_reconciler.executors.providers.process import Containment, kept, spares
+from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import identify
 from cluster_reconciler.messages import EndCause
 from tests.kits.process.lives import live, stop
@@ -55,6 +56,18 @@ def test_a_task_gets_a_clean_environment_when_it_reuses_a_supervising_process(gr
     assert node.lines[0][1:] == (1, str(node.directory / "work"))
     assert stop(ground, node, 1).cause is EndCause.STOPPED
     assert not node.processes() and identify(first.pid) is None
+
+
+def test_a_supervising_process_is_reused_after_the_reconciler_has_raised_its_limit_on_files(
+    ground, monkeypatch
+):
+    monkeypatch.setattr(OPEN_FILES, "callers_limit", 512)
+    first = ran(ground, "n-0")
+
+    node = live(ground, 1, "ulimit -n", name="n-1")
+
+    node.wait_said("512")
+    assert keeper_of(node) == first
 
 
 def test_a_supervising_process_is_not_reused_while_its_previous_node_exists(ground):
