@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import lru_cache
 
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
-from cluster_reconciler.executors.node.keeper.logs import write_atomically
+from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
 from cluster_reconciler.executors.node.named_tuple import NamedTuple
 from cluster_reconciler.executors.node.trees.delivery import brought
@@ -279,7 +279,7 @@ class _Scan:
             self._add(top, full_paths[top].rstrip("/"), (self._work,))
 
     def _real(self, path: str) -> str:
-        return os.path.realpath(os.path.join(self._work, path))
+        return os.path.realpath(os.path.join(self._work, path)) if path else self._work
 
     def _is_sent(self, path: str) -> bool:
         return path in self._tops or (bool(path) and self._is_sent(_above(path)))
@@ -471,7 +471,10 @@ def note_start(
     if has_begun or not is_setup:  # Before that, all outputs in the folder are copies.
         note_unfetched(folder, outputs)
     if not is_setup and not has_begun:
-        write_atomically(os.path.join(folder, BEGUN), os.fsencode("\0".join(logs)))
+        if logs:
+            write_atomically(os.path.join(folder, BEGUN), os.fsencode("\0".join(logs)))
+        else:
+            write_file(os.path.join(folder, BEGUN), b"", 0)
 
 
 def note_unfetched(folder: str, outputs: Sequence[str]) -> None:
@@ -498,12 +501,11 @@ def note_fetched(folder: str, outputs: Sequence[str]) -> None:
     """Record that the outputs have been fetched.  This also works on a full disk."""
     path = os.path.join(folder, OUTPUTS_FILE)
     record = json.dumps({"paths": list(outputs), "fetched": True}).encode()
-    try:
-        write_atomically(path, record)
+    try:  # On most file systems, overwriting needs no room.
+        write_file(path, record.ljust(os.path.getsize(path)), os.O_NOFOLLOW)
     except OSError:
-        try:  # On most file systems, overwriting needs no room.
-            with open(path, "r+b") as file:
-                file.write(record.ljust(os.path.getsize(path)))
+        try:
+            write_atomically(path, record)
         except OSError:
             with suppress(FileNotFoundError):
                 os.unlink(path)

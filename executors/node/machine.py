@@ -205,6 +205,22 @@ def names_in(folder: str) -> list[str]:
     return []
 
 
+def remove_flat(folder: str | os.PathLike[str], names: Collection[str] | None = None) -> bool:
+    """Delete a folder that has no subfolders, and return whether that succeeded.  A link in its
+    place is not followed.  `names` is its listing, if the caller has one.
+
+    This needs far fewer system calls than `shutil.rmtree`.  It does not check for mounts either.
+    """
+    try:
+        with opened(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as descriptor:
+            for name in os.listdir(descriptor) if names is None else names:
+                os.unlink(name, dir_fd=descriptor)
+        os.rmdir(folder)
+    except OSError:
+        return False
+    return True
+
+
 def close_inherited(but: int | None = None) -> None:
     """Close all descriptors except the standard streams and `but`.
 

@@ -145,7 +145,8 @@ def deliver(
     this again after a crash or an error.
     """
     work, record = os.path.realpath(work), os.path.join(folder, kind)
-    os.makedirs(work, 0o700, exist_ok=True)
+    if not os.path.isdir(work):
+        os.makedirs(work, 0o700, exist_ok=True)
     earlier, same = set(brought(folder, kind)), unchanged_files(folder, work, kind)
     folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
     for outdated in f"{record}.name", f"{record}.entries":

@@ -324,8 +324,10 @@ class Transfer:
                 raise ProviderError(f"the outputs cannot be fetched: {error}") from error
             finally:
                 if self._staging is not None:
-                    stays = self._is_resumable and not self._is_discarded
-                    remove(self._staging.tree if stays else self._staging.path)
+                    if self._is_resumable and not self._is_discarded:
+                        remove(self._staging.tree)
+                    else:
+                        self._staging.remove()
 
     def discard(self) -> None:
         """Cancel the fetch, and have its partial data deleted.  Any thread may call this."""
@@ -692,7 +694,8 @@ def _put_in_place(tree: str, folder: str) -> str:
     new path.  Otherwise return "".
     """
     (above, name), earlier = os.path.split(folder), ""
-    os.makedirs(above, exist_ok=True)
+    if not os.path.isdir(above):
+        os.makedirs(above, exist_ok=True)
     if os.path.lexists(folder) and not are_same(tree, folder):
         earlier = move_to_earlier(folder, above, name)
     if os.path.lexists(folder):
@@ -731,6 +734,8 @@ def _clear_incomplete(stamp: origins.Stamp, result: str) -> None:
     """
     above, name = os.path.split(result)
     parts = os.path.join(above, INCOMPLETE)
+    if not os.path.lexists(parts):
+        return
     for part in [*stamp.folders_of_this_job(os.path.join(parts, name))]:
         if os.path.islink(part) or os.path.samefile(part, result):
             continue

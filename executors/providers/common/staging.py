@@ -24,7 +24,7 @@ from time import monotonic
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.node.files import parts_of
-from cluster_reconciler.executors.node.machine import boot_id
+from cluster_reconciler.executors.node.machine import boot_id, remove_flat
 from cluster_reconciler.executors.node.trees.delivery import (
     hard_link,
     is_folder,
@@ -56,7 +56,8 @@ class Staging:
 
     def __init__(self, folder: str, stack: ExitStack) -> None:
         above, name = os.path.split(folder)
-        os.makedirs(above, exist_ok=True)
+        if not os.path.isdir(above):
+            os.makedirs(above, exist_ok=True)
         self.path = os.path.join(above, f"{STAGED}{name[:100]}-{_boot()}")
         with ExitStack() as stale, _STAGING, ExitStack() as making:
             with suppress(OSError):  # Some file systems cannot lock a folder.
@@ -81,9 +82,16 @@ class Staging:
         self._folders, self._room = {""}, Room()
         self._files = 0
         self._to_sync: list[str] = []
-        remove(self.tree)
+        if os.path.lexists(self.tree):
+            remove(self.tree)
         os.mkdir(self.tree)
         os.makedirs(self.content, exist_ok=True)
+
+    def remove(self) -> None:
+        """Delete the temporary folder, and ignore errors."""
+        # Once the tree has been moved into place, only the plain files of `content` are left.
+        if not (remove_flat(self.content) and _remove_empty(self.path)):
+            remove(self.path)
 
     def keep_only(self, entries: Sequence[Entry]) -> None:
         """Prepare to resume an interrupted download, by deleting the leftover files that cannot be
@@ -249,6 +257,13 @@ def remove(path: str) -> None:
                 with suppress(OSError):
                     os.chmod(folder, 0o700)
         shutil.rmtree(path, ignore_errors=True)
+
+
+def _remove_empty(folder: str) -> bool:
+    with suppress(OSError):
+        os.rmdir(folder)
+        return True
+    return False
 
 
 def remove_copy(folder: str) -> None:

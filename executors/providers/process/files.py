@@ -7,7 +7,6 @@ import os
 import shutil
 import stat
 import subprocess
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -77,21 +76,6 @@ def remove_tree(path: Path, *, is_large: bool = False) -> bool:
         if not path.is_symlink():
             _remove_what_resists(path)
     return not os.path.lexists(path)
-
-
-def remove_flat(path: Path, names: Iterable[str]) -> bool:
-    """Delete a folder that contains only the named files, and return whether that succeeded.
-
-    This needs far fewer system calls than `remove_tree`.  Call `refuse_mounts` first.
-    """
-    try:
-        with opened(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as folder:
-            for name in names:
-                os.unlink(name, dir_fd=folder)
-        os.rmdir(path)
-    except OSError:
-        return False
-    return True
 
 
 def _remove_what_resists(path: Path) -> None:

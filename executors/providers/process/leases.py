@@ -19,8 +19,8 @@ from msgspec import Struct
 
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.containment import KILL_S
-from cluster_reconciler.executors.node.files import is_worth_keeping, left_behind
-from cluster_reconciler.executors.node.machine import boot_id, own_pid
+from cluster_reconciler.executors.node.files import is_worth_keeping, left_behind, owes_outputs
+from cluster_reconciler.executors.node.machine import boot_id, own_pid, remove_flat
 from cluster_reconciler.executors.node.stable_paths import LINK, find_work, move_back
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, brought
 from cluster_reconciler.executors.node.trust import make_private
@@ -30,7 +30,6 @@ from cluster_reconciler.executors.providers.process.files import (
     read_regular_file,
     refuse_mounts,
     regain,
-    remove_flat,
     remove_tree,
 )
 from cluster_reconciler.executors.providers.process.processes import (
@@ -97,14 +96,22 @@ def _path_of(state_dir: Path, identity: AttemptIdentity) -> Path:
 
 
 def _remove_empty_work(path: Path) -> bool:
-    """Delete the working folder in the node directory `path` if it is empty and has not been moved,
-    and return whether it was deleted.  This saves a search for results.
+    """Delete the working folder in the node directory `path` if it is empty, and return whether it
+    was deleted.
     """
     with contextlib.suppress(OSError):
-        if not os.path.islink(f"{path}/{LINK}"):
-            os.rmdir(f"{path}/work")
-            return True
+        os.rmdir(f"{path}/work")
+        return True
     return False
+
+
+def _may_have_results(path: Path) -> bool:
+    """Return whether the node in `path` owes outputs, or has made files that no output covers.
+
+    Otherwise its working folder is neither worth keeping nor worth a warning.
+    """
+    regain(path / "work")
+    return owes_outputs(str(path)) or bool(left_behind(str(path), f"{path}/work", 1))
 
 
 def _got_many_files(path: Path) -> bool:
@@ -236,8 +243,10 @@ class LeaseDirectories:
         lost, names = list[str](), set[str]()
         is_large = False
         if is_folder(path):
-            if not (_remove_empty_work(path) or self._spare_outputs(path)):
-                lost = left_behind(str(path), f"{path}/work")
+            is_moved = os.path.islink(f"{path}/{LINK}")
+            if is_moved or not _remove_empty_work(path):
+                if (is_moved or _may_have_results(path)) and not self._spare_outputs(path):
+                    lost = left_behind(str(path), f"{path}/work")
                 is_large = _got_many_files(path)
             try:
                 names = set(os.listdir(path))
@@ -246,9 +255,11 @@ class LeaseDirectories:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
             # The identity first: after an interruption, the rest does not count as a lease.
             remove_tree(path / "identity.json")
-        if not (
-            remove_flat(path, names - {"identity.json"}) or remove_tree(path, is_large=is_large)
-        ):
+            names.discard("identity.json")
+            if "work" in names and not is_large and remove_flat(f"{path}/work"):
+                names.remove("work")
+        is_gone = "work" not in names and remove_flat(path, names)
+        if not (is_gone or remove_tree(path, is_large=is_large)):
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)
         with contextlib.suppress(OSError):
             path.parent.rmdir()  # The run's directory, if this was its last lease.

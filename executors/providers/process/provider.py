@@ -47,7 +47,7 @@ from cluster_reconciler.executors.providers.gpus.choice import GpuOptions, requi
 from cluster_reconciler.executors.providers.gpus.queue import GpuQueue, gpu_findings, with_variables
 from cluster_reconciler.executors.providers.gpus.sites import ThisMachine
 from cluster_reconciler.executors.providers.process import kept
-from cluster_reconciler.executors.providers.process.copy_progress import copying
+from cluster_reconciler.executors.providers.process.copy_progress import Copies
 from cluster_reconciler.executors.providers.process.exec import ExecSessions
 from cluster_reconciler.executors.providers.process.leases import (
     LeaseDirectories,
@@ -175,6 +175,7 @@ class ProcessProvider:
         self._lives = Lives(self._sessions)
         self._exec_sessions = ExecSessions(self._launcher, self._leases, self._sessions)
         self._fetches, self._lost_files = Fetches(), LostFiles()
+        self._copies = Copies()
         self._notices: Notices = NoNotices()
         self._machine = ThisMachine()
         self._gpus = GpuQueue(
@@ -475,7 +476,8 @@ class ProcessProvider:
         folder = WorkingFolder(path, options)
 
         def prepare() -> None:
-            with copying(context, self._notices) if folder.gets_files(session) else nullcontext():
+            copies = folder.gets_files(session)
+            with self._copies.copying(context, self._notices) if copies else nullcontext():
                 folder.prepare(session)
 
         try:
@@ -650,6 +652,7 @@ class ProcessProvider:
         """
         _OPEN_INSTANCES.discard(self._instance)
         self._fetches.close()
+        self._copies.close()
         self._exec_sessions.close(ends_nodes=not self._unattended)
         self._sessions.close()
         self._gpus.close()

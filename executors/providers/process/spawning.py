@@ -177,8 +177,9 @@ class KeeperProcess:
         """Send end-of-file to the node's supervisor process, which then acts as if the reconciler
         had exited.  It is safe to call this twice.
         """
-        with suppress(OSError):
-            self.connection.shutdown(socket.SHUT_WR)
+        if self.connection.fileno() >= 0:
+            with suppress(OSError):
+                self.connection.shutdown(socket.SHUT_WR)
 
     def release(self) -> None:
         """Close the connection to the node's supervisor process, and that process's pidfd."""

@@ -220,14 +220,12 @@ class WorkingFolder:
 
         Their paths are saved, so that the links can be broken if the command runs again.
         """
-        own = self.path, f"{os.path.realpath(f'{self._lease}/{LINK}')}/work"
-        if self.workdir or outputs.work not in own:
+        large = {entry for entry in outputs.entries if entry.size >= LINK_BYTES_MIN}
+        if self.workdir or not large:
             return set()
-        large = {
-            entry
-            for entry in outputs.entries
-            if entry.size >= LINK_BYTES_MIN and _is_own(os.path.join(outputs.work, entry.path))
-        }
+        if outputs.work not in (self.path, f"{os.path.realpath(f'{self._lease}/{LINK}')}/work"):
+            return set()
+        large = {entry for entry in large if _is_own(os.path.join(outputs.work, entry.path))}
         try:
             if large:
                 with open(os.path.join(self._lease, LINKED_FILE), "ab") as noted:

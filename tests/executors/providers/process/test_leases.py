@@ -13,6 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from cluster_reconciler.executors.node.machine import remove_flat
 from cluster_reconciler.executors.provider import LeaseState, ProviderError
 from cluster_reconciler.executors.providers.process import (
     Containment,
@@ -383,7 +384,7 @@ def test_removing_a_flat_folder_does_not_follow_symlinks(tmp_path):
     for place in (link, lease / "link"):
         place.symlink_to(theirs)
 
-    assert not process_files.remove_flat(link, ["precious"])
-    assert process_files.remove_flat(lease, ["link"])
+    assert not remove_flat(link, ["precious"])
+    assert remove_flat(lease, ["link"])
     assert (theirs / "precious").exists()
     assert not lease.exists()
