@@ -1,6 +1,6 @@
 """Forks a spare process that can become a background reconciler without importing anything twice.
 
-The fork comes before the command has read a shape file, taken a lock or started a thread.  So the
+The fork comes before the command has loaded a shape file, taken a lock or started a thread.  So the
 spare is like a new program that has done its imports.  It waits for the options that `Launch` would
 give to a new program, and exits if none come.  `ps` shows it with its parent's command line.
 """
@@ -44,6 +44,8 @@ def fork() -> tuple[int, list[str]] | None:
         # The system libraries of macOS do not survive a fork, and nor do the locks of threads.
         if sys.platform != "linux" or len(os.listdir("/proc/self/task")) > 1:
             return None
+        if _has_imported_callers_files():
+            return None
         ours, theirs = socket.socketpair()
     except OSError:
         return None
@@ -71,6 +73,21 @@ def dismiss() -> None:
     if unused := take():
         unused.channel.close()
         unused.wait()
+
+
+def _has_imported_callers_files() -> bool:
+    """Return whether a module has come from the folder that `python -P` would not search.
+
+    Under `python -m`, a project's own `secrets.py` takes the place of Python's.
+    """
+    if sys.flags.safe_path:
+        return False
+    folder = os.path.abspath(sys.path[0])
+    return any(
+        getattr(module, "__file__", None) in {f"{folder}/{name}.py", f"{folder}/{name}/__init__.py"}
+        for name, module in sys.modules.copy().items()
+        if "." not in name
+    )
 
 
 def _await_arguments(channel: socket.socket) -> list[str]:

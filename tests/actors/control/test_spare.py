@@ -53,6 +53,15 @@ sys.exit(run())
     assert "--service" in command_line_of(find_run(None).pid())
 
 
+def test_a_file_of_the_project_hides_no_library_from_the_reconciler(user):
+    Path("secrets.py").write_text("KEY = 'ours'")
+
+    done = up([sys.executable, "-m", "cluster_reconciler"])
+
+    assert done.returncode == 0, done.stderr
+    user.commands(2)
+
+
 def test_a_refused_start_leaves_no_spare_process(user):
     user.write(top="no_such_key = 1")
     checking = """
