@@ -269,9 +269,9 @@ class ControlHandler:
         self._has_news = True
         self._has_new_result = self._has_new_result or event.kind is EventKind.RESULT
 
-    def _tick(self, due: float) -> None:
-        """Do the periodic work.  The run's folder is first brought up to date at the time `due`."""
-        callers = Callers()
+    def _tick(self, status_due: float) -> None:
+        """Do the periodic work.  The status is not stored again before the time `status_due`."""
+        due, callers = 0.0, Callers()
         while not self._closed.wait(TICK_S):
             self._journal.flush()
             desired = self._desired
@@ -292,7 +292,8 @@ class ControlHandler:
             self._run.update()
             if self._run.folder.is_ending() and not (desired and desired.is_spent):
                 self._end()
-            self._store_status()
+            if began >= status_due:
+                self._store_status()
             due = began + max(1.0, _pause_after(began))
 
     def _store_status(self) -> None:

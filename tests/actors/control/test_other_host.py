@@ -3,14 +3,18 @@
 import os
 import socket
 import time
+from pathlib import Path
 
 import pytest
 
 from cluster_reconciler import RequestRefused
+from cluster_reconciler.actors.cli.main import main
 from cluster_reconciler.actors.control.client.selection import find_run
 from cluster_reconciler.actors.control.run_dir import folder as folders
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.service import control_handler
 from cluster_reconciler.actors.start import endings
+from tests.kits.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -39,6 +43,17 @@ def test_subcommands_say_which_host_to_log_in_to_when_the_reconciler_runs_on_ano
         assert f"log in to {host}" in said and "kill" not in said
     assert f"{pid} on {host}" in user("ps")
     assert "nothing is left" in user("down")
+
+
+@pytest.mark.process
+def test_a_slow_first_status_does_not_delay_the_first_heartbeat(user, monkeypatch):
+    beaten = Path("beaten").absolute()
+    job = f"until test -e {beaten}; do sleep 0.05; done"
+    Path("cluster.toml").write_text(f'[groups.w]\ncommand = "{job}"\nrestart = "never"\n')
+    monkeypatch.setattr(control_handler, "_pause_after", lambda _began: 2 * DEADLINE_S)
+    monkeypatch.setattr(RunFolder, "beat", lambda _folder: beaten.touch())
+
+    assert main(["up", f"--timeout={DEADLINE_S}"]) == 0
 
 
 def test_stopping_a_reconciler_that_runs_on_another_host_is_refused_without_signalling_a_local_pid(
