@@ -28,8 +28,8 @@ def is_converged(
     if groups := groups or Groups.of(observed, expanded, END_OF_TIME):
         if not groups.are_settled(expanded):
             return False
-        nodes = {node_id: node for node_id, node in nodes.items() if node_id not in groups}
-        specs = {node_id: spec for node_id, spec in specs.items() if node_id not in groups}
+        nodes = {node_id: nodes[node_id] for node_id in groups.others(nodes)}
+        specs = {node_id: specs[node_id] for node_id in groups.others(specs)}
     if len(nodes) != len(specs):
         return False
     if any(n in nodes and nodes[n].attempt == old for n, old in expanded.shape.restarts.items()):

@@ -200,7 +200,8 @@ class Lifecycle(Struct, frozen=True, gc=False, omit_defaults=True):
         """Return the `outputs` patterns expanded for each parameter combination in `rows`, without
         repeats.
         """
-        tasks = map(self.with_values, rows or ({},))
+        has_variables = "$" in "".join(self.outputs)
+        tasks = map(self.with_values, rows) if rows and has_variables else (self,)
         return tuple(dict.fromkeys(path for task in tasks for path in task.outputs))
 
     def of_the_command(self) -> "Lifecycle":

@@ -14,6 +14,7 @@ from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
 from cluster_reconciler.actors.control.api.costs import why_out_of_budget
 from cluster_reconciler.actors.control.api.jobs import jobs_of, short_path, tally, why_unsuccessful
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.api.short_status import unlisted_in
 from cluster_reconciler.actors.control.api.stale_jobs import notes_of, stale_lines
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.selection import files_of, hint
@@ -73,7 +74,8 @@ def result_lines(
         if missing := Counter(name for node in row for name in node.missing_outputs):
             yield printable(f"    missing outputs: {', '.join(missing)}")
     yield from map(printable, _notes_on(jobs, numbers or {}))
-    yield from map(printable, stale_lines(jobs, with_remarks=not condensed or is_controller()))
+    with_remarks = not condensed or is_controller()
+    yield from map(printable, stale_lines(jobs, unlisted_in(status), with_remarks=with_remarks))
 
 
 def result_text(status: RunStatus) -> str:

@@ -38,6 +38,7 @@ from cluster_reconciler.actors.driver.interfaces import (
     StatusQuery,
     UpdateRetry,
 )
+from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.driver.open_matrices import OpenMatrices, closed
 from cluster_reconciler.actors.driver.orders import begun_anew, not_begun, ordered, task_called
 from cluster_reconciler.actors.driver.outputs import (
@@ -60,13 +61,11 @@ from cluster_reconciler.actors.reports.events import (
     late_report,
     wanted_nodes,
 )
-from cluster_reconciler.actors.reports.gangs import gang_warnings
 from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import NO_MONEY, why_stopped
 from cluster_reconciler.actors.reports.status import (
     ClusterStatus,
     NodeStatus,
-    cluster_status,
     job_status,
 )
 from cluster_reconciler.decider import (
@@ -90,6 +89,7 @@ from cluster_reconciler.decider.budget import (
 )
 from cluster_reconciler.decider.folding.observe import fold
 from cluster_reconciler.decider.lives import presumed, rentals
+from cluster_reconciler.decider.lives.groups import Groups
 from cluster_reconciler.decider.lives.overtaken import marked, overtaken
 from cluster_reconciler.decider.lives.pins import due_latest_code, repinned
 from cluster_reconciler.decider.lives.pools import (
@@ -419,32 +419,32 @@ class Driver:
         """Return the time at which the driver last received a message or a new shape."""
         return self._now
 
-    def status(self, now: datetime, *, is_own_thread: bool = False) -> ClusterStatus:
-        """Return a snapshot of the cluster's status at this time.
+    def status(self, now: datetime) -> ClusterStatus:
+        """Return the cluster's status at this time.  It leaves the planner's counts alone."""
+        return self._moment(now, None).status()
 
-        The driver's own thread may use the planner's counts, which saves a look at every job.
-        """
-        warnings = (f"internal error: {self.defect}; please report it",) if self.defect else ()
-        gangs, avoided = gang_warnings(self.state, self.desired), self.hosts.warnings(self.state)
-        status = cluster_status(
-            self.state,
+    def _moment(self, now: datetime, groups: Groups | None) -> Moment:
+        """Copy what a status is made from.  The values are frozen, so flat copies are enough."""
+        defect = (f"internal error: {self.defect}; please report it",) if self.defect else ()
+        plan, ends = self.planning.latest, self._matrices.deadlines(self.desired, now)
+        return Moment(
+            self.state.copied(),
             self.desired,
             now,
-            plan=self.planning.named(),
-            failures=self._history.failures,
-            restarts=self._history.restarts,
-            exit_codes=self._history.exit_codes,
-            costs=self.costs,
-            groups=self.planning.groups(self.state, self.desired, now) if is_own_thread else None,
+            groups,
+            held_back=self.planning.waiting.copy(),
+            is_exhausted=plan is not None and plan.allocator_exhausted,
+            failures=self._history.failures.copy(),
+            restarts=self._history.restarts.copy(),
+            exit_codes=self._history.exit_codes.copy(),
+            costs=self.costs.copy(),
             requeue_at=self._wake,
-            warnings=warnings + self.planning.warnings + gangs + avoided,
+            warnings=defect + self.planning.warnings,
+            host_warnings=self.hosts.warnings,
             retry=self._retry,
+            open_for={name: end - now for name, end in ends.items()},
+            has_verdicts=self._vouched is not None,
         )
-        ends = self._matrices.deadlines(self.desired, now)
-        status = replace(status, open_for={name: end - now for name, end in ends.items()})
-        if self._vouched is None:
-            return status
-        return membership.with_verdict_waits(status, self.state)
 
     def _tasks(self, names: tuple[LogicalNodeId, ...]) -> tuple[NodeStatus, ...]:
         """Return the status of these tasks, in a time that does not grow with the others."""
@@ -498,7 +498,8 @@ class Driver:
             case StatusQuery(jobs) if jobs is not None:
                 return self._tasks(jobs)
             case StatusQuery():
-                return self.status(self._now, is_own_thread=True)
+                groups = self.planning.copy_of_groups(self.state, self.desired, self._now)
+                return self._moment(self._now, groups)
             case _:
                 raise TypeError(f"no answer to {type(question).__name__}")
         return None

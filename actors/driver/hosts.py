@@ -146,7 +146,10 @@ class Hosts:
         ]
 
     def warnings(self, state: ClusterState) -> tuple[str, ...]:
-        """Return status warnings about the hosts that groups or individual jobs avoid."""
+        """Return status warnings about the hosts that groups or individual jobs avoid.
+
+        Any thread may call this with a copy of the state.
+        """
         waiting: dict[str, list[LogicalNodeId]] = {}
         for node_id, node in state.nodes.items() if self._judges else ():
             if node.life and node.life.setbacks and is_live(node) and not node.record.connection:
@@ -154,7 +157,8 @@ class Hosts:
                     self._avoided.get(node.record.group_id, ())
                 ):
                     waiting.setdefault(host, []).append(node_id)
-        avoided = (entry.text for hosts in self._avoided.values() for entry in hosts.values())
+        by_group = self._avoided.copy().values()
+        avoided = (entry.text for hosts in by_group for entry in hosts.copy().values())
         return (*avoided, *(why_waiting(*item) for item in sorted(waiting.items())))
 
     def avoided_by(self, node: ManagedNode, state: ClusterState) -> frozenset[str]:

@@ -31,6 +31,8 @@ SHOWN_MAX = 600
 """The maximum number of characters of each plan to quote in the warning that incremental and full
 planning disagree.
 """
+RECOUNTED_MAX = 500
+"""The most changed nodes that the driver counts again to answer a query."""
 
 _WARNING = "internal error: the cluster goes on, more slowly; please report it, with the trace"
 
@@ -118,6 +120,15 @@ class Planning(IncrementalReconciler):
         This covers jobs, and services with job-like settings such as `setup` or `outputs`.
         """
         return (super().groups if self._trusted else Groups.of)(observed, desired, now)
+
+    def copy_of_groups(
+        self, observed: ClusterState, desired: ExpandedShape, now: datetime
+    ) -> Groups | None:
+        """Return a copy of `groups`, or None if updating them is slow, as after a new shape."""
+        is_known = desired is self._desired or desired.added_since(self._desired)
+        if not (self._trusted and is_known) or len(self._open) > RECOUNTED_MAX:
+            return None
+        return self.groups(observed, desired, now).copied()
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """Return the nodes whose operation or wait has passed its deadline."""

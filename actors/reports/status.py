@@ -5,8 +5,9 @@ Every waiting node says what it waits for and until when, and the counts add up 
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import datetime, timedelta
+from itertools import chain, filterfalse
 from typing import Literal
 
 from msgspec import Struct
@@ -16,6 +17,7 @@ from cluster_reconciler.actors.reports import location
 from cluster_reconciler.actors.reports.changes import Changes, Stall, on_trial
 from cluster_reconciler.actors.reports.life_status import Lives
 from cluster_reconciler.actors.reports.money import spend_of, wait_for_budget
+from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.reports.waits import (
     NO_WAIT,
     Wait,
@@ -29,7 +31,6 @@ from cluster_reconciler.decider import (
     ExpandedShape,
     ManagedNode,
     ProgressWait,
-    ReconcilePlan,
 )
 from cluster_reconciler.decider.addresses import awaited
 from cluster_reconciler.decider.allowances import IN_QUEUE, start_allowance
@@ -276,12 +277,13 @@ _POLLS = frozenset({OperationKind.CREATE_LEASE, OperationKind.LOOKUP_ENDPOINT})
 _LOOK_FOR_MISSING = "a direct look at its machine, which may be gone"
 
 
-def cluster_status(
+def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     state: ClusterState,
     desired: ExpandedShape,
     now: datetime,
     *,
-    plan: ReconcilePlan | None = None,
+    held_back: Collection[LogicalNodeId] = (),
+    exhausted: bool = False,
     failures: Mapping[LogicalNodeId, FailureNote] | None = None,
     restarts: Mapping[LogicalNodeId, int] | None = None,
     exit_codes: Mapping[LogicalNodeId, int] | None = None,
@@ -290,18 +292,25 @@ def cluster_status(
     requeue_at: datetime | None = None,
     warnings: tuple[str, ...] = (),
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - frozen
+    unlisted: Unlisted = NONE_UNLISTED,
 ) -> ClusterStatus:
     """Build the status of the cluster and its nodes from the observed `state` and `desired` shape.
 
-    `plan`, from the latest pass, helps to explain waits, and `requeue_at` is the time of the next.
-    The four mappings give each node's history.  `groups` saves counting the jobs again.
+    `held_back` and `exhausted` are from the latest plan, and `requeue_at` is the time of the next.
+    The four mappings give each node's history.  `groups` saves counting the jobs again.  The
+    `unlisted` tasks are only counted.
     """
-    held_back = frozenset(plan.held_back if plan is not None else ())
-    exhausted = plan is not None and plan.allocator_exhausted
+    hidden = frozenset(chain.from_iterable(unlisted.values()))
+    shown = _shown(state, desired, now, hidden)
+    # An unlisted task has no machine, so it is not repaired, stopped or billed.
+    listed_state = replace(
+        state, nodes={n: node for n, node in state.nodes.items() if n not in hidden}
+    )
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
-    repairs = Counter(node.record.group_id for node in state.nodes.values() if node.under_repair)
-    changes, lives = Changes(state, desired, now), Lives(state, desired, now, costs or {}, groups)
-    order = StopOrder.of(state, now)
+    repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
+    only = {*shown, *listed_state.nodes} if hidden else None
+    lives = Lives(state, desired, now, costs or {}, groups, only)
+    changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
@@ -328,7 +337,7 @@ def cluster_status(
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
     trials = on_trial(state, desired, now)
-    nodes = tuple(map(status_of, _shown(state, desired, now)))
+    nodes = tuple(map(status_of, shown))
     nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials)
     return ClusterStatus(
         at=now,
@@ -336,14 +345,14 @@ def cluster_status(
         generation=desired.shape.generation,
         observed_generation=state.observed_generation,
         converged=is_converged(state, desired, lives.groups),
-        counts=_counts(nodes),
+        counts=_counts(nodes, unlisted),
         nodes=nodes,
         requeue_at=requeue_at,
         warnings=warnings + changes.warnings,
         stalled=changes.stalled,
         finished=lives.groups.have_finished(desired),
         failure=lives.first_failure(),
-        spend=spend_of(state, desired.shape, now),
+        spend=spend_of(listed_state, desired.shape, now),
         on_trial=trials,
     )
 
@@ -380,7 +389,9 @@ def job_status(
     return _with_lives_and_stops((status,), lives, desired)[0]
 
 
-def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[LogicalNodeId]:
+def _shown(
+    state: ClusterState, desired: ExpandedShape, now: datetime, hidden: frozenset[LogicalNodeId]
+) -> list[LogicalNodeId]:
     """Return the ids of the nodes to show in the status, sorted.
 
     Two kinds of node are hidden once they have no machine: those that only provide a machine for
@@ -391,8 +402,8 @@ def _shown(state: ClusterState, desired: ExpandedShape, now: datetime) -> list[L
         for n in desired.removed & state.nodes.keys()
         if state.nodes[n].record.stage is NodeStage.DESTROYED
     }
-    present = state.nodes.keys() - gone
-    shown = present | desired.nodes.keys() | desired.stopped.keys()
+    present = {*filterfalse(hidden.__contains__, state.nodes)} - gone
+    shown = present.union(filterfalse(hidden.__contains__, desired.nodes), desired.stopped)
     pools = (name for pool in desired.pools.values() for name in desired.members[pool])
     spare = {
         name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name), now)
@@ -604,10 +615,14 @@ def _wait(
             return NO_WAIT
 
 
-def _counts(nodes: tuple[NodeStatus, ...]) -> StatusCounts:
-    names = [_count_name(node) for node in nodes if node.desired or _is_leaving(node)]
-    counted = {name: names.count(name) for name in StatusCounts.__struct_fields__}
-    counted["wanted"] = sum(node.desired for node in nodes)
+def _counts(nodes: tuple[NodeStatus, ...], unlisted: Unlisted) -> StatusCounts:
+    counted = dict.fromkeys(StatusCounts.__struct_fields__, 0)
+    for node in nodes:
+        number = 1 + len(unlisted.get(node.node, ()))
+        if node.desired:
+            counted["wanted"] += number
+        if (node.desired or _is_leaving(node)) and (name := _count_name(node)) in counted:
+            counted[name] += number
     return StatusCounts(**counted)
 
 

@@ -15,9 +15,11 @@ from time import monotonic
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.interfaces import StatusQuery, UpdateRetry
+from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.details import described
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
+from cluster_reconciler.actors.reports.unlisted import EXAMPLES, NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.runtime.arguments import (
     boot_options_of,
     refuse_unable_providers,
@@ -125,6 +127,9 @@ class RunningCluster(Orders):
             has_jobs=self._has_jobs,
             end=self._end,
             edits=self._edits,
+            moment=self._moment,
+            status_at=self._status_at,
+            short_status=self._short_status,
             run_again=self._run_again,
             update_with_code=self._update_with_code,
         )
@@ -196,7 +201,7 @@ class RunningCluster(Orders):
         """
         desired, state = self._driver.desired, self._assembly.state
         same_code = self._snapshots.same_code
-        edited = edits(desired.shape, state, lambda: self.status().nodes, self._images, same_code)
+        edited = edits(desired.shape, state, self._listed_nodes, self._images, same_code)
         shape = planned or desired.shape
         return with_pinned(edited, shape, state()) if shape.pinned else edited
 
@@ -340,8 +345,25 @@ class RunningCluster(Orders):
 
         With `details`, the providers are also queried, which may take up to `DETAILS_LIMIT`.
         """
-        status = self._calls.ask(StatusQuery())
-        assert isinstance(status, ClusterStatus), f"the driver answered {type(status)}"
+        return self._status_at(self._moment(), details=details)
+
+    def _short_status(
+        self, *, details: bool, examples: int = EXAMPLES
+    ) -> tuple[ClusterStatus, Unlisted]:
+        moment = self._moment()
+        unlisted = moment.unlisted(examples)
+        return self._status_at(moment, unlisted, details=details), unlisted
+
+    def _listed_nodes(self) -> tuple[NodeStatus, ...]:
+        """Return the nodes with their details, except most tasks that are queued or succeeded."""
+        return self._short_status(details=True)[0].nodes
+
+    def _status_at(
+        self, moment: Moment, unlisted: Unlisted = NONE_UNLISTED, *, details: bool
+    ) -> ClusterStatus:
+        status = moment.status(unlisted)
+        if (wall := self._actor.wall) is not None:
+            status = wall.status(status)
         warnings = (*status.warnings, *self._assembly.warnings())
         nodes = described(status, self._providers) if details else status.nodes
         used = {node.provider for node in nodes} & self._unattended.keys()

@@ -12,7 +12,6 @@ from cluster_reconciler.actors.driver.guard import InvariantBroken
 from cluster_reconciler.actors.driver.interfaces import Asked, DriverHost
 from cluster_reconciler.actors.driver.outputs import Output, Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
-from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
 from cluster_reconciler.actors.system.describe import described
@@ -47,7 +46,7 @@ class DriverActor(ContainedActor):
         self._driver = driver
         self._host = host
         self._handled = handled
-        self._wall = wall
+        self.wall = wall
         self._latest: deque[Delivery | ClusterEvent] = deque(maxlen=REMEMBERED_MAX)
         """The recent messages and events.  Appending and copying are atomic, so there is no lock.
         """
@@ -75,8 +74,8 @@ class DriverActor(ContainedActor):
             outputs = self._driver.handle(message, now)
             if self.changed is not None:
                 self.changed(self._driver.touched)
-            if type(message) is Asked and self._wall is not None:
-                outputs = [_shown(output, self._wall) for output in outputs]
+            if type(message) is Asked and self.wall is not None:
+                outputs = [_shown(output, self.wall) for output in outputs]
             carry_out(outputs, self._driver, now, self._host)
         except BaseException as error:
             self.raised = f"{type(error).__name__}: {error}"
@@ -115,12 +114,10 @@ class DriverActor(ContainedActor):
         return lines
 
     def _time(self, at: datetime) -> str:
-        return (self._wall.moment(at) if self._wall else at).strftime("%H:%M:%S.%f")[:-3]
+        return (self.wall.moment(at) if self.wall else at).strftime("%H:%M:%S.%f")[:-3]
 
 
 def _shown(output: Output, wall: WallClock) -> Output:
-    if isinstance(output, Reply) and isinstance(output.value, ClusterStatus):
-        return replace(output, value=wall.status(output.value))
     if isinstance(output, Reply) and isinstance(output.value, tuple):  # The status of some tasks.
         return replace(output, value=wall.nodes(output.value))
     return output

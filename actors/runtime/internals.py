@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 from time import monotonic
 
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
+from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.money import spend_of
 from cluster_reconciler.actors.reports.status import ClusterStatus
+from cluster_reconciler.actors.reports.unlisted import Unlisted
 from cluster_reconciler.actors.runtime.assembly import Assembly
 from cluster_reconciler.actors.runtime.draining import Draining
 from cluster_reconciler.actors.runtime.driver_calls import DriverCalls
@@ -48,6 +50,9 @@ class ClusterInternals:
         has_jobs: Callable[[], bool],
         end: Callable[..., None],
         edits: Callable[..., dict[NodeGroupId, Edit]],
+        moment: Callable[[], Moment],
+        status_at: Callable[..., ClusterStatus],
+        short_status: Callable[..., tuple[ClusterStatus, Unlisted]],
         run_again: Callable[..., None],
         update_with_code: Callable[..., None],
     ) -> None:
@@ -75,6 +80,14 @@ class ClusterInternals:
         self.edits = edits
         """A function that finds the groups with outdated code, because their `copy` folder was
         edited or their image was rebuilt.  It works only while the cluster runs.
+        """
+        self.look = moment
+        """A function that asks the driver for the present `Moment`."""
+        self.status_at = status_at
+        """A function that builds the status of a `Moment`, as `Cluster.status` does."""
+        self.short_status = short_status
+        """A function that returns a status which only counts most tasks that are queued or have
+        succeeded, and those tasks.
         """
         self.update_with_code = update_with_code
         """A function that applies a shape and the latest code in one step, so that no new node

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.driver.interfaces import AddRows, StatusQuery
+from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
 from cluster_reconciler.actors.runtime.shape_edits import scaled
@@ -50,9 +51,12 @@ class Orders(ABC):
 
     def _nodes(self) -> tuple[NodeStatus, ...]:
         """Return the status of each node, after the messages that are already queued."""
-        status = self._ask(StatusQuery())
-        assert isinstance(status, ClusterStatus), f"the driver answered {type(status)}"
-        return status.nodes
+        return self._moment().status().nodes
+
+    def _moment(self) -> Moment:
+        moment = self._ask(StatusQuery())
+        assert isinstance(moment, Moment), f"the driver answered {type(moment)}"
+        return moment
 
     @property
     def shape(self) -> ClusterShape:

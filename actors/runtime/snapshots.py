@@ -248,7 +248,8 @@ def edits(
         return {}
     now, statuses = state(), nodes()
     by_group = _edited(shape, now, statuses, same_code)
-    done = {name for name, node in now.nodes.items() if life_of(node).is_done}
+    begun = (status.node for status in statuses if status.node in now.nodes)
+    done = {name for name in begun if life_of(now.nodes[name]).is_done}
     unfinished = (status for status in statuses if status.node not in done)
     for group, rebuilt in images.rebuilt(latest, unfinished).items():
         edit = by_group.get(group, Edit([], False))

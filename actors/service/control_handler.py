@@ -11,19 +11,21 @@ from functools import partial
 from time import monotonic
 from typing import NoReturn, assert_never
 
-import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api import protocol
 from cluster_reconciler.actors.control.api.jobs import FetchProgress, with_counts
 from cluster_reconciler.actors.control.api.reports import RunEvent, RunStatus
+from cluster_reconciler.actors.control.api.short_status import all_nodes
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import Server
+from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.logs.journal import UNREAD, Journal
 from cluster_reconciler.actors.logs.scalars_follower import ScalarsFollower
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind, queued_text
+from cluster_reconciler.actors.reports.unlisted import EXAMPLES, NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.runtime.errors import ClusterClosed, ClusterError
 from cluster_reconciler.actors.runtime.subscriptions import Reader, is_about_output
 from cluster_reconciler.actors.service import hosts
@@ -35,6 +37,7 @@ from cluster_reconciler.actors.service.exec import ExecRouter
 from cluster_reconciler.actors.service.own_files import output_event
 from cluster_reconciler.actors.service.phase import Phase, RunPhase
 from cluster_reconciler.actors.service.run_results import RunResults
+from cluster_reconciler.actors.service.status_file import StatusFile
 from cluster_reconciler.actors.service.status_view import job_views, run_status
 from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.service.verdicts import judged
@@ -128,6 +131,8 @@ class ControlHandler:
         self._using = threading.Lock()
         self._users, self._used_until, self._is_retired = 0, 0.0, False
         self._storing = threading.Lock()
+        self._status_file = StatusFile(run.folder)
+        self._file_check = file_edits.FileCheck(run.folder)
         self._queues = _QueueEvents()
         self._events: Reader | None = None
         self._recording = threading.Lock()
@@ -198,6 +203,8 @@ class ControlHandler:
         """Save a final status and stop serving the cluster.  Call this when the reconciler exits
         but leaves the nodes running.
         """
+        with self._storing:  # An older release may come next, and it reads no changes.
+            self._status_file, self._has_news = StatusFile(self._run.folder), True
         self._store_status()
         with self._storing:
             self._closed.set()
@@ -306,19 +313,25 @@ class ControlHandler:
                 return
             self._has_news = False
             try:
-                status = self._status(details=False)
-                for event in self._queues.news(status):
-                    self._journal.add(event)
-                if status.run.state == "stopping" and not status.groups:
-                    return  # `logs` needs the names of the last nodes after the end.
-                self._journal.prune({node.node for node in status.nodes})
-                names = [f"run {status.run.name}", *(f"group {g.group}" for g in status.groups)]
-                names += (f"node {node.node}" for node in status.nodes)
-                lines = "".join(f"{name}\n" for name in names if name.isprintable())
-                self._run.folder.write("status.json", msgspec.json.encode(status))
-                self._run.folder.write("names", lines.encode())
+                self._write_status()
             except (OSError, UnicodeError, ClusterError):
                 self._has_news = True
+
+    def _write_status(self) -> None:
+        desired, moment, short = self._desired, None, None
+        # Between two passes, the file is all that clients have, including those of older releases.
+        if desired and not desired.has_passes:
+            moment = desired.cluster.internals.look()
+            short = self._status_file.add_changes(
+                moment, lambda tasks: self._status(details=False, moment=moment, unlisted=tasks)
+            )
+        status = short or self._status(details=False, moment=moment)
+        for event in self._queues.news(status):
+            self._journal.add(event)
+        # `logs` needs the names of the last nodes after the end.
+        if short is None and (status.groups or status.run.state != "stopping"):
+            self._journal.prune({node.node for node in status.nodes})
+            self._status_file.write(status, moment)
 
     def _end(self) -> None:
         if self._phase.advance(Phase.ENDING):
@@ -353,20 +366,27 @@ class ControlHandler:
         self._journal.flush()
         os._exit(1)
 
-    def _status(self, *, details: bool) -> RunStatus:
+    def _status(
+        self, *, details: bool, moment: Moment | None = None, unlisted: Unlisted = NONE_UNLISTED
+    ) -> RunStatus:
         folder, desired = self._run.folder, self._desired
         if desired is None:
             return StoredSource(folder).last_status()
         run = replace(StoredSource(folder).info(), pid=os.getpid())
         is_ending = self._phase.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
-        status = run_status(run, desired, details=details)
+        unlisted = NONE_UNLISTED if is_ending else unlisted
+        status = run_status(run, desired, details=details, moment=moment, unlisted=unlisted)
         if is_ending and (results := self._outcome.status):
             return _during_drain(results, status)
         if details and not is_ending:
             status = file_edits.with_edited_code(status, desired, folder)
         faults = filter(None, (self._run.fault, self._journal.fault))
-        edits = file_edits.differences(desired, folder) if details and desired.file.file else ()
+        edits = (
+            file_edits.differences(desired, self._file_check)
+            if details and desired.file.file
+            else ()
+        )
         return replace(
             status, warnings=(*status.warnings, *faults), differences=status.differences + edits
         )
@@ -500,7 +520,9 @@ class ControlHandler:
         if (desired := self._desired) is not None:
             desired.cluster.internals.usage.look()
         with suppress(ClusterClosed):
-            status = self._status(details=request.details)
+            moment = desired.cluster.internals.look() if desired else None
+            unlisted = moment.unlisted(EXAMPLES) if moment and request.short else NONE_UNLISTED
+            status = self._status(details=request.details, moment=moment, unlisted=unlisted)
             if desired and (request.details or request.verdicts):
                 cluster = desired.cluster
                 status = judged(
@@ -510,7 +532,7 @@ class ControlHandler:
             if status.finished and self._scalars:  # The client may read the records next.
                 self._scalars.settle()
             # The next subcommand may need the names of new nodes.
-            if status.converged or status.started:
+            if (status.converged or status.started) and not unlisted:
                 self._store_status()
             return status
         return StoredSource(self._run.folder).last_status()
@@ -614,15 +636,23 @@ class _QueueEvents:
         Jobs are reported when they become queued, and when they are skipped, stopped or removed
         while queued.
         """
-        before, self._queued = self._queued, {n.node for n in status.nodes if n.state == "queued"}
+        before = self._queued
+        queued: set[str] = set()
+        removed = before.copy()
         changes: dict[tuple[Step, str], list[str]] = defaultdict(list)
-        for node in status.nodes:
-            if node.state == "queued" and node.node not in before:
-                changes[Step.QUEUED, queued_text(node.waits_for or "its turn")].append(node.node)
-            elif node.state in {"skipped", "stopped", "cancelled"} and node.node in before:
-                text = f"no longer queued: {node.error or node.state}"
-                changes[Step.UNQUEUED, text].append(node.node)
-        if removed := before and before.difference(node.node for node in status.nodes):
+        for node, names in all_nodes(status):
+            removed.difference_update(names)
+            if node.state == "queued":
+                queued.update(names)
+                if new := [name for name in names if name not in before]:
+                    changes[Step.QUEUED, queued_text(node.waits_for or "its turn")] += new
+            elif node.state in {"skipped", "stopped", "cancelled"}:
+                if left := [name for name in names if name in before]:
+                    changes[Step.UNQUEUED, f"no longer queued: {node.error or node.state}"] += left
+            elif node.attempt is None:  # While a slot is free, the whole queue is "starting".
+                queued.update(before.intersection(names))
+        self._queued = queued
+        if removed:
             changes[Step.UNQUEUED, "no longer queued: removed"] = sorted(removed)
         events = []
         for (step, text), names in changes.items():

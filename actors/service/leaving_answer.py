@@ -1,11 +1,13 @@
 """Applies the rule for leaving to a running cluster, for its status."""
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.leaving import kept_by
 from cluster_reconciler.actors.control.api.reports import Leaving, RunStatus
+from cluster_reconciler.actors.control.api.short_status import unlisted_in
 from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.leaving import words
@@ -46,6 +48,11 @@ def leaving_of(view: RunStatus, nodes: Sequence[NodeStatus], desired: DesiredSha
         nodes = [replace(n, starts_alone=False) if n.group in unshared else n for n in nodes]
     may_stop = any(of_group.machine_end is MachineEnd.STOPS for of_group in terms.values())
     cases = cases_of(nodes, terms, internals.state().nodes if may_stop else {})
+    if unlisted := {tasks.like.node: tasks.names for tasks in unlisted_in(view)}:
+        cases = [
+            replace(case, names=[*case.names, *chain(*(unlisted.get(n, ()) for n in case.names))])
+            for case in cases
+        ]
     ends_with_jobs = view.ends_with_jobs and bool(view.run.jobs)
     safe = safe_from((case.outlook for case in cases), ends_with_jobs=ends_with_jobs)
     verdict, other_host = words.VERDICTS[safe], _other_host(desired)
@@ -73,7 +80,7 @@ def leaving_of(view: RunStatus, nodes: Sequence[NodeStatus], desired: DesiredSha
         lines.append(f"{cause}; to prevent that, {logout}")
 
     def named(fate: Fate) -> tuple[str, ...]:
-        return tuple(name for case in cases if case.outlook.fate is fate for name in case.names)
+        return tuple(chain(*(case.names for case in cases if case.outlook.fate is fate)))
 
     return Leaving(
         safe.name.lower(),
@@ -81,7 +88,7 @@ def leaving_of(view: RunStatus, nodes: Sequence[NodeStatus], desired: DesiredSha
         finish=named(Fate.FINISHES),
         wait=named(Fate.WAITS),
         stopped=named(Fate.STOPPED),
-        lose_outputs=tuple(n for case in cases if case.outlook.loses_outputs for n in case.names),
+        lose_outputs=tuple(chain(*(case.names for case in cases if case.outlook.loses_outputs))),
         ends_at_logout=bool(logout),
     )
 

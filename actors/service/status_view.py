@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster_reconciler.actors.control.api.costs import view_of
 from cluster_reconciler.actors.control.api.jobs import awaited_at_start, tally, with_counts
@@ -14,11 +14,14 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
     UsageView,
 )
+from cluster_reconciler.actors.control.api.short_status import AlikeTasks, ShortStatus
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.driver.interfaces import StatusQuery
+from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.reports.reasons import with_lease_id
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
+from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.changes.desired_shape import (
     DesiredShape,
@@ -33,13 +36,34 @@ from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeId
 from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
-def run_status(run: RunInfo, desired: DesiredShape, *, details: bool) -> RunStatus:
-    """Query the cluster for the status that commands such as `ps` show.  Its errors propagate."""
-    status = desired.cluster.status(details=details)
-    view = view_of_run(run, desired, desired.cluster.internals.shape, status)
+def run_status(
+    run: RunInfo,
+    desired: DesiredShape,
+    *,
+    details: bool,
+    moment: Moment | None = None,
+    unlisted: Unlisted = NONE_UNLISTED,
+) -> RunStatus:
+    """Query the cluster for the status that commands such as `ps` show.  Its errors propagate.
+
+    If some tasks of a given `moment` are `unlisted`, the result is a `ShortStatus`.
+    """
+    internals = desired.cluster.internals
+    status = internals.status_at(moment or internals.look(), unlisted, details=details)
+    view = view_of_run(run, desired, internals.shape, status)
+    if unlisted:
+        view = _shortened(view, unlisted)
     if run.state == "running":
         view = replace(view, leaving=leaving_of(view, status.nodes, desired))
     return with_moves(view) if details else view
+
+
+def _shortened(view: RunStatus, unlisted: Unlisted) -> ShortStatus:
+    alike = tuple(
+        AlikeTasks(n, unlisted[LogicalNodeId(n.node)]) for n in view.nodes if n.node in unlisted
+    )
+    short = ShortStatus(**asdict(view), unlisted=alike)
+    return replace(short, run=with_counts(view.run, view.nodes, alike))
 
 
 def view_of_run(
@@ -145,14 +169,17 @@ def awaited_nodes(status: ClusterStatus, views: Sequence[NodeView] = ()) -> list
     return [node for node in status.nodes if node.node in awaited]
 
 
-def summary(status: ClusterStatus) -> str:
+def summary(status: ClusterStatus, unlisted: Unlisted = NONE_UNLISTED) -> str:
     """Return a text such as `3 of 5 nodes are running, 1 starting, 1 restarting`."""
     if jobs := [node for node in status.nodes if node.is_job]:
         services = Counter(
             state_word(node) for node in status.nodes if not (node.is_job or node.is_pool)
         )
         beside = ", ".join(f"{number} {word}" for word, number in services.items())
-        return tally(map(state_word, jobs)) + (f"; services: {beside}" if beside else "")
+        states = Counter[str]()
+        for job in jobs:
+            states[state_word(job)] += 1 + len(unlisted.get(job.node, ()))
+        return tally(states) + (f"; services: {beside}" if beside else "")
     others = Counter(map(state_word, status.nodes))
     del others["running"]
     silent = (node for node in status.nodes if state_word(node) == "unreachable")

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from enum import Enum, auto
 from graphlib import TopologicalSorter
+from itertools import filterfalse
 
 from cluster_reconciler.decider.addresses import awaited, why_replaced
 from cluster_reconciler.decider.checkpoints import falls_back
@@ -277,6 +278,20 @@ class Groups:
         wanted = desired.nodes if desired.lives else ()
         groups.update([*having, *wanted], observed, desired, now)
         return groups
+
+    def copied(self) -> "Groups":
+        """Return a copy of the counts, which another thread may read while these are updated."""
+        copy = Groups()
+        copy.members.update({name: members.copy() for name, members in self.members.items()})
+        copy._counts.update({name: counts.copy() for name, counts in self._counts.items()})
+        copy.pooled.update({name: tasks.copy() for name, tasks in self.pooled.items()})
+        copy._group, copy._needy = self._group.copy(), self._needy.copy()
+        copy.total = self.total.copy()
+        return copy
+
+    def others(self, nodes: Iterable[LogicalNodeId]) -> list[LogicalNodeId]:
+        """Return those of `nodes` that are not counted here, such as plain services."""
+        return [*filterfalse(self._group.__contains__, nodes)]
 
     def __contains__(self, node_id: LogicalNodeId) -> bool:
         return node_id in self._group

@@ -182,6 +182,7 @@ PROOFS = {
     "command-costs": Proof(
         "what `status`, `results` and `up -d` of one job cost", "tests.proofs.command_costs"
     ),
+    "query-costs": Proof("what a look at a large sweep costs", "tests.proofs.query_costs"),
     "local-costs": Proof(
         "local nodes and tasks, in turns with supervisord, GNU parallel and Snakemake",
         "tests.proofs.local_costs",

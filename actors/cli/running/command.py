@@ -34,7 +34,7 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
 )
 from cluster_reconciler.actors.control.client import selection
-from cluster_reconciler.actors.control.client.live import LookUp
+from cluster_reconciler.actors.control.client.live import LookUp, reader_of
 from cluster_reconciler.actors.control.client.run import Run, connection_of
 from cluster_reconciler.actors.control.client.tables import all_results
 from cluster_reconciler.actors.control.client.teardown import keeps_trying
@@ -108,7 +108,11 @@ def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
     run, words = _run_and_words(options, output, most=1, results=True, look_up=with_uncollected)
     redraws = options.watch and output.stdout_is_terminal and not options.json
-    current = run.status(*words)
+    ask = partial(run.status, *words)
+    if not (words or options.json):
+        reader = reader_of(connection_of(run), with_uncollected, short=True)
+        ask = partial(reader.status, None, details=True)
+    current = ask()
     shown = None
     while True:
         is_node = bool(words) and [node.node for node in current.nodes] == words
@@ -125,6 +129,7 @@ def status(options: Options, output: Output) -> int:
         news = (
             current.run.state,
             nodes,
+            [*tables.unlisted_lines(current)],
             current.differences,
             len(current.warnings),
             current.output,
@@ -153,7 +158,7 @@ def status(options: Options, output: Output) -> int:
         _check_reader(output)
         time.sleep(WATCH_S)
         try:
-            current, shown = run.status(*words), news
+            current, shown = ask(), news
         except RequestRefused as ended:
             output.inform_escaped(str(ended))
             return DONE

@@ -1,5 +1,6 @@
 """Formats runs, nodes and events for people."""
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import groupby
@@ -28,6 +29,7 @@ from cluster_reconciler.actors.control.api.reports import (
     SpendView,
     UsageView,
 )
+from cluster_reconciler.actors.control.api.short_status import all_nodes, job_states, unlisted_in
 from cluster_reconciler.actors.control.client.reader import LAST_LINES
 from cluster_reconciler.actors.control.client.selection import current_directory, files_of, hint
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
@@ -178,7 +180,7 @@ def headline(status: RunStatus) -> str:
     run = status.run
     if jobs := jobs_of(status):
         services = [node.state == "running" for node in status.nodes if node.is_service]
-        text = tally(node.state for node in jobs)
+        text = tally(job_states(status))
         if waiting := len(uncollected(status)):
             ended = waiting + sum(node.result is not None for node in jobs)
             text = f"{ended} of {counted(len(jobs), 'job')} ended, {waiting} not collected yet"
@@ -222,9 +224,8 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     yield from leaving_lines(status)
     yield from map(printable, open_lines(status))
     yield from (printable(f"differs from the file: {text}") for text in status.differences)
-    if old := [
-        node.node for node in status.nodes if node.has_old_code and node.result != "succeeded"
-    ]:
+    unfinished = (pair for pair in all_nodes(status) if pair[0].result != "succeeded")
+    if old := [name for node, names in unfinished if node.has_old_code for name in names]:
         yield printable(f"nodes with older code: {some(old, 10)}")
     yield from warning_lines(status)
     yield from _idle_lines(status.nodes)
@@ -240,6 +241,24 @@ def status_lines(status: RunStatus) -> Iterator[str]:
             yield ""
     if going or not ended:
         yield from nodes_lines(going, status.at)
+    if unlisted := [*unlisted_lines(status)]:
+        way = hint(files_of(run), "status GROUP")
+        yield from ("", *unlisted, printable(f"{way} lists all tasks of a group"))
+
+
+def unlisted_lines(status: RunStatus) -> Iterator[str]:
+    """Yield a line for each kind of task that the status only counts, with its wait or cause."""
+    counts = Counter[tuple[str, str, str]]()
+    for tasks in unlisted_in(status):
+        like = tasks.like
+        remark = f", waiting for {like.waits_for}" if like.waits_for else ""
+        if like.error:
+            remark += f": {like.error}"
+        if like.missing_outputs:
+            remark += f", with missing outputs: {', '.join(like.missing_outputs)}"
+        counts[like.group, like.state, remark] += len(tasks.names)
+    for (group, state, remark), count in counts.items():
+        yield printable(f"not listed: {counted(count, 'task')} of {group}, {state}{remark}")
 
 
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:

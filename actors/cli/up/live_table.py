@@ -30,10 +30,12 @@ def table_lines(
     *,
     width: int,
     height: int,
+    unlisted: int = 0,
 ) -> list[tuple[str, str]]:
     """Return at most `height` pairs of a line and its style, for `nodes` in their display order.
 
     `numbers` has the rows of `results`, by node name.  The caller cuts lines that are too long.
+    `unlisted` further nodes are only counted.
     """
     shown = nodes[:height]
     rows = [node_cells(node, now) for node in shown]
@@ -66,7 +68,7 @@ def table_lines(
     if left_out:
         notes.insert(0, f"no room for {some(left_out, 3)}; widen the terminal, or see `results`")
     notes = notes[: max(0, height - 4)]  # A heading, a node with its cause, and the count remain.
-    lines = styled_lines(table, shown, len(nodes), height - len(notes))
+    lines = styled_lines(table, shown, len(nodes) + unlisted, height - len(notes))
     return [*lines, *((printable(note), "dim") for note in notes)]
 
 

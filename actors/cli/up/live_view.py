@@ -20,6 +20,7 @@ from cluster_reconciler.actors.cli.up.live_table import table_lines
 from cluster_reconciler.actors.control.api.costs import cost_line, is_priced, view_of
 from cluster_reconciler.actors.control.run_dir.summaries import JobRow
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
+from cluster_reconciler.actors.reports.unlisted import Unlisted
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.executors.log import logger
 
@@ -33,6 +34,8 @@ class _Seen(Struct, frozen=True):
     summary: str
     nodes: list[NodeStatus]
     """The nodes in their display order."""
+    unlisted: int
+    """The number of further tasks, which would not fit anyway."""
 
 
 def _try_of(node: NodeStatus) -> object:
@@ -48,10 +51,14 @@ class LiveView:
     """
 
     def __init__(
-        self, output: Output, ask: Callable[[], ClusterStatus], numbers: LiveNumbers | None
+        self,
+        output: Output,
+        ask: Callable[..., tuple[ClusterStatus, Unlisted]],
+        numbers: LiveNumbers | None,
     ) -> None:
         """Start polling `ask` for the cluster's status, and `numbers` for the jobs in view.
 
+        `ask` gets the number of `examples` to list of the queued and of the succeeded tasks.
         Each polling has its own thread, so that a slow answer or disk does not block the display.
         """
         self._output = output
@@ -102,7 +109,14 @@ class LiveView:
         height = max(4, self._height() - len(lines))
         rows = (self._rows.get(_try_of(node)) for node in seen.nodes[:height])
         numbers = {row.node: row for row in rows if row}
-        lines += table_lines(seen.nodes, numbers, now, width=self.console.width, height=height)
+        lines += table_lines(
+            seen.nodes,
+            numbers,
+            now,
+            width=self.console.width,
+            height=height,
+            unlisted=seen.unlisted,
+        )
         return [Text(*line) for line in lines]
 
     def _height(self) -> int:
@@ -112,10 +126,11 @@ class LiveView:
         while True:
             began = time.monotonic()
             with suppress(Exception):  # The main thread reports errors of the cluster.
-                status = self._ask()
+                status, unlisted = self._ask(examples=self._height())
                 has_numbers = bool(self._numbers and self._numbers.groups())
                 nodes = in_display_order(status.nodes, has_numbers=has_numbers)
-                self._seen = _Seen(status, time.monotonic(), summary(status), nodes)
+                more = sum(map(len, unlisted.values()))
+                self._seen = _Seen(status, time.monotonic(), summary(status, unlisted), nodes, more)
             # Without a longer pause, this would slow down the driver of a large cluster.
             time.sleep(min(2.0, max(0.25, 20 * (time.monotonic() - began))))
 

@@ -161,7 +161,9 @@ class UpScreen(RunListener):
         from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415 - slow
 
         numbers = LiveNumbers(cluster, folder) if folder else None
-        self._view = LiveView(output, partial(cluster.status, details=False), numbers)
+        self._view = LiveView(
+            output, partial(cluster.internals.short_status, details=False), numbers
+        )
 
     def shows(self, kind: EventKind) -> bool:
         """Return whether events of this kind are printed."""

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.api.short_status import AlikeTasks
 from cluster_reconciler.actors.control.api.wording import FLAGS
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration
@@ -113,16 +114,20 @@ def is_cut_short(status: RunStatus) -> bool:
     return is_spent(status) or status.refusal is not None
 
 
-def with_counts(run: RunInfo, nodes: Sequence[NodeView]) -> RunInfo:
+def with_counts(
+    run: RunInfo, nodes: Sequence[NodeView], unlisted: Iterable[AlikeTasks] = ()
+) -> RunInfo:
     """Return a copy of `run` with these totals computed from `nodes`: all jobs, succeeded jobs,
     failed jobs, cancelled jobs, and idle machines kept for reuse.
     """
     states = Counter(node.state for node in nodes if node.is_job)
+    for tasks in unlisted:
+        states[tasks.like.state] += len(tasks.names)
     run = replace(run, spare=sum(map(_is_spare, nodes)), cancelled=states["cancelled"])
     return replace(run, jobs=states.total(), succeeded=states["succeeded"], failed=states["failed"])
 
 
-def tally(states: Iterable[str]) -> str:
+def tally(states: Iterable[str] | Counter[str]) -> str:
     """Summarize job states, such as `7 of 20 jobs succeeded, 1 failed, 4 running, 8 queued`."""
     counts = Counter(states)
     total = counts.total()

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.control.api.host_reports import HostList
 from cluster_reconciler.actors.control.api.reports import NodeView, Quote, RunPlan, RunStatus
+from cluster_reconciler.actors.control.api.short_status import ShortStatus
 from cluster_reconciler.actors.control.api.variables import Variables
 from cluster_reconciler.executors import inside
 from cluster_reconciler.executors.fleet import Cordon
@@ -49,6 +50,8 @@ class Status(_Message, frozen=True):
     details: bool = True
     verdicts: bool = False
     """Whether to find out which results are stale, even without `details`."""
+    short: bool = False
+    """Whether the answer may be a `ShortStatus`.  An older reconciler always lists all nodes."""
 
 
 class Plan(_Message, frozen=True):
@@ -265,7 +268,8 @@ _Look = Status | Plan | PlanNoRestart | Price | Resolve | Open | Hosts
 _Change = Apply | ApplyNoRestart | Again | Scale | Restart | Rerun | Stop | Cancel | Start
 OfRows = AddRows | CloseMatrix | CancelWaiting
 Request = _Look | Jobs | OfRows | _Change | Down | MarkHosts | HandOver
-Answer = RunStatus | RunPlan | Quote | Members | Names | JobViews | HostList | Done | Failed
+_Report = RunStatus | ShortStatus | RunPlan | Quote
+Answer = _Report | Members | Names | JobViews | HostList | Done | Failed
 
 
 @contextmanager

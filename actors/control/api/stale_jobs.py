@@ -6,6 +6,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+from cluster_reconciler.actors.control.api.short_status import AlikeTasks
 from cluster_reconciler.actors.reports.staleness import (
     GONE,
     REWRITTEN,
@@ -88,17 +89,21 @@ def notes_of(job: NodeView) -> list[str]:
     return [GONE, *notes] if GONE in reasons else notes  # Programs know GONE without a prefix.
 
 
-def stale_lines(jobs: Iterable[NodeView], *, with_remarks: bool = False) -> Iterator[str]:
+def stale_lines(
+    jobs: Iterable[NodeView], unlisted: Iterable[AlikeTasks] = (), *, with_remarks: bool = False
+) -> Iterator[str]:
     """Yield a line for each reason why successful jobs are stale, with the names of those jobs."""
     names: dict[str, list[str]] = {}
-    for job in (job for job in jobs if job.result == "succeeded"):
+    listed = (AlikeTasks(job, (job.node,)) for job in jobs)
+    for tasks in (tasks for tasks in (*listed, *unlisted) if tasks.like.result == "succeeded"):
+        job = tasks.like
         if job.stale is None:  # A reconciler of an older release gives no verdicts.
             texts = [f"succeeded with {part}" for part in _older_parts(job)]
         else:
             texts = [f"stale ({reason})" for reason in job.stale]
         texts += (f"done ({remark})" for remark in job.remarks if with_remarks)
         for text in texts:
-            names.setdefault(text, []).append(job.node)
+            names.setdefault(text, []).extend(tasks.names)
     for text, nodes in names.items():
         yield f"{len(nodes)} {text}: {some(nodes, NAMED_MAX)}"
 

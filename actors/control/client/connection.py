@@ -107,14 +107,18 @@ class Connection:
             return self.folder
         return next((f for f in ended_runs() if id_of(f) == id_of(self.folder)), self._files)
 
-    def status(self, *, details: bool = False, verdicts: bool = False) -> RunStatus:
+    def status(
+        self, *, details: bool = False, verdicts: bool = False, short: bool = False
+    ) -> RunStatus:
         """Ask the reconciler for the run's status.  If the run had jobs and has ended, return its
         stored final status instead.
+
+        With `short`, a large sweep may answer with a `ShortStatus`.
         """
         if is_archived(self.folder):
             return saved_source(self._files).last_status()
         try:
-            return self.ask(protocol.Status(details, verdicts), RunStatus)
+            return self.ask(protocol.Status(details, verdicts, short), RunStatus)
         except RequestRefused:
             results = saved_source(self.readable()).results() if self.has_ended() else None
             if results and is_of_jobs(results):

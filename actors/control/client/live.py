@@ -17,17 +17,21 @@ LookUp = Callable[[Connection, RunStatus, bool], RunStatus]
 """Adds to a status what has happened while no reconciler ran, given whether details are wanted."""
 
 
-def reader_of(run: Connection, look_up: LookUp | None = None) -> Reader:
-    """Return a reader that asks the run's reconciler, or reads its files if the run has ended."""
+def reader_of(run: Connection, look_up: LookUp | None = None, *, short: bool = False) -> Reader:
+    """Return a reader that asks the run's reconciler, or reads its files if the run has ended.
+
+    With `short`, its status may be a `ShortStatus`, which is only good for showing the whole run.
+    """
     if is_archived(run.folder):
         return Reader(saved_source(run.readable()))
-    return Reader(LiveSource(run, look_up))
+    return Reader(LiveSource(run, look_up, short=short))
 
 
 class LiveSource:
     """Asks a run's reconciler.  While there is none, it reads the run's folder."""
 
-    def __init__(self, run: Connection, look_up: LookUp | None) -> None:
+    def __init__(self, run: Connection, look_up: LookUp | None, *, short: bool) -> None:
+        self._short = short
         self._run = run
         self._look_up = look_up
 
@@ -43,7 +47,7 @@ class LiveSource:
         """Return the reconciler's status, or else the stored one with advice on what to do."""
         run = self._run
         try:
-            status = run.status(details=details)
+            status = run.status(details=details, short=self._short)
         except NoAnswer:
             if run.folder.pid() is not None:
                 raise

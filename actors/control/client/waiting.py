@@ -19,6 +19,7 @@ from cluster_reconciler.actors.control.api.jobs import (
     why_unsuccessful,
 )
 from cluster_reconciler.actors.control.api.reports import NodeView, RunEvent, RunStatus
+from cluster_reconciler.actors.control.api.short_status import unlisted_in
 from cluster_reconciler.actors.control.client.connection import POLL_S, Connection
 from cluster_reconciler.actors.control.client.live import reader_of
 from cluster_reconciler.actors.control.client.teardown import complete_teardown, way_out
@@ -158,7 +159,7 @@ def _wait_for_jobs(
     while True:
         began = time.monotonic()
         try:
-            status = run.status()
+            status = _polled(run, deadline)
         except NoAnswer:
             results = StoredSource(run.folder).results()
             is_over = results and (results.run.jobs or is_cut_short(results))
@@ -180,13 +181,21 @@ def _wait_for_jobs(
         if status.run.state == "ended" or (status.finished and goes_on) or warm_machines(status):
             return status
         warning = why_held(run, status)
-        if (left := deadline - time.monotonic()) <= 0:
+        left = max(0.0, deadline - time.monotonic())
+        if not (left or unlisted_in(status)):
             raise _late([job for job in jobs_of(status) if not job.result], status, warning)
         if warning and warning != last_warning:
             run.warn(warning)
         last_warning = warning
         capacity.check(status, () if is_under_way(status) else status.nodes)
         time.sleep(min(pause, 2.0, left))
+
+
+def _polled(run: Connection, deadline: float) -> RunStatus:
+    """Return the run's status.  It is whole if it may end the wait for the jobs."""
+    status = run.status(short=time.monotonic() < deadline)
+    may_end = status.finished or is_cut_short(status)
+    return run.status() if may_end and unlisted_in(status) else status
 
 
 def why_held(run: Connection, status: RunStatus) -> str:

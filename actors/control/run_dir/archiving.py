@@ -29,6 +29,7 @@ _KEPT = {
     "output",
     "events",
     "status.json",
+    "status-changes.jsonl",
     "results.json",
     "run.json",
     "reconciler.log",

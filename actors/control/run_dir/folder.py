@@ -15,6 +15,7 @@ import time
 from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -209,6 +210,12 @@ def _with_placeholder(record: RunRecord) -> dict[str, object]:
     return {**msgspec.to_builtins(cover), "record": msgspec.to_builtins(record)}
 
 
+@lru_cache(maxsize=1)
+def _parsed_record(text: bytes) -> object:
+    """Parse `run.json`, which a command reads many times, and which has all rows of a sweep."""
+    return json.loads(text)
+
+
 class Origin(Struct, frozen=True):
     """The fields of `run.json` that say which project owns the run.
 
@@ -389,7 +396,8 @@ class RunFolder:
 
     def _read(self, name: str, kind: type[T]) -> T | None:
         try:
-            content = json.loads((self.path / name).read_bytes())
+            parse = _parsed_record if name == "run.json" else json.loads
+            content = parse((self.path / name).read_bytes())
             if isinstance(content, dict) and content.get("version") == 1:
                 content = content.get("record", content)
             return msgspec.convert(content, kind)

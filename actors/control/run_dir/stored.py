@@ -18,6 +18,7 @@ from cluster_reconciler.actors.control.api.reports import (
     RunStatus,
     SpendView,
 )
+from cluster_reconciler.actors.control.run_dir import status_changes
 from cluster_reconciler.actors.control.run_dir.archive import id_of, is_archived
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, RunRecord
 from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
@@ -154,7 +155,7 @@ class StoredSource:
         """
         if results := self.results():
             return results
-        last = self._status_in("status.json")
+        last = self._latest()
         info = self.info()
         if last is None:
             return RunStatus(info, datetime.now(UTC))
@@ -188,7 +189,7 @@ class StoredSource:
         """
         from cluster_reconciler.actors.control.run_dir import passes  # noqa: PLC0415  # slow
 
-        last = self._status_in("status.json")
+        last = self._latest()
         info = self.info()
         if info.state not in {"starting", "running", "stopping"}:
             return None
@@ -216,9 +217,14 @@ class StoredSource:
 
     def queued_nodes(self) -> list[NodeView]:
         """Return the nodes that were in a scheduler's queue when the status was last stored."""
-        last = self._status_in("status.json")
+        last = self._latest()
         nodes = last.nodes if last else ()
         return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
+
+    def _latest(self) -> RunStatus | None:
+        changes = status_changes.lines_in(self._folder.path)
+        whole = self._status_in("status.json")
+        return whole and status_changes.applied(whole, changes)
 
     def _status_in(self, name: str) -> RunStatus | None:
         with suppress(OSError, ValueError, msgspec.DecodeError):

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -16,7 +17,13 @@ from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.run_identity import is_same, settled, stored_file
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
 from cluster_reconciler.messages import NodeGroupId, ShapeError
+from cluster_reconciler.messages.conflicts import lifecycle_of
+from cluster_reconciler.messages.spec_changes import COPY
+
+RELOADED_MAX = 1000
+"""The most nodes of a shape file that each `status` loads and checks again."""
 
 
 def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
@@ -77,7 +84,7 @@ def with_stored_edits(status: RunStatus, folder: RunFolder) -> RunStatus:
     record, stored = folder.record(), stored_in(folder)
     if record is None or stored is None or (file := stored_file(record)) is None:
         return status
-    of_file = _file_differences(file, folder) if file.file else ()
+    of_file = FileCheck(folder).differences(file) if file.file else ()
     lives = {entry.node: entry.life for entry in (*stored.resting, *stored.attempts)}
     shown = {node.node for node in status.nodes}
     snapshots = {
@@ -135,11 +142,52 @@ def old_code_warnings(desired: DesiredShape, folder: RunFolder) -> list[str]:
     return warnings
 
 
-def differences(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:
+class FileCheck:
+    """Compares a run's shape file on disk with the one that was applied.  It is thread-safe.
+
+    Loading a large sweep takes seconds, so that is repeated only when its sources have changed.
+    """
+
+    def __init__(self, folder: RunFolder) -> None:
+        self._folder = folder
+        self._unedited: tuple[LoadedShape, tuple[str, ...], object] | None = None
+        """The applied file, the paths that it was read from, and what they had when it matched."""
+
+    def differences(self, applied: LoadedShape) -> tuple[str, ...]:
+        """Say if the file was edited or has faults."""
+        file = settled(applied)
+        known, paths, sources = self._unedited or (None, (file.file,), None)
+        before = _sources(file, paths)
+        if known is applied and before == sources:
+            return ()
+        loading = load(file.file, provider=file.default_provider)
+        texts = _differences_from(loading, file, self._folder)
+        lists_files = any(group.boot.matrix_files for group in file.shape.groups)
+        if not (texts or lists_files) and loading.nodes > RELOADED_MAX:
+            # If there are other paths now, `before` lacks them, and the next call loads again.
+            self._unedited = applied, (file.file, *loading.files), before
+        return texts
+
+
+def _sources(file: LoadedShape, paths: Sequence[str]) -> object:
+    """Return the content of the files at `paths`, and which of the groups' own paths exist."""
+    contents = {}
+    for path in filter(os.path.isfile, paths):
+        with suppress(OSError):
+            contents[path] = Path(path).read_bytes()
+    named = []
+    for group in file.shape.groups:
+        options, inputs = group.shape.options, lifecycle_of(group).inputs
+        workdir = options.get("workdir", "").removesuffix(SAME_FOLDER)
+        named += [options.get(COPY, ""), workdir, *inputs.values(), *group.boot.env_file]
+    return contents, [*map(os.path.exists, named)]
+
+
+def differences(desired: DesiredShape, check: FileCheck) -> tuple[str, ...]:
     """Describe how the shape file on disk differs from what is running."""
     file = settled(desired.file)
     started = desired.started
-    if texts := _file_differences(file, folder):
+    if texts := check.differences(desired.file):
         return texts
     is_due = any(started.providers.get(name) != entry for name, entry in file.providers.items())
     if is_due or (file.swarm, file.unattended) != (started.swarm, started.unattended):
@@ -147,8 +195,8 @@ def differences(desired: DesiredShape, folder: RunFolder) -> tuple[str, ...]:
     return ()
 
 
-def _file_differences(file: LoadedShape, folder: RunFolder) -> tuple[str, ...]:
-    if (now := load(file.file, provider=file.default_provider).loaded) is None:
+def _differences_from(loading: Loading, file: LoadedShape, folder: RunFolder) -> tuple[str, ...]:
+    if (now := loading.loaded) is None:
         return ("it is gone, or has faults",)
     if not is_same(file, now):
         return (f"it was edited; {hint(folder, 'apply', anywhere=True)} shows the plan",)

@@ -157,7 +157,7 @@ def ask(c, message):
 def test_the_driver_replies_to_each_type_of_request_with_its_result_or_an_error():
     c = Stepped()
     c.drive()
-    assert ask(c, StatusQuery()) == c.status()
+    assert ask(c, StatusQuery()).status() == c.status()
     assert (ask(c, UpdateRetry(d.RetryPolicy())), c._driver._retry) == (None, d.RetryPolicy())
     assert ask(c, m.UpdateDesired(shape(generation=2))) is None
     with pytest.raises(TypeError, match="no answer to int"):

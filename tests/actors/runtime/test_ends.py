@@ -140,14 +140,14 @@ def test_a_call_pending_during_close_raises_cluster_closed_and_has_no_effect(
     began, caplog, monkeypatch
 ):
     # Given a driver that hangs in one call, with another call in its mailbox or not
-    reached, release, status = threading.Event(), threading.Event(), Driver.status
+    reached, release, status = threading.Event(), threading.Event(), Driver._moment
 
-    def hang(driver, now, **options):
+    def hang(driver, *arguments):
         reached.set()
         release.wait(DEADLINE_S)
-        return status(driver, now, **options)
+        return status(driver, *arguments)
 
-    monkeypatch.setattr(Driver, "status", hang)
+    monkeypatch.setattr(Driver, "_moment", hang)
     cluster = start()
     with logged("ERROR") as log, ThreadPoolExecutor() as pool:
         asking = [pool.submit(cluster.status)]

@@ -157,7 +157,7 @@ def test_a_status_query_uses_the_counts_of_the_planner(monkeypatch):
     world.cluster.tell(Asked(StatusQuery(), reply := Future()))
     world.cluster.step()
 
-    assert reply.result(0) == recounted
+    assert reply.result(0).status() == recounted
 
 
 def test_a_row_for_a_pool_whose_setup_has_failed_is_skipped_with_the_cause():

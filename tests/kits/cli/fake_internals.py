@@ -26,6 +26,7 @@ def fake_internals(cluster):
         is_spent=False,
         updated_retry=None,
         kept_outputs=list,
+        short_status=lambda **_: (cluster.status(details=False), {}),
     )
 
 

@@ -1,0 +1,42 @@
+"""The status of a large sweep for people, which counts most tasks instead of listing them."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct
+
+from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
+
+
+class AlikeTasks(Struct, frozen=True):
+    """Tasks of one group that have not begun, or that have succeeded, and that are not listed."""
+
+    like: NodeView
+    """A task with their group, state, wait and verdict.  Its other fields are its own."""
+    names: Sequence[str]
+
+
+class ShortStatus(RunStatus, frozen=True, tag="short_status"):
+    """A status whose `nodes` lack the `unlisted` tasks.  Its counts include them."""
+
+    unlisted: tuple[AlikeTasks, ...] = ()
+
+
+def unlisted_in(status: RunStatus) -> tuple[AlikeTasks, ...]:
+    """Return the tasks that the status only counts."""
+    return status.unlisted if isinstance(status, ShortStatus) else ()
+
+
+def all_nodes(status: RunStatus) -> Iterator[tuple[NodeView, Sequence[str]]]:
+    """Yield each listed node and each kind of unlisted task, with the names that it stands for."""
+    yield from ((node, (node.node,)) for node in status.nodes)
+    yield from ((tasks.like, tasks.names) for tasks in unlisted_in(status))
+
+
+def job_states(status: RunStatus) -> Counter[str]:
+    """Count the run's jobs by their state."""
+    states = Counter[str]()
+    for node, names in all_nodes(status):
+        if node.is_job:
+            states[node.state] += len(names)
+    return states

@@ -1,0 +1,106 @@
+"""What `status` and the stored status say of a sweep whose tasks are not all listed."""
+
+import shutil
+import threading
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler import connect
+from cluster_reconciler.actors.cli.running.tables import status_lines
+from cluster_reconciler.actors.control.api.protocol import Cancel, Done
+from cluster_reconciler.actors.control.api.reports import RunStatus
+from cluster_reconciler.actors.control.client.run import connection_of
+from cluster_reconciler.actors.control.run_dir import status_changes
+from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.reports import unlisted
+from cluster_reconciler.actors.service import control_handler
+from cluster_reconciler.actors.service.changes import file_edits
+from cluster_reconciler.actors.service.run_service import RunSettings
+from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
+from cluster_reconciler.actors.start.reconciler import open_run
+from tests.kits.waiting import until
+
+pytestmark = pytest.mark.process
+
+SHAPE = f"""name = "large"
+[groups.g]
+matrix = {{ x = {[*range(30)]} }}
+parallel = 1
+restart = "never"
+command = "test $x != 2 && echo $x > out && (test $x != 10 || sleep 600)"
+outputs = ["out"]
+"""
+
+
+@pytest.fixture
+def sweep(user, monkeypatch):
+    """Yield the connection to a run with nine successes, a failure, a running task and a queue."""
+    monkeypatch.setattr(unlisted, "ALIKE_MAX", 6)
+    monkeypatch.setattr(file_edits, "RELOADED_MAX", 6)
+    monkeypatch.setattr(control_handler, "TICK_S", 3600)
+    (file := Path("large.toml").absolute()).write_text(SHAPE)
+    supervisor = Supervisor(RunSettings(file=str(file), background=True), Mock())
+    thread = threading.Thread(target=supervisor.run, args=[Mock(), open_run])
+    thread.start()
+    try:
+        until(lambda: supervisor._events, supervisor.report)
+        run = connect("large")
+        until(lambda: run.jobs("g-10")[0].state == "running")
+        yield connection_of(run)
+    finally:
+        supervisor.stop(RunEnd.COMPLETED)
+        thread.join()
+        supervisor.release()
+
+
+def text_of(run, *, short):
+    return "\n".join(status_lines(run.status(details=True, short=short)))
+
+
+def test_status_counts_what_it_does_not_list_and_still_sees_stale_results_and_edits(
+    sweep, monkeypatch
+):
+    shutil.rmtree("outputs/g-0")
+    monkeypatch.setattr(file_edits, "load", loads := Mock(wraps=file_edits.load))
+
+    short, whole = (text_of(sweep, short=short).splitlines() for short in (True, False))
+
+    assert (
+        short[0] == whole[0] == "run large: 9 of 30 jobs succeeded, 1 failed, 1 running, 19 queued"
+    )
+    rows = [line.split()[0] for line in short if line.startswith("g-")]
+    assert rows == [f"g-{n}" for n in (2, *range(5, 16))]
+    assert "not listed: 4 tasks of g, succeeded" in short
+    assert "not listed: 14 tasks of g, queued, waiting for its turn (parallel = 1)" in short
+    assert "1 stale (its outputs are gone): g-0" in {*short} & {*whole}
+    assert sweep.status(short=True).leaving == sweep.status().leaving
+    assert type(sweep.status()) is RunStatus and loads.call_count == 1
+
+    Path("large.toml").write_text(SHAPE.replace("600", "601"))
+    assert "differs from the file: it was edited" in text_of(sweep, short=True)
+
+
+def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
+    source, folder = StoredSource(sweep.folder), sweep.folder.path
+
+    whole = sweep.status()  # It also stores the status.
+
+    def lasting(status):
+        return [node.at_rest(node.result or "unknown") for node in status.nodes]
+
+    assert lasting(source.last_status()) == lasting(whole)
+    assert b'"succeeded":9' not in (folder / "status.json").read_bytes()
+    assert b'"g-29"' not in (folder / status_changes.FILE).read_bytes()
+
+    with open(folder / status_changes.FILE, "ab") as changes:
+        changes.write(b'{"base":')  # A kill cuts a line off.
+    assert lasting(source.last_status()) == lasting(whole)
+    newer = replace(whole, nodes=whole.nodes[:1])
+    assert status_changes.applied(newer, status_changes.lines_in(folder)) == newer
+
+    sweep.ask(Cancel(("g-29",)), Done)
+    assert source.last_status().nodes[-1].state == "cancelled"
+    assert not (folder / status_changes.FILE).exists()

@@ -1,0 +1,135 @@
+"""Measures what a look at a large sweep costs its user, and how long it holds the driver.
+
+    python -m tests.proofs.query_costs [--release PROGRAM] [--program PROGRAM] [--done N]
+
+`status` of a running sweep takes turns with `--version`, by the clock.  Two tasks run, `--done`
+have succeeded, and the others are queued.  Then a program asks a cluster of simulated tasks for its
+status.  The driver's time for that is its thread's CPU time.  The longest pause is that of another
+thread, so it includes what the asker does without giving up the interpreter's lock.
+
+`--release` is an installed `cluster-reconciler` of commit 9567853, with its `python` beside it.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+
+from tests.proofs.command_costs import in_turns, report
+from tests.proofs.command_line import parser_of
+from tests.proofs.scalars_costs import PROGRAM
+
+TO_VERSION_MAX = 2
+HELD_MAX_S = 0.05
+SHAPE = """[groups.job]
+command = "test $(($x * 100 + $y)) -lt {done} || sleep 600"
+restart = "never"
+parallel = 2
+matrix = {{ x = {values}, y = {hundred} }}
+"""
+ASKER = """
+import json, sys, threading, time
+from cluster_reconciler import Cluster, load_shape
+from cluster_reconciler.actors.driver.driver import Driver
+from cluster_reconciler.executors.providers.memory import MemoryProvider
+
+held, pauses, handle, is_over = [], [], Driver.handle, threading.Event()
+
+def timed(driver, message, now):
+    began = time.thread_time()
+    outputs = handle(driver, message, now)
+    if type(message).__name__ == "Asked":
+        held.append(time.thread_time() - began)
+    return outputs
+
+def watch():
+    while not is_over.is_set():
+        began = time.monotonic()
+        time.sleep(0.001)
+        pauses.append(time.monotonic() - began)
+
+Driver.handle = timed
+shape = load_shape("cluster.toml").shape
+cluster = Cluster.start(shape, providers=[MemoryProvider(shape.groups[0].provider)])
+cluster.wait_converged(120)
+held.clear()
+threading.Thread(target=watch).start()
+assert len(cluster.status().nodes) == shape.groups[0].count
+is_over.set()
+print(json.dumps([max(held), max(pauses)]))
+cluster.close(drain=False)
+"""
+
+
+def in_project(folder, tasks, done):
+    """Write a sweep into the folder, and return a function that runs a command there."""
+    Path(folder, "project").mkdir()
+    shape = SHAPE.format(done=done, values=[*range(tasks // 100)], hundred=[*range(100)])
+    Path(folder, "project", "cluster.toml").write_text(shape)
+    env = os.environ | {"XDG_STATE_HOME": f"{folder}/state"}
+    env.pop("PYTHONDONTWRITEBYTECODE", None)
+    run = partial(subprocess.run, cwd=f"{folder}/project", env=env, stdout=subprocess.PIPE)
+    return lambda *words: run(words, check=True, text=True).stdout
+
+
+def seconds_of(run, *words):
+    began = time.monotonic()
+    run(*words)
+    return time.monotonic() - began
+
+
+def status_and_version(program, tasks, done, rounds):
+    """Return how long `status` of a running sweep takes, and how long `--version` does."""
+    with tempfile.TemporaryDirectory() as folder:
+        run = partial(in_project(folder, tasks, done), program)
+        try:
+            run("up", "-d", "--quiet")
+            while f"{done} of {tasks} jobs succeeded, 2 running" not in run("status"):
+                time.sleep(2)
+            measures = (partial(seconds_of, run, word) for word in ("status", "--version"))
+            return in_turns(rounds, *measures)
+        finally:
+            run("down", "--quiet")
+
+
+def hold_and_pause(program, tasks):
+    """Return how long a query holds the driver, and the longest pause of any thread meanwhile."""
+    with tempfile.TemporaryDirectory() as folder:
+        python = Path(program).with_name("python")
+        return json.loads(in_project(folder, tasks, 0)(python, "-c", ASKER))
+
+
+def measure(name, program, options, rounds):
+    """Print the figures of one program, and return whether they meet the aims."""
+    status, version = status_and_version(program, options.tasks, options.done, rounds)
+    subject = f"{name}, status of {options.tasks} tasks"
+    is_quick = report(subject, status, "--version", version, TO_VERSION_MAX)
+    held, pause = hold_and_pause(program, 5 * options.tasks)
+    print(
+        f"{name}, a query of {5 * options.tasks} tasks: holds the driver {held * 1000:.0f} ms; "
+        f"at most {HELD_MAX_S * 1000:.0f}: {'met' if held <= HELD_MAX_S else 'MISSED'}; "
+        f"longest pause of another thread {pause * 1000:.0f} ms"
+    )
+    return is_quick and held <= HELD_MAX_S
+
+
+def main():
+    parser = parser_of(".query_costs", __doc__)
+    parser.add_argument("--release", type=os.path.abspath, metavar="PROGRAM")
+    parser.add_argument("--program", type=os.path.abspath, default=PROGRAM)
+    parser.add_argument("--tasks", type=int, default=20_000, help="the query gets 5 times as many")
+    parser.add_argument("--done", type=int, default=200)
+    parser.add_argument("--rounds", type=int, default=9)
+    options = parser.parse_args()
+    is_met = measure("now", options.program, options, options.rounds)
+    if options.release:
+        measure("release", options.release, options, 1)
+    return int(not is_met)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
