@@ -144,15 +144,16 @@ def deliver(
     of what was delivered is kept in `folder`.  Unchanged files are not read.  It is safe to call
     this again after a crash or an error.
     """
-    work, record = os.path.realpath(work), os.path.join(folder, kind)
     if not os.path.isdir(work):
-        os.makedirs(work, 0o700, exist_ok=True)
+        os.makedirs(os.path.realpath(work), 0o700, exist_ok=True)
+    record = os.path.join(folder, kind)
     earlier, same = set(brought(folder, kind)), unchanged_files(folder, work, kind)
     folders = [entry for entry in tree.entries if stat.S_ISDIR(entry.mode)]
     for outdated in f"{record}.name", f"{record}.entries":
         if os.path.lexists(outdated):  # Replacing a file makes ext4 write it to the disk at once.
             write_atomically(outdated, b"")
-    _take_back(work, earlier.difference(entry.path for entry in tree.entries))
+    if gone := earlier.difference(entry.path for entry in tree.entries):
+        _take_back(os.path.realpath(work), gone)
     others = _folders_of_others(folders, work, earlier)
     paths = (entry.path for entry in tree.entries if entry.path not in others)
     write_atomically(f"{record}.list", os.fsencode("\0".join([*sorted(paths), ""])))
