@@ -302,7 +302,7 @@ class Driver:
         pass has still not run after two timer ticks, it is queued again.
         """
         if by_tick:
-            self.planning.compare_next()
+            self.planning.tick()
             self.queued, self._missed = self.queued and not self._missed, self.queued
         if not self.queued:
             self.queued = True

@@ -5,7 +5,8 @@ The full plan is right by definition.  If the two differ, which is a defect, bot
 only full plans are used from then on, which is slower but correct.
 
 The pass after each safety tick compares the plan, what is overdue, how many operations are in
-flight, and whether the cluster is converged.
+flight, and whether the cluster is converged.  A busy cluster skips most of these comparisons,
+because each scans all nodes.  One that a defect has brought to a halt is not busy.
 """
 
 from collections.abc import Callable
@@ -33,6 +34,11 @@ planning disagree.
 """
 RECOUNTED_MAX = 500
 """The most changed nodes that the driver counts again to answer a query."""
+
+BUSY_PASSES = 1000
+"""The number of passes between two safety ticks from which the cluster counts as busy."""
+BUSY_TICKS = 10
+"""A busy cluster compares the plans at one of so many safety ticks."""
 
 _WARNING = "internal error: the cluster goes on, more slowly; please report it, with the trace"
 
@@ -67,6 +73,8 @@ class Planning(IncrementalReconciler):
         """Whether to double-check the plan made from the changed nodes, by planning again from all
         nodes.  This applies to the pass in progress, or else to the next pass.
         """
+        self._passes = self._ticks = 0
+        """The passes since the latest safety tick, and the ticks since the latest comparison."""
         self._trusted = True
         """Whether incremental planning is still in use.  It is turned off at its first mistake."""
 
@@ -88,6 +96,14 @@ class Planning(IncrementalReconciler):
         """
         return None if self.latest is None else self._with_names(self.latest)
 
+    def tick(self) -> None:
+        """Note a safety tick, and have the next pass compared if that is due."""
+        self._ticks += 1
+        if self._passes < BUSY_PASSES or self._ticks >= BUSY_TICKS:
+            self._ticks = 0
+            self.compare_next()
+        self._passes = 0
+
     def compare_next(self) -> None:
         """Check the next pass's incremental plan against a plan made from all nodes."""
         self._compare = True
@@ -98,6 +114,7 @@ class Planning(IncrementalReconciler):
         Planning is normally incremental: it examines only the changed nodes.  Once incremental
         planning has failed, every later pass examines all nodes.
         """
+        self._passes += 1
         plan = None
         if self._trusted:
             try:

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from cluster_reconciler.actors.driver.guard import InvariantBroken
-from cluster_reconciler.actors.driver.planning import SHOWN_MAX
+from cluster_reconciler.actors.driver.planning import BUSY_TICKS, SHOWN_MAX
 from cluster_reconciler.actors.reports.events import EventKind
 from cluster_reconciler.actors.trace.checksums import plan_mark
 from cluster_reconciler.decider import IncrementalReconciler
@@ -72,6 +72,25 @@ def raise_at(patch, *moments):
 
 
 # -- in production --------------------------------------------------------------------------------
+
+
+def test_a_busy_cluster_compares_at_few_ticks_and_at_the_first_one_after_it_halts(monkeypatch):
+    monkeypatch.setattr("cluster_reconciler.actors.driver.planning.BUSY_PASSES", 3)
+    cluster = production(safety_tick=None)
+    until_its_create_waits(cluster)
+
+    def compared_after(passes):
+        for _ in range(passes):
+            cluster.trigger()
+            cluster.drive()
+        cluster._actor.tell(SafetyTick())
+        cluster.drive()
+        return counts(cluster)[0]
+
+    while_busy = [compared_after(3) for _ in range(BUSY_TICKS + 1)]
+
+    assert while_busy == [0] * (BUSY_TICKS - 1) + [1, 1]
+    assert compared_after(0) == 2
 
 
 def test_only_a_periodic_check_compares_the_incremental_plan_with_the_full_plan():
