@@ -93,6 +93,11 @@ class StoredStateTracker:
         """
         self.look(driver.state.nodes)
 
+    @property
+    def active(self) -> int:
+        """Return the number of nodes that have a machine, or are about to get one."""
+        return len(self._attempts)
+
     def look(self, touched: Iterable[LogicalNodeId]) -> None:
         """Update the data for the state file with any changes to the shape, the costs and the nodes
         in `touched`.

@@ -30,6 +30,10 @@ GATHER_S = 0.2
 """The number of seconds for which changes are collected into one write of the state file, unless a
 caller is waiting for that write.
 """
+SHARE_S, SHARE_MAX_S = 0.0007, 0.005
+"""How long an awaited write is put off for each other node that has a machine, and in all.  In a
+sweep of short tasks, the other nodes soon wait too, and one sync then serves them all.
+"""
 RETRY_S = 1.0
 
 
@@ -136,8 +140,9 @@ class StoreWriter:
     def _wait_for(self, version: int) -> None:
         if version <= self._written or self._is_closed:
             return
+        if self._awaited <= self._written:  # Otherwise the writer knows that somebody waits.
+            self._work.notify()
         self._awaited = max(self._awaited, version)
-        self._work.notify()
         if not self._done.wait_for(lambda: self._written >= version or self._is_failing, WAIT_S):
             self._failed(f"the disk has not answered within {WAIT_S:g} s")
 
@@ -159,6 +164,8 @@ class StoreWriter:
             with self._lock:
                 self._work.wait_for(lambda: self._is_closed or self._record.version > self._written)
                 self._work.wait_for(self._is_urgent, RETRY_S if self._is_failing else GATHER_S)
+                if (others := self._record.active - 1) > 0:
+                    self._work.wait_for(lambda: self._is_closed, min(others * SHARE_S, SHARE_MAX_S))
                 is_last, version = self._is_closed, self._record.version
                 stored = self._record.stored(is_last=is_last)
             if is_last:

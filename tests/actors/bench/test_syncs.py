@@ -1,0 +1,37 @@
+"""A limit on how often a trivial local task syncs the disk, counted in a real sweep."""
+
+import os
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from cluster_reconciler.actors.store.file import RESTING_MANY
+from tests.proofs.local_costs import PARALLEL, TASKS, UP
+from tests.proofs.task_costs import SYNCS
+
+pytestmark = pytest.mark.process
+
+COUNT = 150
+IN_ITS_FOLDER_MAX = 4
+"""The syncs that the keeper and the provider make in a task's own folder."""
+SHARED_MAX = 2
+"""A task's share of the other syncs, mostly those of the state file.  It is usually about 1."""
+
+
+def test_a_trivial_task_takes_a_limited_number_of_syncs(tmp_path):
+    strace = ["strace", "-f", "-y", "--seccomp-bpf", "-e", f"trace={SYNCS}", "-o", tmp_path / "log"]
+    if not shutil.which("strace") or subprocess.run([*strace, "true"], check=False).returncode:
+        pytest.skip("strace is missing, or may not trace here")
+    (tmp_path / "cluster.toml").write_text(TASKS.format(count=COUNT, parallel=PARALLEL))
+    env = os.environ | {"HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
+
+    subprocess.run([*strace, *UP], cwd=tmp_path, env=env, check=True, capture_output=True)
+
+    paths = re.findall(r"sync\w*\(\d+<([^>]*)>", (tmp_path / "log").read_text())
+    shared = [path for path in paths if not re.search(r"/task-\d+-", path)]
+    assert COUNT <= len(paths) - len(shared) <= IN_ITS_FOLDER_MAX * COUNT
+    # Until then the state file is replaced whole, which takes two syncs.
+    first_append = [path.endswith(".changes") for path in shared].index(True)
+    assert len(shared) - first_append <= SHARED_MAX * (COUNT - RESTING_MANY)
