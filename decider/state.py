@@ -343,7 +343,8 @@ def lifecycle_of(node: ManagedNode) -> Lifecycle:
     A node without such settings gets the defaults, which describe a service that always restarts.
     """
     spec = node.record.desired
-    return (spec.boot.lifecycle or _SERVICE).with_values(spec.values)
+    lifecycle = spec.boot.lifecycle or _SERVICE
+    return lifecycle.with_values(spec.values) if spec.values and lifecycle.outputs else lifecycle
 
 
 def life_of(node: ManagedNode) -> Life:
@@ -356,7 +357,7 @@ def life_of(node: ManagedNode) -> Life:
 
 def assignment_of(node: ManagedNode) -> Place | None:
     """Return the reusable machine that is assigned to this task, or None if none is."""
-    return life_of(node).place
+    return node.life.place if node.life else None
 
 
 def is_spoiled(node: ManagedNode) -> bool:
@@ -429,8 +430,8 @@ def owes_outputs(node: ManagedNode) -> bool:
     """Return whether outputs may remain to be fetched from the node's machine.  This is False once
     the fetch has finished or was abandoned.
     """
-    life = life_of(node)
-    if not life.has_run or life.is_misplaced or not lifecycle_of(node).outputs:
+    life = node.life
+    if life is None or not life.has_run or not lifecycle_of(node).outputs or life.is_misplaced:
         return False
     return life.fetch is None or type(life.fetch) is Fetching
 

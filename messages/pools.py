@@ -86,7 +86,8 @@ def is_pool(spec: LogicalNodeSpec) -> bool:
 
 def is_job(spec: LogicalNodeSpec) -> bool:
     """Return whether the node is a job.  A node that only holds a machine for jobs is none."""
-    return spec.boot.is_job and not is_pool(spec)
+    lifecycle = spec.boot.lifecycle
+    return lifecycle is not None and lifecycle.is_job and not (lifecycle.reuse and is_pool(spec))
 
 
 def is_pooled(spec: LogicalNodeSpec) -> bool:

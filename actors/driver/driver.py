@@ -195,6 +195,8 @@ class Driver:
         self._history = NodeHistory()
         self.restarts, self.costs = self._history.restarts, self._history.costs
         self.totals = self._history.totals
+        self.took_answer = False
+        """Whether the instructions of the latest message have led to an `Answered`."""
         self.touched: set[LogicalNodeId] = set()
         """The nodes that changed while the driver handled its latest mailbox message."""
         self.amended: list[LogicalNodeId] = []
@@ -234,6 +236,7 @@ class Driver:
         This never raises.  After an internal error, the last item is a `Defect`.
         """
         self._now, self._outputs = now, []
+        self.took_answer = type(message) is Answered
         try:
             if type(message) is Answered:
                 self._take_answer(message)

@@ -263,9 +263,14 @@ class Journal:
 
         Use `add_output` for lines that a node has printed.
         """
-        text, details = (_writable(_cut(part, TEXT_MAX)) for part in (event.text, event.details))
+        both = event.text + event.details
+        if len(both) > TEXT_MAX or not both.isascii():
+            text, details = (
+                _writable(_cut(part, TEXT_MAX)) for part in (event.text, event.details)
+            )
+            event = replace(event, text=text, details=details)
         with self._lock:
-            self._events.append(replace(event, text=text, details=details))
+            self._events.append(event)
         if len(self._events) >= PENDING_MAX:
             self._write({})
 

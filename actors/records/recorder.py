@@ -136,7 +136,9 @@ class Recorder:
         if stored is not None:
             costs = {entry.node: entry.cost for entry in (*stored.resting, *stored.attempts)}
             nodes = stored.nodes_with_lives(now).items()
-            self._observe([(node, costs.get(name)) for name, node in nodes if _is_job(node)])
+            self._observe(
+                [(node, costs.get(name)) for name, node in nodes if is_job(node.record.desired)]
+            )
         self._inputs.begin()
         self.look(self._driver.state.nodes)
         if self._start.groups or self._desired.shape.job_groups():
@@ -217,7 +219,7 @@ class Recorder:
             if node is None:
                 if self._seen.pop(name, None) and name in driver.desired.nodes:
                     self._work.put(partial(self._jobs.withdraw, driver.desired.nodes[name]))
-            elif (life := node.life) is not None and _is_job(node):
+            elif (life := node.life) is not None and is_job(node.record.desired):
                 if life.version and (job := self.expected.pop(name, None)):
                     kept.append(replace(job, attempt=node.attempt))
                 cost = driver.costs.get(name)
@@ -272,10 +274,10 @@ class Recorder:
         If the job has already ended, check instead whether its inputs changed while it ran.
         """
         node = self._driver.state.nodes.get(name)
-        if node is None or not (_is_job(node) or is_pool(node.record.desired)):
+        if node is None or not (is_job(node.record.desired) or is_pool(node.record.desired)):
             return
         life = life_of(node)
-        is_command = _is_job(node) and not life.is_setup
+        is_command = is_job(node.record.desired) and not life.is_setup
         if type(command) is StartBootstrap and not command.adopt_only:
             given = self._inputs.at_start(node, life)
             if is_command:
@@ -298,7 +300,7 @@ class Recorder:
         """Record when a job has really ended, if `outcome` is its machine's answer to a stop."""
         if type(outcome) is CommandStopped and (end := outcome.end):
             node = self._driver.state.nodes.get(name)
-            if node and _is_job(node) and node.life and node.life.was_killed:
+            if node and is_job(node.record.desired) and node.life and node.life.was_killed:
                 self._work.put(partial(self._jobs.stopped, node, end, datetime.now(UTC)))
 
     def before_store(self, stored: Stored) -> None:
@@ -493,7 +495,7 @@ class Recorder:
         self._jobs.skip(lambda name, group: lives().why_skipped(name, group))
         if desired.shape.groups:  # Otherwise the shutdown began under an earlier reconciler.
             wanted = state.nodes.keys() & {*desired.nodes, *desired.stopped}
-            jobs = (name for name in sorted(wanted) if _is_job(state.nodes[name]))
+            jobs = (name for name in sorted(wanted) if is_job(state.nodes[name].record.desired))
             outdated = tuple(name for name in jobs if not is_current(state.nodes[name], desired))
             self._use(replace(self._start, stopping_at=self._to_wall_time(at), outdated=outdated))
 
@@ -515,10 +517,6 @@ def _recorded_facts(node: ManagedNode, life: Life, cost: float | None) -> object
     is_gone = node.record.stage is DESTROYED
     ending = life.end, life.outcome, life.is_overtaken, owes_outputs(node), is_gone
     return node.attempt, life.number, life.saved_to, life.origin, cost, ending
-
-
-def _is_job(node: ManagedNode) -> bool:
-    return is_job(node.record.desired)
 
 
 def _start_of(store: RunStore | None, shape: ClusterShape) -> StartRecord:

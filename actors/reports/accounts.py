@@ -41,7 +41,7 @@ def account_of(node: ManagedNode, result: Result | None) -> JobAccount:
         duration=life.duration,
         outputs=life.outputs,
         fetch=life.outputs and life.origin,
-        missing_outputs=lifecycle_of(node).without_summary(missing),
+        missing_outputs=missing and lifecycle_of(node).without_summary(missing),
         checkpoint=life.saved_to,
         checkpoint_at=life.saved_at,
         is_torn=life.is_torn,

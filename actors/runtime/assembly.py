@@ -429,7 +429,8 @@ class Assembly:
         This runs in the driver's thread.
         """
         self.host.handled(message)
-        self._changed(self.driver.touched)  # The executors' answers may have changed more nodes.
+        if self.driver.took_answer or self.actor.raised:  # Otherwise all changes are known.
+            self._changed(self.driver.touched)
         for event in self._ends.look() + self.host.held:
             self._results.put(event, size=0)
         self.host.held.clear()

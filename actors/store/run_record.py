@@ -255,8 +255,9 @@ class StoredStateTracker:
 
     def _pause_of(self, node: ManagedNode, life: Life) -> datetime | None:
         """Return the time before which the next reconciler must not retry the node, if any."""
-        ends = [at for at in (life.next_at, node.retry.restart_at) if at is not None]
-        return max(ends) if ends and self._keeps_pauses else None
+        if not self._keeps_pauses:
+            return None
+        return max(filter(None, (life.next_at, node.retry.restart_at)), default=None)
 
     def _key(self, spec: LogicalNodeSpec) -> int:
         shared, known = shared_part(spec), self._specs.setdefault(spec.group_id, {})
