@@ -9,6 +9,7 @@ import errno
 import hashlib
 import os
 import re
+import threading
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
@@ -131,6 +132,8 @@ class LeaseDirectories:
         self.ended = EndedLogs(state_dir / "ended")
         self._instance = instance
         self._maker: tuple[float, ProcessIdentity, str, Hardware] | None = None
+        self._changing_runs = threading.Lock()
+        """Keeps the removal of a run's last node from taking the directory of its next one."""
 
     def path(self, identity: AttemptIdentity) -> Path:
         """Return the directory for this attempt of the node.  Every node name maps to a safe,
@@ -158,8 +161,9 @@ class LeaseDirectories:
         except OSError:
             make_private(self.state_dir)
             # One by one, because `parents=True` would ignore the mode.
-            for directory in (path.parent, path):
-                directory.mkdir(exist_ok=True, mode=0o700)
+            with self._changing_runs:
+                for directory in (path.parent, path):
+                    directory.mkdir(exist_ok=True, mode=0o700)
         with contextlib.suppress(FileExistsError):
             os.mkdir(f"{path}/work", 0o700)
         (owner, machine, parts), now = self._made_by(), datetime.now(UTC)
@@ -261,7 +265,7 @@ class LeaseDirectories:
         is_gone = "work" not in names and remove_flat(path, names)
         if not (is_gone or remove_tree(path, is_large=is_large)):
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError), self._changing_runs:
             path.parent.rmdir()  # The run's directory, if this was its last lease.
         return lost
 

@@ -7,6 +7,7 @@ import shutil
 import stat
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
 from unittest.mock import Mock
@@ -22,7 +23,7 @@ from cluster_reconciler.executors.providers.process import (
 )
 from cluster_reconciler.executors.providers.process import files as process_files
 from cluster_reconciler.executors.providers.process.files import mounts_at, remove_tree
-from cluster_reconciler.executors.providers.process.leases import MANY_FILES
+from cluster_reconciler.executors.providers.process.leases import MANY_FILES, LeaseDirectories
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseFacts, LocalEndpoint
 from tests.kits.process.process_kit import KIND, Ground
@@ -388,3 +389,17 @@ def test_removing_a_flat_folder_does_not_follow_symlinks(tmp_path):
     assert remove_flat(lease, ["link"])
     assert (theirs / "precious").exists()
     assert not lease.exists()
+
+
+def test_node_is_made_while_the_only_other_node_of_its_run_is_removed(ground, tmp_path):
+    # given nodes that come and go, so that their run's directory is often empty
+    leases = LeaseDirectories(tmp_path / "leases")
+
+    def come_and_go(name):
+        for _ in range(300):
+            leases.remove(leases.create(ground.node(name).identity, {}, "digest"))
+
+    # when several threads do that at once, then no create fails, and the run's directory goes
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(come_and_go, "ab"))
+    assert not leases.path(ground.node().identity).parent.exists()
