@@ -4,6 +4,7 @@ These are tasks that have not begun, and tasks that have succeeded.  A few of ea
 so whatever holds for all or any of the nodes also holds for all or any of the listed ones.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 
@@ -46,14 +47,18 @@ def _kinds(
     This is all that a short status does for each task, so it calls no Python function.
     """
     nodes, members, stopped = state.nodes, desired.members[group], desired.stopped
-    yield [name for name in members if name not in nodes and name not in stopped]
     conditions, pinned = groups.members[group], desired.shape.pinned_groups()
     succeeded = Condition.SUCCEEDED
-    successes: dict[object, list[LogicalNodeId]] = {}
-    for name in reversed(members):
-        if name not in nodes or name in stopped or name in pinned:
+    queued = []
+    successes: dict[object, list[LogicalNodeId]] = defaultdict(list)
+    for name in members:
+        if name in stopped:
             continue
-        if succeeded in conditions[name] and (life := nodes[name].life):
+        node = nodes.get(name)
+        if node is None:
+            queued.append(name)
+        elif succeeded in conditions[name] and (life := node.life) and name not in pinned:
             missing = life.fetch.missing if type(life.fetch) is Fetched else ()
-            successes.setdefault((life.code, life.version, missing), []).append(name)
-    yield from successes.values()
+            successes[life.code, life.version, missing].append(name)
+    yield queued
+    yield from (names[::-1] for names in successes.values())

@@ -523,11 +523,11 @@ class ControlHandler:
             moment = desired.cluster.internals.look() if desired else None
             unlisted = moment.unlisted(EXAMPLES) if moment and request.short else NONE_UNLISTED
             status = self._status(details=request.details, moment=moment, unlisted=unlisted)
-            if desired and (request.details or request.verdicts):
+            if desired and moment and (request.details or request.verdicts):
                 cluster = desired.cluster
-                status = judged(
-                    status, cluster, cluster.internals.recorder.fingerprinter, desired.file
-                )
+                fingerprinter = cluster.internals.recorder.fingerprinter
+                nodes = moment.state.nodes if unlisted else {}
+                status = judged(status, cluster, fingerprinter, desired.file, nodes)
             self._journal.flush()
             if status.finished and self._scalars:  # The client may read the records next.
                 self._scalars.settle()

@@ -1,17 +1,21 @@
 """Measures what a look at a large sweep costs its user, and how long it holds the driver.
 
-    python -m tests.proofs.query_costs [--release PROGRAM] [--program PROGRAM] [--done N]
+    python -m tests.proofs.query_costs [--release PROGRAM] [--program PROGRAM] [--outputs]
 
-`status` of a running sweep takes turns with `--version`, by the clock.  Two tasks run, `--done`
-have succeeded, and the others are queued.  Then a program asks a cluster of simulated tasks for its
-status.  The driver's time for that is its thread's CPU time.  The longest pause is that of another
-thread, so it includes what the asker does without giving up the interpreter's lock.
+`status` of a running sweep takes turns with `--version`, by the clock.  Two tasks run, some have
+succeeded, and the others are queued.  Early in the sweep, 1 % have run.  Late in it, 95 % are kept
+by `up --resume`, from copies of a real task's record.  With `--outputs`, each has a file.
+
+Then a program asks a cluster of simulated tasks for its status.  The driver's time for that is its
+thread's CPU time.  The longest pause is that of another thread, so it includes what the asker does
+without giving up the interpreter's lock.
 
 `--release` is an installed `cluster-reconciler` of commit 9567853, with its `python` beside it.
 """
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -19,6 +23,12 @@ import time
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records.contents import with_contents
+from cluster_reconciler.actors.records.format import encoded
+from cluster_reconciler.actors.records.reader import read
+from cluster_reconciler.executors import origins
 from tests.proofs.command_costs import in_turns, report
 from tests.proofs.command_line import parser_of
 from tests.proofs.scalars_costs import PROGRAM
@@ -31,6 +41,7 @@ restart = "never"
 parallel = 2
 matrix = {{ x = {values}, y = {hundred} }}
 """
+OUTPUTS = 'setup = "echo 1 > out"\noutputs = ["out"]\n'
 ASKER = """
 import json, sys, threading, time
 from cluster_reconciler import Cluster, load_shape
@@ -65,15 +76,40 @@ cluster.close(drain=False)
 """
 
 
-def in_project(folder, tasks, done):
-    """Write a sweep into the folder, and return a function that runs a command there."""
+def write_sweep(folder, tasks, done, more=""):
+    values, hundred = [*range(max(1, tasks // 100))], [*range(min(tasks, 100))]
+    shape = SHAPE.format(done=done, values=values, hundred=hundred)
+    Path(folder, "project", "cluster.toml").write_text(shape + more)
+
+
+def in_project(folder):
+    """Make a project in the folder, and return a function that runs a command there."""
     Path(folder, "project").mkdir()
-    shape = SHAPE.format(done=done, values=[*range(tasks // 100)], hundred=[*range(100)])
-    Path(folder, "project", "cluster.toml").write_text(shape)
     env = os.environ | {"XDG_STATE_HOME": f"{folder}/state"}
     env.pop("PYTHONDONTWRITEBYTECODE", None)
     run = partial(subprocess.run, cwd=f"{folder}/project", env=env, stdout=subprocess.PIPE)
     return lambda *words: run(words, check=True, text=True).stdout
+
+
+def repeat_record(folder, done):
+    """Make the record of the only task that has run into those of the sweep's first tasks."""
+    [file] = Path(folder).rglob(".results/*.jsonl")
+    home = file.parent.parent
+    [start] = read([str(home)]).starts
+    [job], [group] = start.jobs.values(), start.record.groups
+    label = job.outputs and origins.read(f"{home}/{job.outputs}")
+    rows = {f"job-{n}": {"x": str(n // 100), "y": str(n % 100)} for n in range(done)}
+    lines = [job]
+    for number, (node, values) in [*enumerate(rows.items())][1:]:
+        own = replace(job, id=f"{number:012x}", node=node, values=values)
+        if label:
+            (home / node).mkdir()
+            origins.write(f"{home}/{node}", replace(label, ids=(own.id,)))
+            (home / node / "out").write_text("1\n")
+            own = with_contents(replace(own, outputs=node, fetch=own.id), f"{home}/{node}")
+        lines.append(own)
+    groups = (replace(group, tasks=rows, rows=tuple(rows.values())),)
+    file.write_bytes(b"".join(map(encoded, [*lines, replace(start.record, groups=groups)])))
 
 
 def seconds_of(run, *words):
@@ -82,14 +118,21 @@ def seconds_of(run, *words):
     return time.monotonic() - began
 
 
-def status_and_version(program, tasks, done, rounds):
+def status_and_version(program, options, done, rounds, *, is_late):
     """Return how long `status` of a running sweep takes, and how long `--version` does."""
+    tasks, more = options.tasks, OUTPUTS * options.outputs
     with tempfile.TemporaryDirectory() as folder:
-        run = partial(in_project(folder, tasks, done), program)
+        run = partial(in_project(folder), program)
+        if is_late:
+            write_sweep(folder, 1, done, more)
+            run("up", "--quiet")
+            repeat_record(folder, done)
+        write_sweep(folder, tasks, done, more)
         try:
-            run("up", "-d", "--quiet")
-            while f"{done} of {tasks} jobs succeeded, 2 running" not in run("status"):
+            run("up", "-d", "--quiet", *["--resume"] * is_late)
+            while f"{done} of {tasks} jobs succeeded, 2 running" not in (said := run("status")):
                 time.sleep(2)
+            assert not re.search("stale|not checked", said), said
             measures = (partial(seconds_of, run, word) for word in ("status", "--version"))
             return in_turns(rounds, *measures)
         finally:
@@ -100,14 +143,19 @@ def hold_and_pause(program, tasks):
     """Return how long a query holds the driver, and the longest pause of any thread meanwhile."""
     with tempfile.TemporaryDirectory() as folder:
         python = Path(program).with_name("python")
-        return json.loads(in_project(folder, tasks, 0)(python, "-c", ASKER))
+        run = in_project(folder)
+        write_sweep(folder, tasks, 0)
+        return json.loads(run(python, "-c", ASKER))
 
 
 def measure(name, program, options, rounds):
     """Print the figures of one program, and return whether they meet the aims."""
-    status, version = status_and_version(program, options.tasks, options.done, rounds)
-    subject = f"{name}, status of {options.tasks} tasks"
-    is_quick = report(subject, status, "--version", version, TO_VERSION_MAX)
+    is_quick = True
+    for percent, is_late in (1, False), (95, True):
+        done = options.tasks * percent // 100
+        status, version = status_and_version(program, options, done, rounds, is_late=is_late)
+        subject = f"{name}, status of {options.tasks} tasks with {done} done"
+        is_quick &= report(subject, status, "--version", version, TO_VERSION_MAX)
     held, pause = hold_and_pause(program, 5 * options.tasks)
     print(
         f"{name}, a query of {5 * options.tasks} tasks: holds the driver {held * 1000:.0f} ms; "
@@ -122,7 +170,7 @@ def main():
     parser.add_argument("--release", type=os.path.abspath, metavar="PROGRAM")
     parser.add_argument("--program", type=os.path.abspath, default=PROGRAM)
     parser.add_argument("--tasks", type=int, default=20_000, help="the query gets 5 times as many")
-    parser.add_argument("--done", type=int, default=200)
+    parser.add_argument("--outputs", action="store_true", help="give each task a file to check")
     parser.add_argument("--rounds", type=int, default=9)
     options = parser.parse_args()
     is_met = measure("now", options.program, options, options.rounds)

@@ -15,6 +15,8 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.run import connection_of
 from cluster_reconciler.actors.control.run_dir import status_changes
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
+from cluster_reconciler.actors.records import judge
+from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports import unlisted
 from cluster_reconciler.actors.service import control_handler
 from cluster_reconciler.actors.service.changes import file_edits
@@ -81,6 +83,31 @@ def test_status_counts_what_it_does_not_list_and_still_sees_stale_results_and_ed
 
     Path("large.toml").write_text(SHAPE.replace("600", "601"))
     assert "differs from the file: it was edited" in text_of(sweep, short=True)
+
+
+def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypatch):
+    def unlisted_verdicts():
+        *successes, _queued = sweep.status(details=True, short=True).unlisted
+        return {name: alike.like.stale for alike in successes for name in alike.names}
+
+    def with_older_command(recorder):
+        records = latest(recorder)
+        [job] = [job for job in records.values() if job.node == "g-1"]
+        older = replace(job, made_from=replace(job.made_from, command="older"))
+        return records | {job.task: older}
+
+    latest = Recorder.latest
+    monkeypatch.setattr(judge, "assess", assess := Mock(wraps=judge.assess))
+
+    assert unlisted_verdicts() == dict.fromkeys(["g-0", "g-1", "g-3", "g-4"], ())
+    assert len(assess.call_args.args[2]) == 5 + 1  # The listed successes, and one for the others.
+
+    monkeypatch.setattr(Recorder, "latest", with_older_command)
+    Path("outputs/g-4/out").write_text("edited")
+
+    short = unlisted_verdicts()
+    assert {name for name, stale in short.items() if stale} == {"g-1", "g-4"}
+    assert short == {n.node: n.stale for n in sweep.status(details=True).nodes if n.node in short}
 
 
 def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
