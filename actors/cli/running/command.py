@@ -33,6 +33,8 @@ from cluster_reconciler.actors.control.api.reports import (
     RunList,
     RunStatus,
 )
+from cluster_reconciler.actors.control.api.short_status import unlisted_in
+from cluster_reconciler.actors.control.api.stale_jobs import stale_lines
 from cluster_reconciler.actors.control.client import selection
 from cluster_reconciler.actors.control.client.live import LookUp, reader_of
 from cluster_reconciler.actors.control.client.run import Run, connection_of
@@ -103,6 +105,27 @@ def ps(options: Options, output: Output) -> int:
     return DONE
 
 
+def watched_part(status: RunStatus) -> object:
+    """Return the part of a status whose change makes `status --watch` print it again."""
+    nodes = [
+        replace(n, until=None, started_at=None, last_failure_at=None, usage=None)
+        for n in status.nodes
+    ]
+    # Reprint for the spend only once per dollar, not on every poll.
+    spend = status.run.spend
+    if spend:
+        spend = replace(spend, total=spend.total // 1, stops_in=0, ends_in=0)
+    return (
+        status.run.state,
+        nodes,
+        [*tables.unlisted_lines(status), *stale_lines((), unlisted_in(status), with_remarks=True)],
+        status.differences,
+        len(status.warnings),
+        status.output,
+        spend,
+    )
+
+
 @reported
 def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
@@ -118,23 +141,7 @@ def status(options: Options, output: Output) -> int:
         is_node = bool(words) and [node.node for node in current.nodes] == words
         of_node = partial(tables.node_lines, verbose=options.verbose > 0)
         text = "\n".join(of_node(current) if is_node else tables.status_lines(current))
-        nodes = [
-            replace(n, until=None, started_at=None, last_failure_at=None, usage=None)
-            for n in current.nodes
-        ]
-        # Reprint for the spend only once per dollar, not on every poll.
-        spend = current.run.spend
-        if spend:
-            spend = replace(spend, total=spend.total // 1, stops_in=0, ends_in=0)
-        news = (
-            current.run.state,
-            nodes,
-            [*tables.unlisted_lines(current)],
-            current.differences,
-            len(current.warnings),
-            current.output,
-            spend,
-        )
+        news = watched_part(current)
         if redraws:
             width, height = shutil.get_terminal_size()
             lines = [part for line in text.split("\n") for part in wrap(line, width) or [""]]

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import connect
+from cluster_reconciler.actors.cli.running.command import watched_part
 from cluster_reconciler.actors.cli.running.tables import status_lines
 from cluster_reconciler.actors.control.api.protocol import Cancel, Done
 from cluster_reconciler.actors.control.api.reports import RunStatus
@@ -108,6 +109,15 @@ def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypa
     short = unlisted_verdicts()
     assert {name for name, stale in short.items() if stale} == {"g-1", "g-4"}
     assert short == {n.node: n.stale for n in sweep.status(details=True).nodes if n.node in short}
+
+
+def test_watch_prints_again_when_an_unlisted_result_becomes_stale(sweep):
+    before = sweep.status(details=True, short=True)
+
+    shutil.rmtree("outputs/g-0")
+
+    after = replace(before, unlisted=sweep.status(details=True, short=True).unlisted)
+    assert watched_part(after) != watched_part(before)
 
 
 def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
