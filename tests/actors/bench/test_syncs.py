@@ -23,7 +23,8 @@ SHARED_MAX = 2
 def test_a_trivial_task_takes_a_limited_number_of_syncs(tmp_path):
     strace = ["strace", "-f", "-y", "--seccomp-bpf", "-e", f"trace={SYNCS}", "-o", tmp_path / "log"]
     if not shutil.which("strace") or subprocess.run([*strace, "true"], check=False).returncode:
-        pytest.skip("strace is missing, or may not trace here")
+        give_up = pytest.fail if os.environ.get("REQUIRE_SERVICES") else pytest.skip
+        give_up("needs strace, and the right to trace")
     (tmp_path / "cluster.toml").write_text(TASKS.format(count=COUNT, parallel=PARALLEL))
     env = os.environ | {"HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path)}
 
