@@ -47,7 +47,8 @@ def _kinds(
     This is all that a short status does for each task, so it calls no Python function.
     """
     nodes, members, stopped = state.nodes, desired.members[group], desired.stopped
-    conditions, pinned = groups.members[group], desired.shape.pinned_groups()
+    conditions = groups.members[group]
+    pins = {name: index for index, pin in enumerate(desired.shape.pinned) for name in pin.nodes}
     succeeded = Condition.SUCCEEDED
     queued = []
     successes: dict[object, list[LogicalNodeId]] = defaultdict(list)
@@ -57,8 +58,8 @@ def _kinds(
         node = nodes.get(name)
         if node is None:
             queued.append(name)
-        elif succeeded in conditions[name] and (life := node.life) and name not in pinned:
+        elif succeeded in conditions[name] and (life := node.life):
             missing = life.fetch.missing if type(life.fetch) is Fetched else ()
-            successes[life.code, life.version, missing].append(name)
+            successes[life.code, life.version, pins.get(name), missing].append(name)
     yield queued
     yield from (names[::-1] for names in successes.values())

@@ -111,6 +111,16 @@ def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypa
     assert short == {n.node: n.stale for n in sweep.status(details=True).nodes if n.node in short}
 
 
+def test_successes_that_keep_earlier_settings_are_counted_and_stale(sweep):
+    Path("large.toml").write_text(SHAPE.replace("600", "601"))
+
+    connect("large").apply("large.toml", restart=False)
+
+    text = text_of(sweep, short=True)
+    assert "not listed: 4 tasks of g, succeeded" in text
+    assert "9 stale (the command or env has changed)" in text
+
+
 def test_watch_prints_again_when_an_unlisted_result_becomes_stale(sweep):
     before = sweep.status(details=True, short=True)
 
