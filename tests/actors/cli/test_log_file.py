@@ -21,7 +21,8 @@ def no_sinks():
 
 
 def configure(file=None, *, verbose=0, quiet=False):
-    options = SimpleNamespace(verbose=verbose, quiet=quiet, log_file=file and str(file))
+    log_file = file and str(file)
+    options = SimpleNamespace(verbose=verbose, quiet=quiet, log_file=log_file, report_to=None)
     output = Output(colour=False)
     configure_log(options, output, output.inform)
 
