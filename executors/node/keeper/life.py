@@ -66,10 +66,13 @@ def read_life(folder: str) -> LifeRecord | None:
     record = None
     with suppress(*_NO_FILE):
         record = _read(os.path.join(folder, LIFE_FILE))
-        if record is None or record["end"] is None:
-            ended = _read(os.path.join(folder, _NEW_FILE))
-            if ended and ended["end"] and (record is None or record["number"] == ended["number"]):
-                return ended
+        if record is not None and record["end"] is not None:
+            return record
+        synced = _read(os.path.join(folder, _NEW_FILE))
+        if synced is None or synced["end"] is None:
+            return record
+        if record is None or record["number"] == synced["number"]:
+            return synced
     return record
 
 
@@ -225,6 +228,7 @@ def begin(folder: str, life: Life) -> End | None:
         with suppress(OSError):
             os.unlink(os.path.join(folder, UNREAD_FILE))
         remove_spool(folder)
+        _sync_earlier_end(folder)
         new = os.path.join(folder, _NEW_FILE)
         _overwrite(new, encoded(record), sync=True)
         os.replace(new, os.path.join(folder, LIFE_FILE))
@@ -235,6 +239,14 @@ def begin(folder: str, life: Life) -> End | None:
         _overwrite(new, b"", sync=False)
     _sync_folder(folder)
     return None
+
+
+def _sync_earlier_end(folder: str) -> None:
+    """Sync the last life's end in `life.json`, because a start overwrites its synced copy."""
+    with suppress(OSError):
+        earlier = read_life(folder)
+        if earlier is not None and earlier["end"] is not None:
+            _overwrite(os.path.join(folder, LIFE_FILE), encoded(earlier), sync=True)
 
 
 def _fitting(paths: list[str]) -> list[str]:

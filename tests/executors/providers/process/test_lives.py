@@ -421,3 +421,22 @@ def test_a_jobs_end_survives_a_power_cut_that_loses_all_but_its_one_sync(
     assert record.decide(folder, 1, "d", runs=False)["code"] == 0
     assert record.begin(folder, {**life, "number": 2}) is None
     assert record.decide(folder, 2, "d", runs=False)["cause"] == "lost"
+
+
+def test_a_jobs_end_is_synced_in_its_record_before_the_next_start_overwrites_the_other_copy(
+    tmp_path, monkeypatch
+):
+    life = {"number": 1, "digest": "d", "may_end": True, "results": [], "in_gang": False}
+    record.begin(str(tmp_path), life)
+    record.finish(str(tmp_path), record.new_end(1, "exit", "done", 0))
+    synced = []
+
+    def fsync(descriptor):
+        path = Path(os.readlink(f"/proc/self/fd/{descriptor}"))
+        if path.is_file():
+            synced.append((path.name, b'"exit"' in path.read_bytes()))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    record.begin(str(tmp_path), {**life, "number": 2})
+
+    assert synced == [("life.json", True), ("life.json.new", False)]
