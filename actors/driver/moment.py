@@ -17,7 +17,7 @@ from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
 
 
 class Moment(Struct, frozen=True, dict=True):
-    """The cluster between two of the driver's messages.  Later messages do not change it."""
+    """Holds the cluster as it was between two messages.  Later messages do not change it."""
 
     state: ClusterState
     desired: ExpandedShape

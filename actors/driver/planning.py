@@ -5,8 +5,8 @@ The full plan is right by definition.  If the two differ, which is a defect, bot
 only full plans are used from then on, which is slower but correct.
 
 The pass after each safety tick compares the plan, what is overdue, how many operations are in
-flight, and whether the cluster is converged.  A busy cluster skips most of these comparisons,
-because each scans all nodes.  One that a defect has brought to a halt is not busy.
+flight, and whether the cluster is converged.  A busy cluster compares only at every tenth tick,
+because each comparison scans all nodes.
 """
 
 from collections.abc import Callable
@@ -143,9 +143,9 @@ class Planning(IncrementalReconciler):
     ) -> Groups | None:
         """Return a copy of `groups`, or None if updating them is slow, as after a new shape."""
         is_known = desired is self._desired or desired.added_since(self._desired)
-        if not (self._trusted and is_known) or len(self._open) > RECOUNTED_MAX:
-            return None
-        return self.groups(observed, desired, now).copied()
+        if self._trusted and is_known and len(self._open) <= RECOUNTED_MAX:
+            return self.groups(observed, desired, now).copied()
+        return None
 
     def overdue(self, observed: ClusterState, now: datetime) -> list[LogicalNodeId]:
         """Return the nodes whose operation or wait has passed its deadline."""

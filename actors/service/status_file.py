@@ -20,7 +20,7 @@ CHANGES_PER_NODE = 4
 
 @dataclass
 class _Stored:
-    """What the files say, as far as it takes to find the next changes."""
+    """Remembers what the files say, as far as it takes to find the next changes."""
 
     base: datetime
     outline: object

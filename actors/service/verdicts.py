@@ -28,7 +28,7 @@ from cluster_reconciler.messages.verdicts import Stale, Verdict
 
 
 class _Batch(Struct, frozen=True):
-    """Unlisted successes that get the verdict of the first of them, `task`."""
+    """Names unlisted successes that get the verdict of the first of them, `task`."""
 
     kind: int
     """The index in the status's `unlisted` that they are from."""
@@ -127,7 +127,8 @@ class _Successes:
             name, start = job.node, job.began_at
             is_unlisted = job.outcome == "succeeded" and job.group in trimmed and name in unsorted
             # The name may have been that of another task.
-            if not (is_unlisted and job.values == nodes[name].record.desired.values):
+            may_be_batched = is_unlisted and job.values == nodes[name].record.desired.values
+            if not may_be_batched:
                 if job.is_settled:
                     done[task] = job
                 continue

@@ -35,7 +35,7 @@ class AllDone(Struct, frozen=True):
 
 
 class Judgement(Struct, frozen=True):
-    """The verdicts on a run that has ended with a result for each task.
+    """Holds the verdicts on a run that has ended with a result for each task.
 
     They are made before the run is locked.  If they leave work, the start goes on from them.
     """

@@ -1,4 +1,4 @@
-"""The format version of the state file, for clients that must not pay for importing its reader."""
+"""Gives the state file's format version to clients that need not import its reader."""
 
 VERSION = 7
 """The newest format version of the state file that this release can read.  Each file is written

@@ -4,7 +4,7 @@ figure misses its aim.  Run it on a quiet machine.
     python -m tests.proofs.folder_costs [edit] [shards]
 
 edit    Each side first processes all files, with a task for each and a step that merges the
-        results.  That is not timed.  Then, in each turn, one file is edited, and `up --stale` or
+        results.  That has no aim.  Then, in each turn, one file is edited, and `up --stale` or
         `snakemake` must run its task and the merge.
 shards  Counts the words of files of 1 kB: we in 16 shards, and GNU parallel with one `wc` for each
         file, and also with `-X`, which gives each `wc` many files.  All run 8 at a time.  The memory

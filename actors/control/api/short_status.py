@@ -1,4 +1,4 @@
-"""The status of a large sweep for people, which counts most tasks instead of listing them."""
+"""Defines the status of a large sweep, which counts most tasks instead of listing them."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -9,7 +9,7 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 
 
 class AlikeTasks(Struct, frozen=True):
-    """Tasks of one group that have not begun, or that have succeeded, and that are not listed."""
+    """Names unlisted tasks of one group that have not begun, or that have all succeeded."""
 
     like: NodeView
     """A task with their group, state, wait and verdict.  Its other fields are its own."""
@@ -17,7 +17,7 @@ class AlikeTasks(Struct, frozen=True):
 
 
 class ShortStatus(RunStatus, frozen=True, tag="short_status"):
-    """A status whose `nodes` lack the `unlisted` tasks.  Its counts include them."""
+    """Reports a run without the `unlisted` tasks among its `nodes`.  Its counts include them."""
 
     unlisted: tuple[AlikeTasks, ...] = ()
 

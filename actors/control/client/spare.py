@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 
 class Spare(NamedTuple):
-    """A forked process that waits for its options, and the socket that leads to it."""
+    """Holds a forked process that waits for its options, and the socket that leads to it."""
 
     pid: int
     channel: socket.socket

@@ -1,4 +1,4 @@
-"""A status together with what the records add to it."""
+"""Joins a status with what the records add to it."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,7 +13,7 @@ if TYPE_CHECKING:  # They are slow to import, and the status of a reconciler nee
 
 
 class Judged(Struct, frozen=True):
-    """A run's status with out-of-date results marked, and the metrics that its jobs reported."""
+    """Holds a run's status with stale results marked, and the metrics that its jobs reported."""
 
     status: RunStatus
     summaries: "dict[str, Summary]" = {}
