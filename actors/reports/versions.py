@@ -6,7 +6,8 @@ from typing import Any
 
 from cluster_reconciler.decider import ExpandedShape, ManagedNode
 from cluster_reconciler.decider.life import Version
-from cluster_reconciler.messages import BootSpec, Lifecycle
+from cluster_reconciler.decider.state import DESTROYED, is_asked_to_restart
+from cluster_reconciler.messages import BootSpec, ClusterShape, Lifecycle
 from cluster_reconciler.messages.pools import is_pool
 
 
@@ -39,7 +40,8 @@ class Versions:
         }
         if group := self._desired.lives.get(spec.group_id):
             code = _fingerprint(self._desired.shape.code.get(spec.group_id, "")) or version.code
-            fields["has_old_code"] = version.code not in {"", code}
+            is_old = version.code not in {"", code}
+            fields["has_old_code"] = is_old and not awaits_restart(node, self._desired.shape)
             current = self._digest(group.boot, group.shape.image)
             own = self._pinned.get(spec.logical_node_id)
             kept = self._digest(own.boot, own.shape.image) if own else ""
@@ -50,6 +52,15 @@ class Versions:
         if (key := (id(boot), image)) not in self._digests:
             self._digests[key] = boot, command_digest(boot, image)
         return self._digests[key][1]
+
+
+def awaits_restart(node: ManagedNode, shape: ClusterShape) -> bool:
+    """Return whether the node only waits for a requested restart, which gives it the latest code.
+
+    Until its turn comes, its `life` still names the code of its last try.
+    """
+    is_due = node.record.stage is DESTROYED and is_asked_to_restart(node, shape)
+    return is_due and node.record.logical_node_id not in shape.stopped
 
 
 def command_digest(boot: BootSpec, image: str) -> str:

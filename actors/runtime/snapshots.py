@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.records import commits
 from cluster_reconciler.actors.records.same_code import Narrowed, SameCode
 from cluster_reconciler.actors.reports.status import NodeStatus
+from cluster_reconciler.actors.reports.versions import awaits_restart
 from cluster_reconciler.actors.runtime.monitors.images import Images
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import ClusterState
@@ -279,6 +280,8 @@ def _edited(
     used = []
     for status in nodes:
         node = state.nodes.get(status.node)
+        if node and awaits_restart(node, shape):
+            continue
         life = node.life if node else None
         fingerprint = code.fingerprint_in(life.code) if life else status.details.get("code", "")
         if status.desired and not (life and life.is_done):

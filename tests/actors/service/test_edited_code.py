@@ -241,3 +241,35 @@ def test_result_records_are_excluded_from_the_code_copied_to_nodes(project):
     left_out = left_out_of(group, ClusterShape(groups=(group,)))
 
     assert copied_files.files_in(project, left_out) == ["model.yaml"]
+
+
+def test_a_failed_task_that_waits_for_its_turn_after_apply_counts_as_having_the_new_code(
+    user, project
+):
+    # given a failed task, and a running one that takes the only turn
+    script = f"echo $i-VERSION >> {user.folder}/ran; [ $i = 1 ] && exec sleep 999"
+    shape = "[groups.t]\nmatrix = { i = [0, 1] }\nparallel = 1\nretries = 0\ncopy = '.'\n"
+    write(project, {"cluster.toml": f"{shape}command = 'sh job.sh'", "job.sh": script})
+    user("up -d")
+    ran = (user.folder / "ran").read_text
+    until(lambda: "1-VERSION" in ran())
+
+    # when an edit is applied
+    write(project, {"job.sh": script.replace("VERSION", "new")})
+    assert "2 restarted" in user("apply --yes --no-wait")
+    until(lambda: "1-new" in ran())
+
+    # then nothing is left to apply
+    status = user("status")
+    assert "1 queued" in status and "edited" not in status and "older code" not in status
+    assert "no changes" in user("apply --dry-run")
+
+    # and the task gets the new code, also after another change of the file
+    write(
+        project,
+        {"cluster.toml": f"{shape}command = 'sh job.sh'\n[groups.u]\ncommand = 'sleep 999'"},
+    )
+    user("apply --yes --no-wait")
+    user("cancel t-1")
+    until(lambda: "0-new" in ran())
+    user("down")
