@@ -95,6 +95,8 @@ class DetachedStart:
         """The place in the run's events from which the user is to see them."""
         self.folder: RunFolder | None = None
         """The run's folder, once the last run has been dealt with."""
+        self.may_have_launched = False
+        """Whether a new reconciler may be starting the run, even if it holds no lock yet."""
         self._actions: Actions[RunFolder | RunStatus] = {
             **ENDINGS,
             **more_actions,
@@ -138,6 +140,7 @@ class DetachedStart:
 
     def _agree(self, quote: Quote) -> None:
         asked_at = monotonic()
+        self.may_have_launched = False  # Without an answer, it starts nothing.
         self._caller.agree(quote)
         self._began += monotonic() - asked_at  # The user's time does not count.
 
@@ -167,6 +170,7 @@ class DetachedStart:
             # The reconciler's refusal would lose its exit code.
             checked_history(request.loaded, request.mode, request.wording)
         self._caller.launching()
+        self.may_have_launched = True
         if not launch_in(last.folder, self._arguments, self._agree):
             return None
         self._caller.launched()

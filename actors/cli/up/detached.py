@@ -59,9 +59,10 @@ def up(options: Options, output: Output) -> int:
             output.inform_escaped(*leaving_lines(late.status))
         raise
     except KeyboardInterrupt:
-        # Ctrl-C at the price prompt has cancelled the start instead.
         if start.folder and start.folder.pid() is not None:
             output.inform(f"Ctrl-C ends only the wait; {_next_steps(start.folder)}")
+        elif start.may_have_launched:
+            output.inform("Ctrl-C came during the start; `ps` shows whether the run has begun")
         raise
     if isinstance(status, Shown):
         output.last_step = partial(mark_reported, status.results)
