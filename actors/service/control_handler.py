@@ -328,8 +328,10 @@ class ControlHandler:
         status = short or self._status(details=False, moment=moment)
         for event in self._queues.news(status):
             self._journal.add(event)
+        if short is not None:
+            self._has_news = True  # For `status.json`, which must catch up even if nothing happens.
         # `logs` needs the names of the last nodes after the end.
-        if short is None and (status.groups or status.run.state != "stopping"):
+        elif status.groups or status.run.state != "stopping":
             self._journal.prune({node.node for node in status.nodes})
             self._status_file.write(status, moment)
 

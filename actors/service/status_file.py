@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import msgspec
 from msgspec.structs import replace
@@ -16,6 +16,10 @@ from cluster_reconciler.actors.reports.unlisted import Unlisted
 
 CHANGES_PER_NODE = 4
 """The status is written whole again once its changes are this many times as long as it is."""
+LAG_MIN, LAG_PER_NODE = timedelta(seconds=5), timedelta(milliseconds=10)
+"""How long `status.json`, which is all that older releases read, may lag behind the changes.  That
+time grows with the sweep, so that rewriting the file takes under a hundredth of it.
+"""
 
 
 @dataclass
@@ -28,6 +32,8 @@ class _Stored:
     listed: dict[str, NodeView]
     room: int
     """How many more lines and changed nodes may be added."""
+    until: datetime
+    """The driver's time at which the status must be written whole again."""
 
 
 class StatusFile:
@@ -46,7 +52,9 @@ class StatusFile:
         `status_with` builds the status of `moment` without the given tasks.
         """
         stored, self._stored = self._stored, None  # After an error, a line may be incomplete.
-        if stored is None or stored.room <= 0 or stored.moment.desired is not moment.desired:
+        if stored is None or stored.moment.desired is not moment.desired:
+            return None
+        if stored.room <= 0 or moment.now >= stored.until:
             return None
         before, nodes = stored.moment.state.nodes, moment.state.nodes
         unchanged = {
@@ -64,7 +72,7 @@ class StatusFile:
         line = replace(RunStatus(**fields), nodes=changed, leaving=None)
         status_changes.append(self._folder.path, stored.base, line)
         listed, room = {node.node: node for node in status.nodes}, stored.room - len(changed) - 1
-        self._stored = _Stored(stored.base, stored.outline, moment, listed, room)
+        self._stored = _Stored(stored.base, stored.outline, moment, listed, room, stored.until)
         return status
 
     def write(self, status: RunStatus, moment: Moment | None) -> None:
@@ -78,7 +86,8 @@ class StatusFile:
         (self._folder.path / status_changes.FILE).unlink(missing_ok=True)
         if moment is not None:
             room = CHANGES_PER_NODE * len(status.nodes)
-            self._stored = _Stored(status.at, _outline(status), moment, {}, room)
+            until = moment.now + max(LAG_MIN, LAG_PER_NODE * len(status.nodes))
+            self._stored = _Stored(status.at, _outline(status), moment, {}, room, until)
 
 
 def _outline(status: RunStatus) -> object:

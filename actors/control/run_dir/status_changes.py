@@ -39,8 +39,8 @@ def lines_in(folder: Path) -> list[bytes]:
 def applied(whole: RunStatus, lines: list[bytes]) -> RunStatus:
     """Return the status after these changes."""
     latest, changed = whole, {}
-    with suppress(ValueError, msgspec.DecodeError):  # A kill may have cut the last line off.
-        for text in lines:
+    for text in lines:
+        with suppress(ValueError, msgspec.DecodeError, RecursionError):  # A kill cuts a line off.
             if (line := msgspec.json.decode(text, type=_Line)).base == whole.at:
                 latest = line.status
                 changed.update({node.node: node for node in latest.nodes})

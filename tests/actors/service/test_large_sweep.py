@@ -2,6 +2,7 @@
 
 import shutil
 import threading
+from datetime import timedelta
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -19,7 +20,7 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.records import judge
 from cluster_reconciler.actors.records.recorder import Recorder
 from cluster_reconciler.actors.reports import unlisted
-from cluster_reconciler.actors.service import control_handler
+from cluster_reconciler.actors.service import control_handler, status_file
 from cluster_reconciler.actors.service.changes import file_edits
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
@@ -28,6 +29,7 @@ from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
 
+LAG = timedelta(hours=1)
 SHAPE = f"""name = "large"
 [groups.g]
 matrix = {{ x = {[*range(30)]} }}
@@ -44,6 +46,7 @@ def sweep(user, monkeypatch):
     monkeypatch.setattr(unlisted, "ALIKE_MAX", 6)
     monkeypatch.setattr(file_edits, "RELOADED_MAX", 6)
     monkeypatch.setattr(control_handler, "TICK_S", 3600)
+    monkeypatch.setattr(status_file, "LAG_MIN", LAG)
     (file := Path("large.toml").absolute()).write_text(SHAPE)
     supervisor = Supervisor(RunSettings(file=str(file), background=True), Mock())
     thread = threading.Thread(target=supervisor.run, args=[Mock(), open_run])
@@ -145,9 +148,28 @@ def test_the_stored_status_gets_only_changes_and_reads_as_the_whole(sweep):
     with open(folder / status_changes.FILE, "ab") as changes:
         changes.write(b'{"base":')  # A kill cuts a line off.
     assert lasting(source.last_status()) == lasting(whole)
+    after_damage = [b"\0", *status_changes.lines_in(folder)]
+    assert status_changes.applied(source._status_in("status.json"), after_damage).run.succeeded == 9
     newer = replace(whole, nodes=whole.nodes[:1])
     assert status_changes.applied(newer, status_changes.lines_in(folder)) == newer
 
     sweep.ask(Cancel(("g-29",)), Done)
     assert source.last_status().nodes[-1].state == "cancelled"
     assert not (folder / status_changes.FILE).exists()
+
+
+def test_the_file_that_older_releases_read_catches_up_without_further_news(sweep, monkeypatch):
+    file = sweep.folder.path / "status.json"
+    sweep.status()
+    assert b'"succeeded":9' not in file.read_bytes()
+
+    # when the longest lag has passed
+    add_changes = status_file.StatusFile.add_changes
+
+    def add_later(self, moment, status_with):
+        return add_changes(self, replace(moment, now=moment.now + LAG), status_with)
+
+    monkeypatch.setattr(status_file.StatusFile, "add_changes", add_later)
+    sweep.status()
+
+    assert b'"succeeded":9' in file.read_bytes()
