@@ -24,6 +24,8 @@ from cluster_reconciler.messages.spec_changes import COPY
 
 RELOADED_MAX = 1000
 """The most nodes of a shape file that each `status` loads and checks again."""
+_CHANGED = "or the files that it names have changed"
+"""A `matrix` can take its rows from other files, so the shape file itself may be untouched."""
 
 
 def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
@@ -34,7 +36,7 @@ def warning_for_restart(desired: DesiredShape, folder: RunFolder) -> str:
         return ""
     name = os.path.basename(desired.file.file)
     how = hint(folder, "apply", anywhere=True)
-    return f"{name} was edited, and a restart does not use that edit; {how} does"
+    return f"{name} {_CHANGED}, and a restart does not use that change; {how} does"
 
 
 def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequence[str]) -> None:
@@ -60,8 +62,8 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
     if changed:
         name = os.path.basename(desired.file.file)
         raise RequestRefused(
-            f"{name} was edited, and {listed(changed)} would run without that edit; "
-            f"use {hint(folder, 'apply', anywhere=True)} first, or undo the edit"
+            f"{name} {_CHANGED}, and {listed(changed)} would run without that change; "
+            f"use {hint(folder, 'apply', anywhere=True)} first, or undo the change"
         )
 
 
@@ -199,7 +201,7 @@ def _differences_from(loading: Loading, file: LoadedShape, folder: RunFolder) ->
     if (now := loading.loaded) is None:
         return ("it is gone, or has faults",)
     if not is_same(file, now):
-        return (f"it was edited; {hint(folder, 'apply', anywhere=True)} shows the plan",)
+        return (f"it {_CHANGED}; {hint(folder, 'apply', anywhere=True)} shows the plan",)
     return ()
 
 

@@ -70,7 +70,7 @@ def test_apply_command_without_a_terminal_exits_2_and_asks_for_the_yes_flag(user
     user("up -d")
     user.write(count=3, top='name = "job"\nunattended = "2h"')
 
-    assert "it was edited" in user("status")
+    assert "it or the files that it names have changed" in user("status")
     assert "add --yes" in user("apply", 2) and "needs a new start" in user.out
 
 

@@ -177,11 +177,11 @@ def test_restarting_failed_jobs_is_refused_while_their_settings_have_edits_that_
 
     said = user("restart --failed", code=2)
 
-    assert "cluster.toml was edited, and t would run without that edit; use `apply" in said
+    assert "have changed, and t would run without that change; use `apply" in said
     user("apply --yes")
     user("wait")
     write_project(script, batch=16)
-    assert "a restart does not use that edit" in user("restart b")
+    assert "a restart does not use that change" in user("restart b")
 
 
 @pytest.mark.process

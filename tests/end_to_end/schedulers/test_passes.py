@@ -140,7 +140,7 @@ def test_status_names_unapplied_edits_between_passes_and_restart_brings_the_code
     # when, then
     alice.write(text.replace("count = 3", "count = 4"), KEY)
     [of_file] = differences()
-    assert of_file.startswith("it was edited")
+    assert of_file.startswith("it or the files that it names have changed")
 
     # when, then
     alice.write(text, KEY)
