@@ -71,6 +71,12 @@ def group_of(node: str) -> NodeGroupId:
     return NodeGroupId(node.rpartition("-")[0])
 
 
+def natural_order(node: str) -> tuple[str, int, str]:
+    """Return a sort key that puts g-2 before g-10."""
+    group, _, index = node.rpartition("-")
+    return (group, int(index) if index.isdecimal() else 0, node)
+
+
 def why_unknown(node: LogicalNodeId, counts: Mapping[NodeGroupId, int]) -> str | None:
     """Return why the node does not exist, given each group's count, or None if it does."""
     group, index = group_of(node), int(node.rpartition("-")[2])

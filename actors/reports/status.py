@@ -56,6 +56,7 @@ from cluster_reconciler.messages import (
     Spend,
     WaitKind,
 )
+from cluster_reconciler.messages.addresses import natural_order
 from cluster_reconciler.messages.pools import is_pool
 
 
@@ -408,7 +409,7 @@ def _shown(
     spare = {
         name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name), now)
     }
-    return sorted(shown - spare, key=_natural)
+    return sorted(shown - spare, key=natural_order)
 
 
 def _is_spare(node: ManagedNode | None, now: datetime) -> bool:
@@ -453,7 +454,7 @@ def _wait_for_limit(money: str | None, requeue_at: datetime | None) -> Wait:
 
 
 def _wait_to_stop(order: StopOrder, node: ManagedNode) -> Wait:
-    awaited = sorted(order.awaited(node), key=_natural)
+    awaited = sorted(order.awaited(node), key=natural_order)
     until = max(order.until[node_id] for node_id in awaited)
     return Wait(f"{listed(awaited)} to stop first", until if until < END_OF_TIME else None)
 
@@ -462,12 +463,6 @@ def _turn_for_repair(others: int) -> str:
     if not others:
         return "the next pass"  # A slot has just become free.
     return f"its turn: {others} of its group {'is' if others == 1 else 'are'} being restarted"
-
-
-def _natural(node_id: LogicalNodeId) -> tuple[str, int, str]:
-    """Return a sort key that puts g-2 before g-10."""
-    group, _, index = node_id.rpartition("-")
-    return (group, int(index) if index.isdecimal() else 0, node_id)
 
 
 _NO_ATTEMPT_ID = Wait(

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from textwrap import wrap
 
 from msgspec.structs import replace
 
@@ -16,6 +15,7 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json, harmless
 from cluster_reconciler.actors.cli.running import tables
+from cluster_reconciler.actors.cli.running.fitting import fitted
 from cluster_reconciler.actors.cli.running.reporting import (
     print_report,
     print_success,
@@ -144,9 +144,7 @@ def status(options: Options, output: Output) -> int:
         news = watched_part(current)
         if redraws:
             width, height = shutil.get_terminal_size()
-            lines = [part for line in text.split("\n") for part in wrap(line, width) or [""]]
-            if len(lines) >= height:
-                lines[height - 2 :] = [f"and {len(lines) - height + 2} more lines"]
+            lines = fitted(text, current, width, height)
             output.data("\x1b[H\x1b[J" + "\n".join(lines))
         elif news != shown:
             gap = "\n" if options.watch else ""

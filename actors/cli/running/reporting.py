@@ -110,10 +110,12 @@ def _print_rerun(status: RunStatus, output: Output) -> None:
 def _print_late(status: RunStatus, options: Options, output: Output) -> None:
     calm, done = {"stopped", "running"}, {"succeeded", "skipped", "cancelled"}
     late = [n for n in status.nodes if n.state not in (calm | done if n.is_service else done)]
-    late = sorted(late, key=lambda node: node.error is None)[:NAMED_MAX]
+    late.sort(key=lambda node: (node.error is None, node.state == "queued"))
     print_report(tables.headline(status), options, output)
     if late:
-        print_report("\n".join(tables.nodes_lines(late, status.at)), options, output)
+        print_report("\n".join(tables.nodes_lines(late[:NAMED_MAX], status.at)), options, output)
+    if len(late) > NAMED_MAX:
+        print_report(f"and {len(late) - NAMED_MAX} more", options, output)
     output.inform_escaped(*tables.warning_lines(status))
     folder = files_of(status.run)
     more = hint(folder, "status", *(node.node for node in late[:1]))

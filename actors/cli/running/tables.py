@@ -242,23 +242,24 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     if going or not ended:
         yield from nodes_lines(going, status.at)
     if unlisted := [*unlisted_lines(status)]:
-        way = hint(files_of(run), "status GROUP")
-        yield from ("", *unlisted, printable(f"{way} lists all tasks of a group"))
+        way = hint(files_of(run), "status", unlisted_in(status)[0].like.group)
+        yield from ("", *unlisted, printable(f"{way} lists all tasks of that group"))
 
 
 def unlisted_lines(status: RunStatus) -> Iterator[str]:
     """Yield a line for each kind of task that the status only counts, with its wait or cause."""
-    counts = Counter[tuple[str, str, str]]()
+    counts = Counter[tuple[str, str, str | None, str]]()
     for tasks in unlisted_in(status):
         like = tasks.like
-        remark = f", waiting for {like.waits_for}" if like.waits_for else ""
-        if like.error:
-            remark += f": {like.error}"
+        state = f"{like.state} but stale" if like.stale else like.state
+        remark = f": {like.error}" if like.error else ""
         if like.missing_outputs:
             remark += f", with missing outputs: {', '.join(like.missing_outputs)}"
-        counts[like.group, like.state, remark] += len(tasks.names)
-    for (group, state, remark), count in counts.items():
-        yield printable(f"not listed: {counted(count, 'task')} of {group}, {state}{remark}")
+        counts[like.group, state, like.waits_for, remark] += len(tasks.names)
+    for (group, state, waits_for, remark), count in counts.items():
+        waiting = "waiting" if count == 1 else "each waiting"
+        wait = f", {waiting} for {waits_for}" if waits_for else ""
+        yield printable(f"not listed: {counted(count, 'task')} of {group}, {state}{wait}{remark}")
 
 
 def nodes_lines(nodes: Sequence[NodeView], now: datetime) -> Iterator[str]:

@@ -16,6 +16,7 @@ from cluster_reconciler.actors.reports.staleness import (
 )
 from cluster_reconciler.executors.redaction.handed_over import is_controller
 from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.addresses import natural_order
 from cluster_reconciler.messages.verdicts import (
     Cancelled,
     CodeChanged,
@@ -105,7 +106,7 @@ def stale_lines(
         for text in texts:
             names.setdefault(text, []).extend(tasks.names)
     for text, nodes in names.items():
-        yield f"{len(nodes)} {text}: {some(nodes, NAMED_MAX)}"
+        yield f"{len(nodes)} {text}: {some(sorted(nodes, key=natural_order), NAMED_MAX)}"
 
 
 @lru_cache(maxsize=64)  # The tasks of a sweep share a few verdicts.

@@ -79,14 +79,18 @@ def test_status_counts_what_it_does_not_list_and_still_sees_stale_results_and_ed
     )
     rows = [line.split()[0] for line in short if line.startswith("g-")]
     assert rows == [f"g-{n}" for n in (2, *range(5, 16))]
-    assert "not listed: 4 tasks of g, succeeded" in short
-    assert "not listed: 14 tasks of g, queued, waiting for its turn (parallel = 1)" in short
+    assert "not listed: 3 tasks of g, succeeded" in short
+    assert "not listed: 14 tasks of g, queued, each waiting for its turn (parallel = 1)" in short
+    assert "not listed: 1 task of g, succeeded but stale" in short
+    assert short[-1] == "`status g` lists all tasks of that group"
     assert "1 stale (its outputs are gone): g-0" in {*short} & {*whole}
     assert sweep.status(short=True).leaving == sweep.status().leaving
     assert type(sweep.status()) is RunStatus and loads.call_count == 1
 
     Path("large.toml").write_text(SHAPE.replace("600", "601"))
-    assert "differs from the file: it was edited" in text_of(sweep, short=True)
+    assert "differs from the file: it or the files that it names have changed" in text_of(
+        sweep, short=True
+    )
 
 
 def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypatch):
@@ -120,8 +124,8 @@ def test_successes_that_keep_earlier_settings_are_counted_and_stale(sweep):
     connect("large").apply("large.toml", restart=False)
 
     text = text_of(sweep, short=True)
-    assert "not listed: 4 tasks of g, succeeded" in text
-    assert "9 stale (the command or env has changed)" in text
+    assert "not listed: 4 tasks of g, succeeded but stale" in text
+    assert "9 stale (the command or env has changed): g-0, g-1, g-3, g-4, g-5, g-6," in text
 
 
 def test_watch_prints_again_when_an_unlisted_result_becomes_stale(sweep):

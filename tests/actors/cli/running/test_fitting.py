@@ -1,0 +1,69 @@
+"""What stays of a status, and of the table of a late `wait`, when not all nodes are shown."""
+
+from datetime import UTC, datetime
+from unittest.mock import Mock
+
+import pytest
+
+from cluster_reconciler.actors.cli.running import reporting, tables
+from cluster_reconciler.actors.cli.running.fitting import fitted
+from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
+from cluster_reconciler.actors.control.errors import NotReady
+
+
+def sweep(**counts):
+    states = [state for state, count in counts.items() for _ in range(count)]
+    results = {"succeeded": "succeeded", "failed": "failed"}
+    nodes = tuple(
+        NodeView(f"t-{n}", "t", "local", state, is_job=True, result=results.get(state))
+        for n, state in enumerate(states)
+    )
+    return RunStatus(RunInfo("x", "1-a", "/nowhere", "running", 1), datetime.now(UTC), nodes=nodes)
+
+
+@pytest.fixture(autouse=True)
+def plain_hints(monkeypatch):
+    for module in tables, reporting:
+        monkeypatch.setattr(module, "hint", lambda _, *words: " ".join(words))
+
+
+def watched(status):
+    lines = fitted("\n".join(tables.status_lines(status)), status, 100, 24)
+    assert len(lines) < 24 and lines[0] == tables.headline(status)
+    return lines, [line.split()[1] for line in lines if line.startswith("t-")]
+
+
+def test_a_status_that_fits_is_shown_whole():
+    status = sweep(succeeded=7, running=1)
+
+    assert watched(status)[0] == "\n".join(tables.status_lines(status)).splitlines()
+
+
+def test_a_tall_status_keeps_failed_and_running_rows_and_counts_the_others():
+    lines, states = watched(sweep(succeeded=20, failed=3, running=2, queued=9))
+
+    assert states == ["succeeded", *["failed"] * 3, "running", "running", "queued"]
+    assert "not listed: 19 tasks of t, succeeded" in lines
+    assert "not listed: 8 tasks of t, queued" in lines
+
+
+def test_many_failures_do_not_push_out_the_running_rows():
+    lines, states = watched(sweep(failed=30, running=2))
+
+    assert states == ["failed", "running", "running"]
+    assert "not listed: 29 tasks of t, failed" in lines
+
+
+def test_the_counts_stay_if_the_running_rows_do_not_fit():
+    lines, _ = watched(sweep(succeeded=20, running=40))
+
+    assert lines[-2].endswith("more lines") and lines[-1] == "not listed: 19 tasks of t, succeeded"
+
+
+def test_a_late_wait_lists_running_nodes_first_and_says_how_many_it_leaves_out():
+    late, output = NotReady("the time is up", sweep(queued=30, running=1)), Mock()
+
+    reporting.print_error(late, Mock(json=False), output, None)
+
+    _, table, more = (call.args[0] for call in output.data.call_args_list)
+    assert table.splitlines()[1].startswith("t-30 ") and more == "and 11 more"
