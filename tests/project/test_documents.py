@@ -119,7 +119,7 @@ def test_complete_shape_files_in_the_docs_are_valid(document, tmp_path):
             assert len(load_shape(tmp_path / "cluster.toml").shape.groups) == len(groups)
 
 
-def test_every_link_leads_to_a_file_or_heading_and_every_page_is_linked():
+def test_every_link_leads_to_a_path_or_heading_and_every_page_is_linked():
     anchors = {
         (HERE / document, re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-"))
         for document in DOCUMENTS
@@ -132,7 +132,7 @@ def test_every_link_leads_to_a_file_or_heading_and_every_page_is_linked():
                 continue
             file, _, anchor = target.partition("#")
             to = ((HERE / document).parent / file if file else HERE / document).resolve()
-            if not (to.is_file() and (not anchor or (to, anchor) in anchors)):
+            if not (to.exists() and (not anchor or (to, anchor) in anchors)):
                 broken.append(f"{document}: {target}")
             if file:
                 linked.add(to)
