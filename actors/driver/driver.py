@@ -150,6 +150,8 @@ class Driver:
 
     This is None unless the embedding program decides when services are ready.
     """
+    took_answer = False
+    """Whether the instructions of the latest message have led to an `Answered`."""
 
     def __init__(
         self,
@@ -195,8 +197,6 @@ class Driver:
         self._history = NodeHistory()
         self.restarts, self.costs = self._history.restarts, self._history.costs
         self.totals = self._history.totals
-        self.took_answer = False
-        """Whether the instructions of the latest message have led to an `Answered`."""
         self.touched: set[LogicalNodeId] = set()
         """The nodes that changed while the driver handled its latest mailbox message."""
         self.amended: list[LogicalNodeId] = []

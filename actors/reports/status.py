@@ -302,11 +302,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     `unlisted` tasks are only counted.
     """
     hidden = frozenset(chain.from_iterable(unlisted.values()))
-    shown = _shown(state, desired, now, hidden)
-    # An unlisted task has no machine, so it is not repaired, stopped or billed.
-    listed_state = replace(
-        state, nodes={n: node for n, node in state.nodes.items() if n not in hidden}
-    )
+    shown, listed_state = _shown(state, desired, now, hidden), _without(hidden, state)
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
     only = {*shown, *listed_state.nodes} if hidden else None
@@ -315,11 +311,8 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
 
     def status_of(node_id: LogicalNodeId) -> NodeStatus:
         node, spec, note = state.nodes.get(node_id), desired.nodes.get(node_id), notes.get(node_id)
-        if node is None and node_id in desired.stopped:
-            return _stopped(node_id, desired, note, now)
         if node is None:
-            assert spec is not None, f"{node_id} is neither observed nor desired"
-            return _missing(spec, note, now, exhausted)
+            return _unobserved(node_id, desired, note, now, exhausted=exhausted)
         if node_id in changes.spared:
             spec = node.record.desired
         if node_id in held_back and needs_repair(node):
@@ -337,8 +330,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
         count, code = restarted.get(node_id, 0), codes.get(node_id)
         return _node_status(node_id, node, spec, wait, note, restarts=count, exit_code=code)
 
-    trials = on_trial(state, desired, now)
-    nodes = tuple(map(status_of, shown))
+    trials, nodes = on_trial(state, desired, now), tuple(map(status_of, shown))
     nodes = _with_trials(_with_lives_and_stops(nodes, lives, desired), trials)
     return ClusterStatus(
         at=now,
@@ -388,6 +380,25 @@ def job_status(
     else:
         status = _missing(spec, None, now, False) if spec else _stopped(name, desired, None, now)
     return _with_lives_and_stops((status,), lives, desired)[0]
+
+
+def _without(hidden: frozenset[LogicalNodeId], state: ClusterState) -> ClusterState:
+    """Return the state without unlisted tasks, which have no machine to repair, stop or bill."""
+    return replace(state, nodes={n: node for n, node in state.nodes.items() if n not in hidden})
+
+
+def _unobserved(
+    node_id: LogicalNodeId,
+    desired: ExpandedShape,
+    note: FailureNote | None,
+    now: datetime,
+    *,
+    exhausted: bool,
+) -> NodeStatus:
+    """Return the status of a node that is in the shape, but not in the state."""
+    if node_id in desired.stopped:
+        return _stopped(node_id, desired, note, now)
+    return _missing(desired.nodes[node_id], note, now, exhausted)
 
 
 def _shown(
