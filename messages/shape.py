@@ -354,8 +354,8 @@ class ClusterShape(Struct, frozen=True, gc=False):
             pinned=other.pinned,
         )
 
-    def canonical(self) -> "ClusterShape":
-        """Return a checked copy with its defaults filled in.
+    def typed(self) -> "ClusterShape":
+        """Return a copy whose values have exactly the declared types, such as a tuple for a list.
 
         It shares no dict or list with this one.  Raises `ShapeError`.
         """
@@ -368,6 +368,11 @@ class ClusterShape(Struct, frozen=True, gc=False):
         except (UnicodeEncodeError, OverflowError) as error:
             # A lone surrogate, or a number beyond 64 bits: it could not be written to a trace.
             raise ShapeError(f"the shape has a value that cannot be written: {error}") from None
+        return copy
+
+    def canonical(self) -> "ClusterShape":
+        """Return a checked copy, as `typed` does, with its defaults filled in."""
+        copy = self.typed()
         run = copy.run_id
         generation = 1 if copy.generation == NEXT_GENERATION else copy.generation
         groups = (replace(g, run_id=run) if g.run_id == OF_ITS_SHAPE else g for g in copy.groups)
@@ -437,12 +442,27 @@ def _plain(value: object) -> object:
     if isinstance(value, Struct):
         return {field: _field(field, getattr(value, field)) for field in value.__struct_fields__}
     if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
+        return {
+            key if type(key) is str else _plain(key): _plain(item) for key, item in value.items()
+        }
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
     if isinstance(value, set | frozenset):
         raise TypeError(f"expected a list, found a set, which has no order: {value!r}")
+    if isinstance(value, str):  # msgspec cannot write a subclass, such as NumPy's.
+        return str.__str__(value)
+    if isinstance(value, float):
+        return float(value)
+    if isinstance(value, timedelta):
+        return plain_time(value)
     return value
+
+
+def plain_time(time: timedelta) -> timedelta:
+    """Return the duration as a `timedelta` itself, even if it is of a subclass, such as pandas'."""
+    if type(time) is timedelta:  # msgspec omits a default by its identity, also in checksums.
+        return time
+    return timedelta(time.days, time.seconds, time.microseconds)
 
 
 def _field(name: str, value: object) -> object:

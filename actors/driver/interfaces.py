@@ -5,11 +5,12 @@ from concurrent.futures import Future
 from datetime import datetime
 from typing import Protocol
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from cluster_reconciler.actors.driver.outputs import Reply
 from cluster_reconciler.actors.reports.events import ClusterEvent
 from cluster_reconciler.actors.reports.status import ClusterStatus
+from cluster_reconciler.actors.system.orders import Order, current_order
 from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode, RetryPolicy
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -105,6 +106,8 @@ class Asked(Struct, frozen=True):
 
     message: object
     reply: "Future[object]"
+    given_as: Order | None = field(default_factory=current_order.get)
+    """The order that the sender gave, if `message` alone does not tell."""
 
     def answer(self, by: Callable[[object], object]) -> list[Reply]:
         """Handle the request by calling `by(message)`, and return a list with the one reply to

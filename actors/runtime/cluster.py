@@ -49,7 +49,7 @@ from cluster_reconciler.actors.runtime.orders import (
     refuse_if_spent,
     seeded,
 )
-from cluster_reconciler.actors.runtime.shape_edits import in_run
+from cluster_reconciler.actors.runtime.shape_edits import as_sent, in_run
 from cluster_reconciler.actors.runtime.snapshots import (
     Edit,
     Snapshots,
@@ -60,6 +60,7 @@ from cluster_reconciler.actors.runtime.snapshots import (
 from cluster_reconciler.actors.runtime.takeover.leases import Takeover
 from cluster_reconciler.actors.runtime.takeover.resume import unattended_of
 from cluster_reconciler.actors.store.first_state import FoundMachines
+from cluster_reconciler.actors.system.orders import Order, giving
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.durations import duration
 from cluster_reconciler.executors.log import logger
@@ -153,13 +154,14 @@ class RunningCluster(Orders):
 
         Raises ShapeRefused, in which case nothing has changed, or DriverDied.
         """
+        shape = as_sent(shape)
         if self.internals.keeps_run_id:
             shape = in_run(shape, self._driver.desired.shape.run_id)
         if _needs_optional_features(shape):
             with self._snapshots.lock:
                 for hook in self.internals.hooks.before_update:
                     hook(shape)
-        if not restart and isinstance(shape, ClusterShape):
+        if not restart:
             self._update_with_code(shape, edited=shape.canonical().group_ids(), restart=False)
             return
         if not _needs_optional_features(shape):
@@ -214,7 +216,8 @@ class RunningCluster(Orders):
         if names := tuple(group for group in groups if group in lives):
             self._order_with_code(OrderNodes("update", names))
         if others := [node for group in groups.keys() - lives.keys() for node in groups[group]]:
-            self.restart(others)
+            with giving(Order("update_code", tuple(others))):
+                self.restart(others)
 
     def abandon_outputs(self) -> None:
         """Stop trying to fetch outputs from the nodes that are being removed, so that their
@@ -464,14 +467,9 @@ def deadline_after(timeout: float | timedelta | None) -> float:
     return monotonic() + limit
 
 
-def _needs_optional_features(shape: object) -> bool:
+def _needs_optional_features(shape: ClusterShape) -> bool:
     """Return whether the shape uses features that not every provider supports, such as jobs or a
     budget.
-
-    `shape` need not be valid.
     """
-    with suppress(AttributeError, TypeError):
-        if isinstance(shape, ClusterShape):
-            needs = (g.boot.lifecycle or boot_options_of(g.boot) for g in shape.groups)
-            return shape.budget is not None or any(needs)
-    return False
+    needs = (g.boot.lifecycle or boot_options_of(g.boot) for g in shape.groups)
+    return shape.budget is not None or any(needs)

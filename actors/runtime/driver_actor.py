@@ -16,8 +16,10 @@ from cluster_reconciler.actors.runtime.wall_clock import WallClock
 from cluster_reconciler.actors.system.actor import ActorSystem, ContainedActor
 from cluster_reconciler.actors.system.describe import described
 from cluster_reconciler.actors.system.mailbox import Delivery, correlate
+from cluster_reconciler.actors.system.orders import order_in, unwrapped
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.messages import LogicalNodeId
+from cluster_reconciler.messages.addresses import group_of
 
 REMEMBERED_MAX = 10_000
 """The number of recent messages and events that are kept for `Cluster.story`."""
@@ -98,16 +100,16 @@ class DriverActor(ContainedActor):
     def story(self, node: LogicalNodeId) -> list[str]:
         """Return one node's recent messages and events as lines of text, oldest first.
 
-        The lines contain no secrets.
+        They include the orders for the node, its group or the whole cluster.  The lines contain no
+        secrets.
         """
         lines = []
         for entry in self._latest.copy():
             if isinstance(entry, ClusterEvent):
                 if entry.node == node:
                     lines.append(f"{self._time(entry.at)}     {one_line(entry.text)}")
-            elif (about := correlate(entry.message)).node == node:
-                head = f"{type(entry.message).__name__} {node} attempt {about.attempt}"
-                description = described(entry.message)
+            elif head := _heading(entry.message, node):
+                description = described(unwrapped(entry.message))
                 lines.append(
                     f"{self._time(entry.at)} {head}{': ' if description else ''}{description}"
                 )
@@ -115,6 +117,18 @@ class DriverActor(ContainedActor):
 
     def _time(self, at: datetime) -> str:
         return (self.wall.moment(at) if self.wall else at).strftime("%H:%M:%S.%f")[:-3]
+
+
+def _heading(message: object, node: LogicalNodeId) -> str | None:
+    """Return how a message is named in the node's story, or None if it does not belong there."""
+    about, order = correlate(message), order_in(message)
+    if about.node == node:
+        name = order.method if order else type(unwrapped(message)).__name__
+        return f"{name} {node}" + ("" if about.attempt is None else f" attempt {about.attempt}")
+    if order is None:
+        return None
+    named = [name for name in (node, group_of(node)) if name in order.names]
+    return " ".join((order.method, *named)) if named or not order.names else None
 
 
 def _shown(output: Output, wall: WallClock) -> Output:

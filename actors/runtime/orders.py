@@ -3,6 +3,7 @@
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
 from typing import cast
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
 from cluster_reconciler.actors.runtime.errors import BudgetSpent, JobsFailed
 from cluster_reconciler.actors.runtime.shape_edits import scaled
+from cluster_reconciler.actors.system.orders import Order, giving
 from cluster_reconciler.decider import ClusterState, RetryPolicy
 from cluster_reconciler.decider.state import owes_outputs, owes_result
 from cluster_reconciler.messages import (
@@ -26,6 +28,7 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.matrix import rows_from
 from cluster_reconciler.messages.pools import served_by
+from cluster_reconciler.messages.shape import plain_time
 
 LOST = "the program has reported it as lost"
 NO_JOB = 'there is no job to wait for; a job has restart = "on-failure"'
@@ -74,8 +77,11 @@ class Orders(ABC):
 
         The rest of the shape is unchanged.  Raises the same errors as `update_desired`.
         """
+        wanted = {**(counts or {}), **more}
         with self._scaling:
-            self.update_desired(scaled(self.shape, {**(counts or {}), **more}))
+            shape = scaled(self.shape, wanted)
+            with giving(Order("scale", _names(wanted))):
+                self.update_desired(shape)
 
     def restart(
         self, nodes: str | Iterable[str], *, attempt: int | None = None, restarts: int | None = None
@@ -154,7 +160,8 @@ class Orders(ABC):
         A row that the group has already is left as it is.  The rows are stored before this returns.
         Each call, even without rows, keeps the matrix open for the group's `idle_timeout`.
         """
-        return cast("list[str]", self._ask(AddRows(group, rows_from(rows))))
+        name = str.__str__(group) if isinstance(group, str) else group
+        return cast("list[str]", self._ask(AddRows(name, rows_from(rows))))
 
     def close_matrix(self, group: str) -> None:
         """Stop waiting for more rows in this group, so that the run finishes with its jobs."""
@@ -201,8 +208,11 @@ def refuse_if_failed(status: ClusterStatus) -> None:
 
 
 def seeded(policy: RetryPolicy, seed: int) -> RetryPolicy:
-    """Return the policy, with `seed` filled in if it has none."""
-    return policy if policy.seed else replace(policy, seed=seed)
+    """Return a copy of the policy that a trace can hold, with `seed` filled in if it has none."""
+    fields = {name: getattr(policy, name) for name in RetryPolicy.__struct_fields__}
+    fields |= {name: plain_time(v) for name, v in fields.items() if isinstance(v, timedelta)}
+    fields |= {"jitter": float(policy.jitter), "seed": int(policy.seed or seed)}
+    return RetryPolicy(**fields)
 
 
 def refuse_if_spent(status: ClusterStatus) -> None:
@@ -221,4 +231,4 @@ def _names(nodes: object) -> tuple[str, ...]:
     names = tuple(nodes) if isinstance(nodes, Iterable) and not isinstance(nodes, str) else (nodes,)
     if not all(isinstance(name, str) for name in names):
         raise ShapeError(f"expected names of nodes or groups, found {nodes!r}")
-    return tuple(map(str, names))
+    return tuple(map(str.__str__, names))  # `str` would give "Class.member" for some enums.

@@ -18,6 +18,20 @@ def in_run(shape: ClusterShape, run_id: RunId) -> ClusterShape:
     return replace(shape, run_id=run_id, groups=tuple(moved))
 
 
+def as_sent(shape: ClusterShape) -> ClusterShape:
+    """Return the copy of a program's new shape that goes to the driver.  Raises ShapeError.
+
+    A trace can hold that copy exactly, and the program cannot change it afterwards.
+    """
+    if not isinstance(shape, ClusterShape):
+        raise ShapeError(f"expected a ClusterShape, found {type(shape).__name__}")
+    try:
+        return shape.typed()
+    except ShapeError:
+        # The fault may lie in a field that only a first shape sets, and which the driver ignores.
+        return shape.with_orders_of(ClusterShape(groups=())).typed()
+
+
 def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
     """Return the next version of the shape, with the node counts in `counts` (by group name).
 

@@ -298,18 +298,23 @@ class ContainedActor(pykka.ThreadingActor):
             return self.ended.wait(seconds)
         return not thread.is_alive()
 
-    def pump_one(self) -> bool:
+    def pump_one(self, urgent: object = None) -> bool:
         """Handle one message in the caller's thread, for an actor that has no thread.
 
-        Return False if there is no message or the actor has ended.
+        That is `urgent` if given, and otherwise the oldest message in the mailbox.  Return False
+        if there is no message or the actor has ended.
         """
         assert not self._has_thread, f"actor {self.name} has a thread of its own"
-        if self.ended.is_set() or self._inbox.empty():
+        if self.ended.is_set() or (urgent is None and self._inbox.empty()):
             return False
         before = _current.name
+        if urgent is None:
+            envelope = self._inbox.get()
+        else:
+            envelope = _Envelope(urgent, before, self.system.ticks())
         _current.name = self.name
         try:
-            self._handle_envelope(self._inbox.get())
+            self._handle_envelope(envelope)
         finally:
             _current.name = before
             if self.actor_stopped.is_set():

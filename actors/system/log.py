@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.mailbox import MailboxRecord
+from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.executors.log import logger
 
 if TYPE_CHECKING:
@@ -33,9 +34,11 @@ def log_message(record: MailboxRecord) -> None:
 
     `record` is attached to the log entry as the extra field `mailbox`.
     """
-    logger.trace(
-        "{} handles {} #{}", record.actor, record.message_type, record.sequence, mailbox=record
-    )
+    line = f"{record.actor} handles {record.message_type} #{record.sequence}"
+    if record.order:
+        attempt = "" if record.attempt is None else f" attempt {record.attempt}"
+        line += f": {one_line(' '.join((record.order, *record.names)))}{attempt}"
+    logger.trace("{}", line, mailbox=record)
 
 
 def traceback_text(error: BaseException) -> str:

@@ -1,10 +1,12 @@
 """Metadata about the messages that actors handle, including the node that each concerns."""
 
+import re
 from datetime import datetime
 from typing import NamedTuple, final
 
 from msgspec import Struct
 
+from cluster_reconciler.actors.system.orders import Order, order_in, unwrapped
 from cluster_reconciler.messages import (
     AttemptIdentity,
     ExecutorResult,
@@ -14,8 +16,11 @@ from cluster_reconciler.messages import (
     OperationFailed,
     OperationId,
     OperationSucceeded,
+    OrderNodes,
     PlannedEffect,
 )
+
+_NODE_NAME = re.compile(r"[^=]+-\d+")
 
 
 class Correlation(NamedTuple):
@@ -45,6 +50,10 @@ class MailboxRecord(Struct, frozen=True, gc=False):
     """The number of messages that were waiting behind this one."""
     latency: float
     """The seconds between sending and handling the message, or 0.0 if unknown."""
+    order: str = ""
+    """The method that gives this order, such as "report_ready", or empty for other messages."""
+    names: tuple[str, ...] = ()
+    """The nodes, groups or hosts that the order names.  Settings, as in "lr=0.1", are left out."""
 
 
 @final
@@ -61,15 +70,18 @@ class Delivery(Struct, frozen=True):
 
     def record(self) -> MailboxRecord:
         """Return the message's metadata without its content, so that it is safe to log."""
+        order = order_in(self.message) or Order("")
         return MailboxRecord(
             self.sequence,
             self.at,
             self.actor,
-            type(self.message).__name__,
+            type(unwrapped(self.message)).__name__,
             self.sender,
             *correlate(self.message),
             self.depth,
             self.latency,
+            order.method,
+            tuple(name for name in order.names if "=" not in name),
         )
 
 
@@ -77,10 +89,11 @@ def correlate(message: object) -> Correlation:
     """Extract the node, attempt and operation ids from an actor message, for logging.  Ids that do
     not apply are None.
 
-    If the message has an `effect` or `identity` field, the ids are taken from that field.
+    If the message has an `effect` or `identity` field, the ids are taken from that field.  An order
+    has ids if it names exactly one node.
     """
     fields = getattr(type(message), "__struct_fields__", ())
-    about = message
+    about = unwrapped(message)
     if "effect" in fields or "identity" in fields:
         about = getattr(message, "effect" if "effect" in fields else "identity")
     try:
@@ -91,6 +104,10 @@ def correlate(message: object) -> Correlation:
                 return Correlation(about.node, about.attempt, result.operation)
             case NodeObserved() | AttemptIdentity():
                 return Correlation(about.node, about.attempt)
+            case OrderNodes(verb, [str() as name]) if verb not in ("resume", "close"):
+                if _NODE_NAME.fullmatch(name):
+                    attempt = None if about.attempt is None else NodeAttemptId(about.attempt)
+                    return Correlation(LogicalNodeId(name), attempt)
     except AttributeError:  # A malformed message, which its receiver will refuse.
         pass
     return Correlation()

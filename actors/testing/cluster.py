@@ -50,6 +50,7 @@ from cluster_reconciler.actors.runtime.orders import (
     seeded,
 )
 from cluster_reconciler.actors.runtime.receiver import Receiver
+from cluster_reconciler.actors.runtime.shape_edits import as_sent
 from cluster_reconciler.actors.runtime.subscriptions import Reader, Subscriptions
 from cluster_reconciler.actors.system.actor import ActorSystem
 from cluster_reconciler.actors.system.clock import END_OF_TIME, ManualClock
@@ -65,6 +66,7 @@ from cluster_reconciler.decider import (
     later,
 )
 from cluster_reconciler.executors.durations import duration
+from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.outages import Unchecked
 from cluster_reconciler.messages import (
     AttemptIdentity,
@@ -89,6 +91,7 @@ from cluster_reconciler.messages import (
     PlannedEffect,
     SafetyTick,
     Trigger,
+    UpdateDesired,
 )
 
 __all__ = ["DEFAULT_START", "InvariantBroken", "Reentered", "SteppingCluster"]
@@ -282,11 +285,11 @@ class SteppingCluster(Orders):
         self._world.delivery.deliver()
         return self._take_dispatched()
 
-    def _handle_one(self) -> None:
+    def _handle_one(self, urgent: object = None) -> None:
         self._refuse_reentry()
         self._stepping = True
         try:
-            self._actor.pump_one()
+            self._actor.pump_one(urgent)
         finally:
             self._stepping = False
         self._refuse_when_over()
@@ -441,10 +444,17 @@ class SteppingCluster(Orders):
         Raises ShapeRefused if the reconciler rejects `shape`.
         """
         self._refuse_if_closed()
-        if not restart and isinstance(shape, ClusterShape):
+        shape = as_sent(shape)
+        if not restart:
             self._ask(OrderNodes("spare", (), shape=shape))
-        else:
+        elif self._stepping:  # A callback has called, so no other message can be handled now.
+            if self._world.recording is not None:
+                logger.error("trace: a shape that is given during a step cannot be traced")
             self._carry_out(self._driver.offer(shape, self.now))
+        else:
+            reply: Future[object] = Future()
+            self._handle_one(Asked(UpdateDesired(shape), reply))
+            reply.result(timeout=0)
 
     def update_retry(self, policy: RetryPolicy) -> None:
         """Replace the policy for timeouts and retries.  Existing deadlines do not change."""

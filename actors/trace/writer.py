@@ -244,9 +244,9 @@ class TraceWriter:
     def _encoded(self, message: object, *, is_checked: bool) -> bytes:
         """Return the message as JSON for the trace, redacted if the writer has a `redact` function.
 
-        If the message cannot be encoded and decoded again, return a placeholder that only names its
-        type.  `is_checked` says that the message is known to be valid, which skips the trial
-        decoding.
+        If the message cannot be encoded and decoded again, log an error, and return a placeholder
+        that only names its type.  `is_checked` says that the driver has accepted the message.  It
+        validates news of a node, which then needs no trial decoding.
         """
         shown, kind = message, type(message)
         # The exact type: an instance of a subclass would be written under a name that no reader
@@ -256,12 +256,18 @@ class TraceWriter:
         elif kind in _WITHOUT_FIELDS:
             return _WITHOUT_FIELDS[kind]
         try:
-            encoded = _encode(shown)
-            if is_checked or _can_be_read(shown, encoded):
-                return encoded
+            if is_checked and kind in (ExecutorResult, NodeObserved):
+                return _encode(shown)
+            return _encoded_exactly(shown)
         except Exception as error:  # noqa: BLE001  any: a foreign value inside a message
-            logger.error("trace {}: a message cannot be encoded: {!r}", self.path, error)
-        return _encode(OpaqueMessage(kind.__name__))
+            return _encode(self._left_out(message, repr(error)))
+
+    def _left_out(self, message: object, why: str) -> OpaqueMessage:
+        """Log that the trace will lack a message, and return its placeholder."""
+        name = type(message).__name__
+        text = "trace {}: a message cannot be encoded, so a replay will skip this {}: {}"
+        logger.error(text, self.path, name, why)
+        return OpaqueMessage(name)
 
     def _shown(
         self, message: object
@@ -273,7 +279,9 @@ class TraceWriter:
             return OpaqueMessage(type(message).__name__)
         if type(shown) in _MESSAGES:
             return shown  # type: ignore[return-value]  # it is one of them
-        return OpaqueMessage(type(message).__name__)
+        if message is None or type(message) in _MESSAGES:  # Nothing happened, or `redact` hides it.
+            return OpaqueMessage(type(message).__name__)
+        return self._left_out(message, "the driver has no such message")
 
     def _encode_waiting(self) -> None:
         """Encode the queued messages as trace lines, and pass these to the writer thread."""
@@ -342,16 +350,21 @@ class TraceWriter:
                 self._file.close()
 
 
-def _can_be_read(message: object, encoded: bytes) -> bool:
-    """Return whether decoding `encoded` gives a message equal to `message`.
+def _encoded_exactly(message: object) -> bytes:
+    """Return JSON that decodes to a message with the same meaning, or raise the reason why not.
 
     A caller may have put values of the wrong type into the message.  These can be encoded, but
     would make the trace unreadable from that line on.
     """
-    try:
-        return bool(_decode(encoded) == message)
-    except (*UNREADABLE, ValueError):
-        return False
+    with suppress(TypeError, ValueError, *UNREADABLE):
+        if _decode(encoded := _encode(message)) == message:
+            return encoded
+    if isinstance(message, UpdateDesired | OrderNodes) and message.shape is not None:
+        # The driver also takes other forms, such as a list of groups, in an injected message.
+        message = replace(message, shape=message.shape.typed())
+    if _decode(encoded := _encode(message)) != message:
+        raise ValueError("a value has another type than its field")
+    return encoded
 
 
 def _keep_older(path: Path) -> None:
