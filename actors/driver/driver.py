@@ -197,6 +197,8 @@ class Driver:
         self._history = NodeHistory()
         self.restarts, self.costs = self._history.restarts, self._history.costs
         self.totals = self._history.totals
+        self.stood_still = False
+        """Whether the latest mailbox message has shown that the process was suspended."""
         self.touched: set[LogicalNodeId] = set()
         """The nodes that changed while the driver handled its latest mailbox message."""
         self.amended: list[LogicalNodeId] = []
@@ -244,7 +246,7 @@ class Driver:
             self.touched.clear()
             self.amended.clear()
             span = standstill(self._handled_at, self._wake, now)
-            self._handled_at = now
+            self._handled_at, self.stood_still = now, bool(span)
             if span:
                 self._matrices.after_standstill(span)
                 for node_id, node in self.state.nodes.items():
@@ -290,6 +292,8 @@ class Driver:
                 self._retry = policy
             case KeepResults():
                 self._keep_results(message)
+            case StatusQuery():
+                pass  # In a replay nobody waits for the answer: only its time counts.
             case _ if isinstance(message, NodeAction):
                 # An action is valid only in the pass that planned it.
                 self._report(EventKind.REFUSED, f"ignored, only a pass acts: {message}")

@@ -17,7 +17,12 @@ import msgspec
 from msgspec import Struct
 
 from cluster_reconciler.actors.driver.inherited import Inherited
-from cluster_reconciler.actors.driver.interfaces import AddRows, KeepResults, UpdateRetry
+from cluster_reconciler.actors.driver.interfaces import (
+    AddRows,
+    KeepResults,
+    StatusQuery,
+    UpdateRetry,
+)
 from cluster_reconciler.actors.trace.checksums import NodeChecksums, PlanChecksum
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.picklable import PicklableError
@@ -110,6 +115,9 @@ class OpaqueMessage(Struct, frozen=True, tag=True):
     message_type: str
 
 
+TracedMessage = DriverMessage | UpdateRetry | KeepResults | AddRows | StatusQuery | OpaqueMessage
+
+
 class ExecutorCall(StrEnum):
     """The requests that a trace records about a provider call: start it (SUBMIT), cancel it
     (WITHDRAW), or time it out (EXPIRE).
@@ -148,7 +156,7 @@ class TraceLine(Struct, frozen=True, tag="message", gc=False, omit_defaults=True
     at: _Aware
     """The time at which the reconciler handled the message."""
     actor: str
-    message: DriverMessage | UpdateRetry | KeepResults | AddRows | OpaqueMessage
+    message: TracedMessage
     answers: tuple[SubmitAnswer, ...] = ()
     """The answers to the requests to start or cancel provider calls that this message caused, in
     order.

@@ -101,6 +101,8 @@ class TraceRecording:
         self._writer = writer
         self._calls: list[Submitted | SubmitAnswer] = []
         self._wake_at: datetime | None = None
+        self._query: Handled | None = None
+        """The latest message, if it was a status query that has been left out of the trace."""
 
     def submit(
         self, effect: PlannedEffect, submit: Callable[[PlannedEffect], ExecutorResult | None]
@@ -139,15 +141,14 @@ class TraceRecording:
         """Write a message to the trace, with the provider calls and node changes that it caused."""
         message, calls, wake_at = delivery.message, self._calls, self._wake_at
         self._calls, self._wake_at = [], None
-        decided = None
+        decided, is_query = None, False
         if type(message) is RunPass and (plan := driver.planning.latest) is not None:
             waiting = driver.planning.waiting
             number = len(waiting)
             decided = Pass(plan, wake_at, tuple(waiting) if 0 < number <= NAMED_MAX else number)
         elif type(message) is Asked:
-            if isinstance(message.message, StatusQuery):
-                return  # It changes nothing, and a live view sends several a second.
-            message = _contents(message)
+            is_query = isinstance(message.message, StatusQuery)
+            message = StatusQuery() if is_query else _contents(message)
         state, changed = driver.state, {}
         for node_id in driver.touched:
             changed[node_id] = state.nodes.get(node_id)
@@ -162,7 +163,13 @@ class TraceRecording:
             decided,
             raised and raised[:RAISED_LENGTH_MAX],
         )
-        self._writer.add(message, handled)
+        # A live view sends several queries a second.  They matter only around a suspension, which
+        # is measured from the message before it, and applied by the message after it.
+        if driver.stood_still and self._query is not None:
+            self._writer.add(StatusQuery(), self._query)
+        self._query = handled if is_query and not driver.stood_still else None
+        if self._query is None:
+            self._writer.add(message, handled)
 
 
 def line_of(shown: object, handled: Handled) -> TraceLine:

@@ -30,7 +30,12 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.inherited import Inherited
-from cluster_reconciler.actors.driver.interfaces import AddRows, KeepResults, UpdateRetry
+from cluster_reconciler.actors.driver.interfaces import (
+    AddRows,
+    KeepResults,
+    StatusQuery,
+    UpdateRetry,
+)
 from cluster_reconciler.actors.system.log import traceback_text
 from cluster_reconciler.actors.system.mailbox import MailboxRecord
 from cluster_reconciler.actors.trace.checksums import NodeChecksums, PlanChecksum
@@ -42,6 +47,7 @@ from cluster_reconciler.actors.trace.format import (
     Chain,
     OpaqueMessage,
     SubmitAnswer,
+    TracedMessage,
     TraceHeader,
     TraceLine,
     program_versions,
@@ -54,7 +60,6 @@ from cluster_reconciler.messages import (
     ClusterShape,
     DeadlineDue,
     Drain,
-    DriverMessage,
     ExecutorResult,
     NodeAttemptId,
     NodeObserved,
@@ -67,9 +72,7 @@ from cluster_reconciler.messages import (
 
 _ENCODER = msgspec.json.Encoder(order="deterministic")
 _encode, _encode_into = _ENCODER.encode, _ENCODER.encode_into
-_decode = msgspec.json.Decoder(
-    DriverMessage | UpdateRetry | KeepResults | AddRows | OpaqueMessage
-).decode
+_decode = msgspec.json.Decoder(TracedMessage).decode
 
 WAITING_MAX = 10_000_000
 """The approximate limit, in bytes, for trace records that wait to be encoded in the background.
@@ -94,7 +97,7 @@ CLOSE_S = 1.0
 
 _MESSAGES = frozenset(
     {DeadlineDue, Drain, ExecutorResult, NodeObserved, RunPass, SafetyTick, Trigger}
-    | {OrderNodes, UpdateDesired, UpdateRetry, KeepResults, AddRows}
+    | {OrderNodes, UpdateDesired, UpdateRetry, KeepResults, AddRows, StatusQuery}
 )
 _WITHOUT_FIELDS: dict[type, bytes] = {
     kind: _encode(kind()) for kind in (RunPass, SafetyTick, Trigger)
@@ -269,9 +272,7 @@ class TraceWriter:
         logger.error(text, self.path, name, why)
         return OpaqueMessage(name)
 
-    def _shown(
-        self, message: object
-    ) -> DriverMessage | UpdateRetry | KeepResults | AddRows | OpaqueMessage:
+    def _shown(self, message: object) -> TracedMessage:
         try:
             shown = message if self._redact is None else self._redact(message)
         except Exception as error:  # noqa: BLE001  the hook is the host's; the driver must go on

@@ -2,6 +2,7 @@
 
 import random
 from collections import OrderedDict
+from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
 from enum import Enum, IntEnum
@@ -11,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster_reconciler import Cluster, ClusterLike, ClusterShape, Group, ShapeRefused
+from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.actors.trace.format import OpaqueMessage
 from cluster_reconciler.decider import RetryPolicy
@@ -215,6 +217,27 @@ def test_an_injected_shape_with_a_list_of_groups_is_traced(tmp_path):
     writer.close(DEADLINE_S)
 
     assert assert_traced(path, 1).state.nodes.keys() == {"worker-0", "worker-1"}
+
+
+@pytest.mark.parametrize("queries_after", [0, 1])
+def test_status_queries_around_a_suspension_leave_no_gap_in_the_trace(queries_after, tmp_path):
+    world, path = SteppingWorld(SHAPE), tmp_path / "run.jsonl"
+    writer = trace_world(world, path, RetryPolicy())
+    cluster = world.cluster
+    for _ in range(2):  # The jobs have machines, and wait for their start.
+        world.round()
+    cluster.drive()
+
+    for seconds, queries in ((1, 3), (3600, queries_after)):
+        cluster.clock.set(world.now + timedelta(seconds=seconds))
+        for _ in range(queries):
+            cluster.tell(Asked(StatusQuery(), Future()))
+        cluster.drive()
+    world.run(5)
+    writer.close(DEADLINE_S)
+
+    assert proved(path).state == cluster.state
+    assert [line.message for line in lines_of(path)].count(StatusQuery()) == 1 + queries_after
 
 
 @pytest.mark.parametrize("message", ["a text", OrderNodes("stop", (7,))])
