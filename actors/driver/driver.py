@@ -150,6 +150,8 @@ class Driver:
 
     This is None unless the embedding program decides when services are ready.
     """
+    stood_still = False
+    """Whether the latest mailbox message has shown that the process was suspended."""
     took_answer = False
     """Whether the instructions of the latest message have led to an `Answered`."""
 
@@ -197,8 +199,6 @@ class Driver:
         self._history = NodeHistory()
         self.restarts, self.costs = self._history.restarts, self._history.costs
         self.totals = self._history.totals
-        self.stood_still = False
-        """Whether the latest mailbox message has shown that the process was suspended."""
         self.touched: set[LogicalNodeId] = set()
         """The nodes that changed while the driver handled its latest mailbox message."""
         self.amended: list[LogicalNodeId] = []
