@@ -28,6 +28,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
     Besides "restart", "stop" and "start", the verb can be:
 
     - "cancel": stop jobs, and go on without them.  `names` may hold settings, as for "start".
+    - "remove": take these nodes out of their services, and lower the counts.
     - "ready", "lost": the embedding program's verdict about one `attempt`.
     - "rerun": restart only the failed jobs.
     - "update": restart the nodes with outdated code, except jobs that have succeeded.
@@ -58,6 +59,7 @@ class OrderNodes(Struct, frozen=True, gc=False, tag=True, omit_defaults=True):
         "use",
         "withdraw",
         "close",
+        "remove",
     ]
     names: tuple[str, ...]
     code: dict[NodeGroupId, str] = {}

@@ -38,6 +38,7 @@ from cluster_reconciler.messages.ids import (
 )
 from cluster_reconciler.messages.matrix import Row, Rows, extended, indexes_in
 from cluster_reconciler.messages.money import Budget, faults_of_budget
+from cluster_reconciler.messages.vacancies import Vacancies, in_effect, indexes_of, refilled
 
 NODES_MAX = 1_000_000
 """The most nodes in one shape.  A mistyped count is refused before it fills the memory."""
@@ -210,6 +211,10 @@ class ClusterShape(Struct, frozen=True, gc=False):
 
     A count never falls, because the added machines may be in use.  The cluster fills this in.
     """
+    vacant: Vacancies = {}
+    """The indexes that each service skips, because `remove_nodes` has taken those nodes out.  The
+    cluster fills this in.
+    """
 
     if TYPE_CHECKING:  # Callers may write plain numbers and strings for the ids.
 
@@ -281,7 +286,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
         any.
         """
         if not group.matrix:
-            return {node_name(group.group_id, index): {} for index in range(group.count)}
+            vacant = self.vacant.get(group.group_id)
+            indexes = indexes_of(group.count, vacant) if vacant else range(group.count)
+            return {node_name(group.group_id, index): {} for index in indexes}
         known = extended(self.rows.get(group.group_id, ()), group.matrix)
         return {node_name(group.group_id, n): known[n] for n in indexes_in(known, group.matrix)}
 
@@ -328,13 +335,25 @@ class ClusterShape(Struct, frozen=True, gc=False):
             if (references := references_among(g.boot.env, ids))
         }
 
+    def with_vacancies_of(self, other: "ClusterShape") -> "ClusterShape":
+        """Return a copy that skips the nodes that were removed from the earlier shape `other`.
+
+        A group that has grown since fills its lowest vacancies first.  Raises `ShapeError`.
+        """
+        if not other.vacant:
+            return replace(self, vacant={})
+        # A caller's groups may not have been checked yet.
+        groups = ClusterShape(groups=self.groups).typed().groups
+        fitting = (group for group in groups if group.count <= NODES_MAX)
+        return replace(self, vacant=refilled(other.vacant, other.groups, fitting))
+
     def with_orders_of(self, other: "ClusterShape") -> "ClusterShape":
         """Return a copy of this cluster configuration that carries over state from the
         configuration `other`.
 
-        That state is which nodes were stopped or cancelled, which were asked to restart, and how
-        the `matrix` tasks are numbered, with the rows of open matrices.  A group that has no
-        snapshot of its code here also gets the snapshot from `other`.
+        That state is which nodes were stopped, cancelled or removed, which were asked to restart,
+        and how the `matrix` tasks are numbered, with the rows of open matrices.  A group that has
+        no snapshot of its code here also gets the snapshot from `other`.
         """
         code = other.code | self.code if isinstance(self.code, dict) else self.code
         # If a group gains or loses its matrix, the same names stand for other tasks.
@@ -342,7 +361,7 @@ class ClusterShape(Struct, frozen=True, gc=False):
         renamed = {g.group_id for g in groups if g.has_matrix != (g.group_id in other.rows)}
         void = {node for node in other.cancelled if group_of(node) in renamed}
         return replace(
-            self.with_added_rows(other.added_rows()),
+            self.with_vacancies_of(other).with_added_rows(other.added_rows()),
             closed=other.closed,
             extra_machines=other.extra_machines,
             stopped=tuple(node for node in other.stopped if node not in void),
@@ -379,6 +398,9 @@ class ClusterShape(Struct, frozen=True, gc=False):
         copy = replace(copy, generation=generation, groups=tuple(groups))
         _check(copy)
         copy = copy.with_rows({})
+        if copy.vacant:
+            copy = replace(copy, vacant=in_effect(copy.vacant, copy.groups))
+            _refuse_removed_addresses(copy)
         has_orders = copy.stopped or copy.cancelled or copy.restarts or copy.code or copy.closed
         return _without_old_orders(copy) if has_orders else copy
 
@@ -551,6 +573,17 @@ def _check_references(shape: ClusterShape) -> None:
             f"nodes wait for each other's address in a circle: {' -> '.join(circle)}; "
             "remove one of these addresses from env"
         )
+
+
+def _refuse_removed_addresses(shape: ClusterShape) -> None:
+    removed = {node_name(group, index) for group in shape.vacant for index in shape.vacant[group]}
+    for group, pairs in shape.references().items():
+        for name, node in pairs:
+            if node in removed:
+                raise ShapeError(
+                    f"group {group!r}: env {name} asks for the address of {node}, which was "
+                    f"removed; raise the count of {group_of(node)} until it is back"
+                )
 
 
 def _check_group(group: RunNodeGroupSpec, run_id: RunId) -> None:

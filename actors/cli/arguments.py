@@ -112,6 +112,7 @@ class Options(argparse.Namespace):
     """
     dry_run: bool
     no_restart: bool
+    remove: list[str]
     no_wait: bool
     abandon_outputs: bool
     can_leave: bool = False
@@ -377,6 +378,8 @@ def _add_running(verb: _AddVerb, data: Parser) -> None:
     add("--no-restart", action="store_true", help="let jobs that have begun finish as they began")
     add("--keep", action="store_true", help="keep the run up when all jobs have ended")
     new = waits(of_run("scale", "set the count of a group", "worker=5", "GROUP=N", "new counts"))
+    about = "the node that leaves, in place of the last; may be repeated"
+    new.add_argument("--remove", action="append", default=[], metavar="NODE", help=about)
     new.add_argument("-y", "--yes", action="store_true", help="do not ask before renting")
     new = waits(of_run("restart", "replace nodes, a few at a time", "worker", *nodes))
     new.add_argument("--failed", action="store_true", help="only the jobs that have failed")

@@ -1,6 +1,7 @@
 """Turns a restart, move, eviction, stop, cancellation or start of nodes into the next shape.
 
 The shape's generation number is not changed, because the caller owns it and may keep it in a file.
+Only a removal raises it, as every change of a count does.
 """
 
 from datetime import datetime
@@ -8,6 +9,7 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.open_matrices import closed
+from cluster_reconciler.actors.driver.removals import without_nodes
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider import (
     ClusterState,
@@ -55,6 +57,9 @@ def ordered(
         return expand_shape(shape, desired), "asked to let the jobs finish as they began"
     if order.verb == "close":
         return closed(order.names, desired), f"{listed(order.names)} expects no more rows"
+    if order.verb == "remove":
+        shape = without_nodes(desired.shape, order.names)
+        return expand_shape(shape, desired), f"asked to remove {listed(order.names)}"
     if order.verb == "cancel":
         return _with_cancelled(order, state, desired, now)
     has_setting = any("=" in name and not _is_known(name, desired) for name in order.names)
@@ -304,6 +309,8 @@ def _nodes_called(name: str, desired: ExpandedShape) -> set[LogicalNodeId]:
     group = group_of(name)
     if name in desired.removed:
         known = "its row was taken out of the matrix"
+    elif group in desired.shape.vacant:
+        known = f"the nodes of {group} are {listed(desired.members[group])}"
     elif members := desired.members.get(group):
         known = f"the last node of {group} is {members[-1]}"
     raise ShapeError(f"there is no node or group {name!r}; {known}")

@@ -203,6 +203,10 @@ class AsyncCluster:
         """Set the number of nodes of these groups."""
         await _in_thread(lambda: self.sync.scale(counts, **more))
 
+    async def remove_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Take these nodes out of their services, and lower the counts."""
+        await _in_thread(lambda: self.sync.remove_nodes(nodes))
+
     async def update_retry(self, policy: RetryPolicy) -> None:
         """Replace the cluster's policy for timeouts and retries."""
         await _in_thread(lambda: self.sync.update_retry(policy))

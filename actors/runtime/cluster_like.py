@@ -34,6 +34,9 @@ class ClusterLike(Protocol):
     def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
         """Set the number of nodes of these groups."""
 
+    def remove_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Take these nodes out of their services, and lower the counts."""
+
     def update_retry(self, policy: RetryPolicy) -> None:
         """Replace the policy for timeouts and retries."""
 

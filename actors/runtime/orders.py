@@ -83,6 +83,16 @@ class Orders(ABC):
             with giving(Order("scale", _names(wanted))):
                 self.update_desired(shape)
 
+    def remove_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Take these nodes out of their services, and lower the counts by as many.
+
+        The other nodes keep their names and machines.  When a group grows again, the lowest free
+        index comes back first.  Raises ShapeRefused for a job, a member of a gang, an unknown node
+        or one that an `address:` names.  Nothing has changed then.
+        """
+        with self._scaling:  # A `scale` of another group would otherwise restore the old count.
+            self._ask(OrderNodes("remove", _names(nodes)))
+
     def restart(
         self, nodes: str | Iterable[str], *, attempt: int | None = None, restarts: int | None = None
     ) -> bool:

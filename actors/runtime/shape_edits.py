@@ -44,4 +44,4 @@ def scaled(shape: ClusterShape, counts: Mapping[str, int]) -> ClusterShape:
     if opened := sorted(shape.added_rows().keys() & counts.keys()):
         raise ShapeError(f"{opened[0]} has one task for each row; add rows, or edit parallel")
     new = (replace(group, count=counts.get(group.group_id, group.count)) for group in shape.groups)
-    return replace(shape, groups=tuple(new), generation=NEXT_GENERATION)
+    return replace(shape, groups=tuple(new), generation=NEXT_GENERATION).with_vacancies_of(shape)

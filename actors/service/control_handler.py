@@ -62,6 +62,7 @@ the event log.
 
 _Order = (
     protocol.Scale
+    | protocol.Remove
     | protocol.Restart
     | protocol.Rerun
     | protocol.Stop
@@ -546,6 +547,9 @@ class ControlHandler:
                 case protocol.Scale(counts):
                     desired.cluster.update_desired(desired.scaled(counts))
                     self.note(f"scaled: {', '.join(f'{g}={n}' for g, n in counts.items())}")
+                case protocol.Remove(names, counts):
+                    desired.refuse_other_counts(names, counts)
+                    desired.cluster.remove_nodes(names)
                 case protocol.Restart(names):
                     desired.cluster.restart(names)
                     self._warn_of_edit(desired)

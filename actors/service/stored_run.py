@@ -53,8 +53,10 @@ from cluster_reconciler.executors.redaction.secret_words import (
     without_secrets,
     words_without_secrets,
 )
-from cluster_reconciler.messages import BootSpec, ClusterShape
+from cluster_reconciler.messages import BootSpec, ClusterShape, NodeGroupId
+from cluster_reconciler.messages.addresses import natural_order
 from cluster_reconciler.messages.lives import Move
+from cluster_reconciler.messages.vacancies import Vacancies
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
 
@@ -486,7 +488,25 @@ def _as_shown(shape: ClusterShape, status: RunStatus) -> ClusterShape:
     shape = with_counts(shape, {group.group: group.count for group in status.groups})
     shape = with_rows_of(status, shape)
     stopped = tuple(node.node for node in status.nodes if node.state == "stopped")
-    return replace(shape, stopped=stopped).canonical()
+    return replace(shape, stopped=stopped, vacant=_vacancies_in(status)).canonical()
+
+
+def _vacancies_in(status: RunStatus) -> Vacancies:
+    """Return the indexes that each service skips, as far as the status shows them.
+
+    While a group has more nodes than its count, those that are ending are taken to have left.
+    """
+    vacant = {}
+    for group in (group for group in status.groups if not group.is_job):
+        nodes = [node for node in status.nodes if node.group == group.group]
+        if len(nodes) > group.count:
+            nodes = [node for node in nodes if node.state != "stopping"]
+        if len(nodes) == group.count:
+            used = {natural_order(node.node)[1] for node in nodes}
+            vacant[NodeGroupId(group.group)] = tuple(
+                i for i in range(max(used, default=0)) if i not in used
+            )
+    return vacant
 
 
 def _refuse_without_secrets(start: LoadedShape, stored: Stored) -> None:

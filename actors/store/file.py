@@ -281,7 +281,7 @@ def version_of(stored: Stored) -> int:
     lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
     if any(lifecycle.matrix_files or lifecycle.matrix_table for lifecycle in lifecycles):
         return 7
-    if any(lifecycle.requirements for lifecycle in lifecycles):
+    if shape.vacant or any(lifecycle.requirements for lifecycle in lifecycles):
         return 7
     if shape.pinned or shape.cancelled or shape.extra_machines or shape.added_rows():
         return 6

@@ -236,8 +236,11 @@ def first_state(
 
 def _continuing(stored: Stored, shape: ClusterShape) -> ClusterShape:
     """Return `shape` with what the run has added to it: requests, row numbers, code and pins."""
+    is_over = stored.draining and not stored.attempts  # No node is left to keep its name.
+    earlier = replace(stored.shape, vacant={}) if is_over else stored.shape
+    shape = shape.with_vacancies_of(earlier)
     if not (shape.stopped or shape.restarts):
-        shape = shape.with_orders_of(stored.shape).canonical()
+        shape = shape.with_orders_of(earlier).canonical()
     shape = shape.with_added_rows(stored.shape.added_rows()).with_rows(stored.shape.rows)
     shape = replace(shape, code=code_that_stays(stored.shape, shape), pinned=stored.shape.pinned)
     shape = replace(shape, extra_machines=stored.shape.extra_machines)

@@ -10,6 +10,7 @@ from cluster_reconciler.messages import NodeObserved, OrderNodes, OutputsAbandon
 _METHOD_OF_VERB = {
     "stop": "stop_nodes",
     "start": "start_nodes",
+    "remove": "remove_nodes",
     "ready": "report_ready",
     "lost": "report_lost",
     "rerun": "rerun_failed",

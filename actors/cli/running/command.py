@@ -286,11 +286,11 @@ def scale(options: Options, output: Output) -> int:
         if group in counts:
             raise RequestRefused(f"group {group} is named twice; give it one count")
         counts[group] = int(count)
-    if quote := run.quote(counts):
+    if not options.remove and (quote := run.quote(counts)):
         from cluster_reconciler.actors.cli.up.consent import agree
 
         agree(quote, options, output)
-    return _change(run, partial(run.scale, counts), options, output)
+    return _change(run, partial(run.scale, counts, remove=options.remove), options, output)
 
 
 @reported

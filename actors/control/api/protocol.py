@@ -94,6 +94,18 @@ class Scale(_Message, frozen=True):
     counts: dict[str, int]
 
 
+class Remove(_Message, frozen=True):
+    """Asks to take these nodes out of their services.
+
+    This is not a field of `Scale`, because an older reconciler would ignore it and destroy the
+    nodes with the highest indexes.
+    """
+
+    names: tuple[str, ...]
+    counts: dict[str, int]
+    """The counts that the client expects their groups to have afterwards."""
+
+
 class Price(_Message, frozen=True):
     """Asks what scaling would cost.  The answer is a `Quote`, or `Done` if there is no cost to
     show.
@@ -265,7 +277,7 @@ class Failed(_Message, frozen=True):
 
 
 _Look = Status | Plan | PlanNoRestart | Price | Resolve | Open | Hosts
-_Change = Apply | ApplyNoRestart | Again | Scale | Restart | Rerun | Stop | Cancel | Start
+_Change = Apply | ApplyNoRestart | Again | Scale | Remove | Restart | Rerun | Stop | Cancel | Start
 OfRows = AddRows | CloseMatrix | CancelWaiting
 Request = _Look | Jobs | OfRows | _Change | Down | MarkHosts | HandOver
 _Report = RunStatus | ShortStatus | RunPlan | Quote

@@ -246,9 +246,20 @@ class Run:
         return self._change(request, wait, timeout)
 
     def scale(
-        self, counts: Mapping[str, int], *, wait: bool = True, timeout: Span | None = None
+        self,
+        counts: Mapping[str, int],
+        *,
+        remove: str | Iterable[str] = (),
+        wait: bool = True,
+        timeout: Span | None = None,
     ) -> RunStatus:
-        """Set the number of nodes of these groups."""
+        """Set the number of nodes of these groups.
+
+        `remove` names the nodes that leave, in place of those with the highest indexes.  `counts`
+        must then be exactly what is left of their groups.
+        """
+        if names := (remove,) if isinstance(remove, str) else tuple(remove):
+            return self._change(protocol.Remove(names, dict(counts)), wait, timeout)
         return self._change(protocol.Scale(dict(counts)), wait, timeout)
 
     def restart(self, *names: str, wait: bool = True, timeout: Span | None = None) -> RunStatus:

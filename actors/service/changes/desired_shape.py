@@ -13,6 +13,7 @@ from cluster_reconciler.actors.control.api.reports import Quote, RunPlan
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.driver.removals import without_nodes
 from cluster_reconciler.actors.resume.mending import move_of
 from cluster_reconciler.actors.resume.returning_rows import Returning, returning_to
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
@@ -40,6 +41,7 @@ from cluster_reconciler.decider.lives.pins import is_running_job, repinned
 from cluster_reconciler.executors.kinds.entry import ProviderEntry
 from cluster_reconciler.executors.providers import started_files
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeStage, ShapeError, WaitKind
+from cluster_reconciler.messages.addresses import group_of
 
 _NodeChanges = tuple[PlanReport, dict[str, Edit], list[str]]
 """A revised plan, the edits of each group's code, and the lines that describe both to the user."""
@@ -329,6 +331,17 @@ class DesiredShape:
             return scaled(self.cluster.shape, counts)
         except ShapeError as error:
             raise RequestRefused(error.reason) from None
+
+    def refuse_other_counts(self, names: Sequence[str], counts: Mapping[str, int]) -> None:
+        """Raise ShapeError unless removing these nodes leaves their groups with `counts`."""
+        after = counts_of(without_nodes(self.cluster.shape, names))
+        left: dict[str, int] = {group: after[group] for group in map(group_of, names)}
+        if left != counts:
+            words = " ".join(f"{group}={count}" for group, count in left.items())
+            raise ShapeError(
+                f"removing {listed(names)} leaves {words}; give exactly that, "
+                "and make other changes with another `scale`"
+            )
 
     def check_later_steps(self, shape: ClusterShape) -> None:
         """Raise RequestRefused if `shape` has a changed step that could never get a machine.

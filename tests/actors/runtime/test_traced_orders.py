@@ -93,6 +93,7 @@ class Forms(random.Random):
 ORDERS = {
     "update_desired": lambda f: ((f.shape(),), {"restart": f.random() < 0.7}),
     "scale": lambda f: ((f.mapping("worker", f.count()),), {}),
+    "remove_nodes": lambda f: ((f.names(*NODES),), {}),
     "update_retry": lambda f: ((f.policy(),), {}),
     "restart": lambda f: ((f.names("worker", *NODES),), {}),
     "stop_nodes": lambda f: ((f.node(),), {"attempt": f.choice([None, f.attempt()])}),

@@ -97,3 +97,44 @@ def test_a_cluster_that_fails_to_start_from_python_leaves_no_stored_run(user):
         Cluster.from_file("cluster.toml", providers=[])
 
     assert list_runs() == ()
+
+
+@pytest.mark.process
+def test_the_choice_of_the_leaving_node_survives_a_takeover_and_an_apply_of_the_count(user):
+    top = 'name = "job"\nunattended = "1h"'
+    user.write(top=top, count=3)
+    user("up -d")
+    before = user.commands(3)
+    assert "leaves w=2" in user("scale w=1 --remove w-0", 2)
+
+    user("scale w=2 --remove w-0")
+    left = user.commands(2)
+    user.kill()
+    assert "2 kept" in user("up -d")
+    user.write(top=top, count=2)
+    user("apply -y")
+
+    assert [node["node"] for node in user.json("status")["nodes"]] == ["w-1", "w-2"]
+    assert user.commands(2) == left < before
+
+
+@pytest.mark.process
+def test_a_program_that_takes_over_keeps_the_nodes_that_its_predecessor_left(user):
+    user.write(count=3)
+    shape, store = load_shape("cluster.toml").shape, user.folder / "store.json"
+
+    def program():
+        return Cluster.start(
+            shape, providers=[ProcessProvider(unattended=3600)], store=store, resume=True
+        )
+
+    first = program()
+    first.wait_converged(DEADLINE_S)
+    first.remove_nodes("w-0")
+    before = {node.node: node.attempt for node in first.wait_converged(DEADLINE_S).nodes}
+    first.close(drain=False)
+
+    with program() as second:
+        after = {node.node: node.attempt for node in second.wait_converged(DEADLINE_S).nodes}
+
+    assert after == before and after.keys() == {"w-1", "w-2"}

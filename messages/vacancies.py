@@ -1,0 +1,52 @@
+"""Numbers the nodes of a service from which chosen nodes were removed.
+
+A vacancy is the index of such a node.  A group has the lowest `count` indexes that are not vacant.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from itertools import count, islice
+
+from cluster_reconciler.messages.group import RunNodeGroupSpec
+from cluster_reconciler.messages.ids import NodeGroupId
+
+Vacancies = dict[NodeGroupId, tuple[int, ...]]
+
+
+def why_no_vacancies(group: RunNodeGroupSpec) -> str | None:
+    """Return why a chosen node cannot be removed from this group, or None if it can."""
+    if group.boot.lifecycle and group.boot.lifecycle.together:
+        return "it is in a gang, whose ranks have no gaps; lower the count instead"
+    if group.boot.is_job:
+        return "it is a job; cancel it instead"
+    if group.has_matrix:
+        return "it is a row of a matrix; take the row out instead"
+    return None
+
+
+def indexes_of(size: int, vacant: Collection[int]) -> list[int]:
+    """Return the indexes of a group with `size` nodes, in ascending order."""
+    skipped = set(vacant)
+    return list(islice((index for index in count() if index not in skipped), size))
+
+
+def in_effect(
+    vacant: Mapping[NodeGroupId, Collection[int]], groups: Iterable[RunNodeGroupSpec]
+) -> Vacancies:
+    """Return those vacancies that lie below the last node of a service, in ascending order."""
+    result = {}
+    for group in groups:
+        if (own := vacant.get(group.group_id)) and not why_no_vacancies(group):
+            last = max(indexes_of(group.count, own), default=0)
+            if gaps := sorted({index for index in own if 0 <= index < last}):
+                result[group.group_id] = tuple(gaps)
+    return result
+
+
+def refilled(
+    vacant: Vacancies, old: Iterable[RunNodeGroupSpec], new: Iterable[RunNodeGroupSpec]
+) -> Vacancies:
+    """Return the vacancies that are left when `old` becomes `new`.  Growth fills the lowest."""
+    had = {group.group_id: group.count for group in old}
+    staying = [g for g in new if g.group_id in vacant and g.group_id in had and g.count > 0]
+    left = {g.group_id: vacant[g.group_id][max(g.count - had[g.group_id], 0) :] for g in staying}
+    return in_effect(left, staying)
