@@ -110,6 +110,8 @@ class DriverActor(ContainedActor):
                     lines.append(f"{self._time(entry.at)}     {one_line(entry.text)}")
             elif head := _heading(entry.message, node):
                 description = described(unwrapped(entry.message))
+                if type(entry.message) is Asked and entry.message.was_refused():
+                    head += " (refused)"
                 lines.append(
                     f"{self._time(entry.at)} {head}{': ' if description else ''}{description}"
                 )
