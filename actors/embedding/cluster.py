@@ -194,7 +194,7 @@ def reader_of(cluster: Cluster) -> "Reader":
 
 
 if TYPE_CHECKING:  # The type checker proves that the class satisfies the protocol.
-    from cluster_reconciler.actors.runtime.cluster_like import ClusterLike
+    from cluster_reconciler.actors.runtime.cluster_like import RemovesNodes
 
-    def _as_protocol(cluster: Cluster) -> ClusterLike:
+    def _as_protocol(cluster: Cluster) -> RemovesNodes:
         return cluster

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from cluster_reconciler.actors.metrics.server import serve_metrics as serve_metrics
     from cluster_reconciler.actors.numbers.series import Series as Series
     from cluster_reconciler.actors.runtime.cluster_like import ClusterLike as ClusterLike
+    from cluster_reconciler.actors.runtime.cluster_like import RemovesNodes as RemovesNodes
     from cluster_reconciler.actors.runtime.errors import BudgetSpent as BudgetSpent
     from cluster_reconciler.actors.shapes.faults import ShapeFileError as ShapeFileError
     from cluster_reconciler.actors.shapes.group import Group as Group
@@ -159,7 +160,7 @@ else:  # Hidden from type checkers: with a `__getattr__`, they would accept any 
             "cluster_reconciler.actors.shapes.group": ("Group",),
             "cluster_reconciler.actors.shapes.shape_file": ("LoadedShape", "load_shape"),
             "cluster_reconciler.actors.embedding.async_cluster": ("AsyncCluster",),
-            "cluster_reconciler.actors.runtime.cluster_like": ("ClusterLike",),
+            "cluster_reconciler.actors.runtime.cluster_like": ("ClusterLike", "RemovesNodes"),
             "cluster_reconciler.actors.runtime.errors": ("BudgetSpent",),
             "cluster_reconciler.decider": ("RetryPolicy",),
             "cluster_reconciler.executors.machines": (

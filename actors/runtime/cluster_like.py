@@ -17,7 +17,7 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 class ClusterLike(Protocol):
     """The methods that `Cluster` and `SteppingCluster` share.  `Cluster` documents the details.
 
-    Use it in annotations rather than implementing it, because it grows with `Cluster`.
+    A newer method has a protocol of its own, so that programs' own classes still satisfy this one.
     """
 
     @property
@@ -33,9 +33,6 @@ class ClusterLike(Protocol):
 
     def scale(self, counts: Mapping[str, int] | None = None, /, **more: int) -> None:
         """Set the number of nodes of these groups."""
-
-    def remove_nodes(self, nodes: str | Iterable[str]) -> None:
-        """Take these nodes out of their services, and lower the counts."""
 
     def update_retry(self, policy: RetryPolicy) -> None:
         """Replace the policy for timeouts and retries."""
@@ -131,3 +128,10 @@ class ClusterLike(Protocol):
         /,
     ) -> None:
         """Close the cluster."""
+
+
+class RemovesNodes(ClusterLike, Protocol):
+    """Adds `remove_nodes` to `ClusterLike`.  `Cluster` and `SteppingCluster` satisfy it."""
+
+    def remove_nodes(self, nodes: str | Iterable[str]) -> None:
+        """Take these nodes out of their services, and lower the counts."""

@@ -639,7 +639,7 @@ class SteppingCluster(Orders):
 
 
 if TYPE_CHECKING:  # The type checker proves that the class satisfies the protocol.
-    from cluster_reconciler.actors.runtime.cluster_like import ClusterLike
+    from cluster_reconciler.actors.runtime.cluster_like import RemovesNodes
 
-    def _as_protocol(cluster: SteppingCluster) -> ClusterLike:
+    def _as_protocol(cluster: SteppingCluster) -> RemovesNodes:
         return cluster

@@ -11,7 +11,7 @@ import loguru
 import pytest
 from msgspec.structs import replace
 
-from cluster_reconciler import Cluster, ClusterLike, ClusterShape, Group, ShapeRefused
+from cluster_reconciler import Cluster, ClusterShape, Group, RemovesNodes, ShapeRefused
 from cluster_reconciler.actors.driver.interfaces import Asked, StatusQuery
 from cluster_reconciler.actors.testing.world import SteppingWorld
 from cluster_reconciler.actors.trace.format import OpaqueMessage
@@ -177,7 +177,7 @@ def test_the_random_orders_leave_out_only_the_methods_named_here():
     reading |= {"wait_converged", "wait_finished", "possibly_left", "drain_timeout"}
     conditional = {"update_code", "abandon_outputs", "drain", "close"}
 
-    methods = {name for name in vars(ClusterLike) if not name.startswith("_")}
+    methods = {name for name in dir(RemovesNodes) if not name.startswith("_")}
 
     assert methods - ORDERS.keys() == reading | conditional
 
@@ -260,3 +260,14 @@ def test_a_generator_of_groups_is_refused_and_removes_no_node():
             cluster.update_desired(ClusterShape(groups=iter([WORKER])))
 
         assert cluster.shape.group_ids() == {"worker", "job", "trial"}
+
+
+def test_a_story_tells_a_refused_order_from_an_accepted_one():
+    world = SteppingWorld(SHAPE)
+    world.cluster.remove_nodes("worker-0")
+
+    with pytest.raises(ShapeRefused):
+        world.cluster.remove_nodes("worker-0")
+
+    first, second = (line for line in world.cluster.story("worker-0") if "remove_nodes" in line)
+    assert "refused" not in first and second.endswith("remove_nodes worker-0 (refused)")

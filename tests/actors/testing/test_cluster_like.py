@@ -92,7 +92,8 @@ def public(kind):
 
 
 def test_the_protocol_has_every_method_of_a_cluster_that_needs_no_files():
-    assert public(cr.Cluster) - public(cr.ClusterLike) <= {"start", "from_file", "results", "logs"}
+    assert public(cr.Cluster) - public(cr.RemovesNodes) <= {"start", "from_file", "results", "logs"}
+    assert public(cr.RemovesNodes) - public(cr.ClusterLike) == {"remove_nodes"}
 
 
 def test_each_method_takes_the_arguments_that_the_protocol_declares(start):
@@ -101,8 +102,8 @@ def test_each_method_takes_the_arguments_that_the_protocol_declares(start):
         return [(p.name, p.kind, p.default) for p in declared if p.name != "self"]
 
     with start(services()) as cluster:
-        for name in public(cr.ClusterLike) - {"shape", "is_draining", "story"}:
-            assert arguments(getattr(cluster, name)) == arguments(getattr(cr.ClusterLike, name)), (
+        for name in public(cr.RemovesNodes) - {"shape", "is_draining", "story"}:
+            assert arguments(getattr(cluster, name)) == arguments(getattr(cr.RemovesNodes, name)), (
                 name
             )
 
