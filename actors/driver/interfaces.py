@@ -73,7 +73,7 @@ class DriverHost(Executor, Protocol):
 
 
 class StatusQuery(Struct, frozen=True, gc=False, tag=True, repr_omit_defaults=True):
-    """A request for the `Moment` from which the sender builds the cluster's current status."""
+    """Asks for the `Moment` from which the sender builds the cluster's current status."""
 
     jobs: tuple[LogicalNodeId, ...] | None = None
     """If given, the answer is only a tuple with the `NodeStatus` of each of these tasks."""

@@ -34,7 +34,7 @@ this package, so they are known by name.
 
 
 class Order(NamedTuple):
-    """An order as its sender knows it: the method that gave it, and what that call named."""
+    """Names an order as its sender knows it: the method that gave it, and what that call named."""
 
     method: str
     names: tuple[str, ...] = ()
