@@ -250,8 +250,9 @@ def test_a_failed_task_that_waits_for_its_turn_after_apply_counts_as_having_the_
     script = f"echo $i-VERSION >> {user.folder}/ran; [ $i = 1 ] && exec sleep 999"
     shape = "[groups.t]\nmatrix = { i = [0, 1] }\nparallel = 1\nretries = 0\ncopy = '.'\n"
     write(project, {"cluster.toml": f"{shape}command = 'sh job.sh'", "job.sh": script})
-    user("up -d")
+    (user.folder / "ran").touch()
     ran = (user.folder / "ran").read_text
+    user("up -d")
     until(lambda: "1-VERSION" in ran())
 
     # when an edit is applied
@@ -261,7 +262,7 @@ def test_a_failed_task_that_waits_for_its_turn_after_apply_counts_as_having_the_
 
     # then nothing is left to apply
     status = user("status")
-    assert "1 queued" in status and "edited" not in status and "older code" not in status
+    assert "1 queued" in status and "differs" not in status and "older code" not in status
     assert "no changes" in user("apply --dry-run")
 
     # and the task gets the new code, also after another change of the file
