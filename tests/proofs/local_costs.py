@@ -1,7 +1,7 @@
 """Measures what real local nodes cost, in turns with supervisord, GNU parallel and Snakemake, and
 fails if a figure misses its aim.  Run it on a quiet machine.
 
-    python -m tests.proofs.local_costs [ready] [memory] [idle] [tasks] [sweep]
+    python -m tests.proofs.local_costs [ready] [memory] [idle] [tasks] [sweep] [--release PYTHON]
 
 ready   From the start of the command line until it has reported that all nodes run.  Both sides
         run `sleep`, keep its output in files, and count it as running after one second.
@@ -11,7 +11,8 @@ tasks   From the start of the command line to its end, for trivial shell command
 sweep   The same for tasks that each run a script and write a number to a file.  Our side has the
         script in `copy`, and the file as its `summary`.  For Snakemake the file is the output.
 
-All files go below TMPDIR, which must be on a disk for the syncs to count.
+All files go below TMPDIR, which must be on a disk for the syncs to count.  `--release` is the Python
+of another installation, which takes the same turns in `tasks` and `sweep`.
 
 With --profile it runs only our side, once, and lists the functions that take the reconciler's CPU
 time, with their callees and their system calls.
@@ -34,6 +35,7 @@ import time
 from argparse import Namespace
 from collections import Counter, defaultdict
 from contextlib import contextmanager, suppress
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -256,6 +258,20 @@ def report(part, ours, theirs, peer, options):
     return figure <= aim
 
 
+def compare_tasks(part, options):
+    """Print the part's rows, then those of the release, and return whether ours meet the aim."""
+    our_side, their_side, peer, _ = TASK_PARTS[part]
+    sides = [our_side, their_side]
+    if options.release:
+        sides.append(partial(our_side, words=(options.release, *UP[1:])))
+    ours, theirs, *released = in_turns(sides, options)
+    is_met = report(part, ours, theirs, peer, options)
+    for figures in released:
+        print("the release:")
+        report(part, figures, theirs, peer, options)
+    return is_met
+
+
 def profile(side, options):
     """That of nodes includes their stop."""
     side(WARM_UP)
@@ -281,6 +297,7 @@ def main():
     parser.add_argument("--sweep", type=int, default=300, metavar="TASKS")
     parser.add_argument("--turns", type=int, default=3, help="runs of each side")
     parser.add_argument("--idle", type=float, default=30, metavar="SECONDS")
+    parser.add_argument("--release", type=os.path.abspath, metavar="PYTHON")
     parser.add_argument("--profile", action="store_true")
     options = parser.parse_args()
     options.parts = options.parts or list(ROWS)
@@ -310,8 +327,7 @@ def main():
         if of_nodes:
             sides = in_turns((our_nodes, supervisord), options)
             are_met += [report(part, *sides, "supervisord", options) for part in of_nodes]
-        for part, (ours, theirs, peer, _) in of_tasks.items():
-            are_met.append(report(part, *in_turns((ours, theirs), options), peer, options))
+        are_met += [compare_tasks(part, options) for part in of_tasks]
     return int(not all(are_met))
 
 
