@@ -11,6 +11,8 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.messages.boot import BootSpec
+from cluster_reconciler.messages.lifecycle import Lifecycle
 from cluster_reconciler.messages.lives import Copy
 
 TaskKey = tuple[str, str | tuple[tuple[str, str], ...]]
@@ -282,3 +284,16 @@ def _result_of(record: JobRecord | None) -> str:
 
 def _digest(lines: Iterable[str]) -> str:
     return sha256("\n".join(sorted(lines)).encode()).hexdigest()[:16]
+
+
+def command_digest(boot: BootSpec, image: str) -> str:
+    """Return a hash of the settings that affect what a job computes: command, setup, image, env,
+    inputs and requirements.
+    """
+    lifecycle = boot.lifecycle or Lifecycle()
+    named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
+    parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
+    text = ascii(parts) + lifecycle.requirements_digest
+    if files := boot.matrix_files:  # The same values mean other work with `files` than without.
+        text += ascii((files.variable, bool(files.shards)))
+    return sha256(text.encode()).hexdigest()[:16]

@@ -1,4 +1,4 @@
-"""Whether a task is done, stale or not done, and why.  `decider/freshness.py` decides that."""
+"""Whether a task is done, stale or not done, and why.  `messages/freshness.py` decides that."""
 
 from typing import Literal
 

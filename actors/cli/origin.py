@@ -15,8 +15,8 @@ from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.details import origin_of
 from cluster_reconciler.actors.records.reader import Records, read
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.decider.freshness import changes_since_checkpoint
 from cluster_reconciler.executors import origins
+from cluster_reconciler.messages.freshness import changes_since_checkpoint
 from cluster_reconciler.messages.matrix import row_text
 from cluster_reconciler.messages.records import MadeFrom
 from cluster_reconciler.messages.verdicts import (

@@ -17,7 +17,7 @@ from cluster_reconciler.actors.shapes.plans import JobPlan, PlanReport
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.forecast import progress_to_plan
 from cluster_reconciler.actors.system.text import counted, printable
-from cluster_reconciler.decider.freshness import Running
+from cluster_reconciler.messages.freshness import Running
 from cluster_reconciler.messages.records import task_key
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale

@@ -27,10 +27,10 @@ from cluster_reconciler.actors.functions.outcomes import FAILED, reads_of
 from cluster_reconciler.actors.functions.reuse import Reuse, after_each_cell
 from cluster_reconciler.actors.functions.waits import WORKING, Standstill, standstill_of
 from cluster_reconciler.actors.reports.staleness import reasons_text
-from cluster_reconciler.decider.freshness import is_due
 from cluster_reconciler.executors.durations import format_duration
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.text import printable, some
+from cluster_reconciler.messages.freshness import is_due
 from cluster_reconciler.messages.reads import UNSEEN
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Done, Stale

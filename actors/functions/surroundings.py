@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.functions.credentials import is_credential
 from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
-from cluster_reconciler.decider.freshness import assess_reads
 from cluster_reconciler.executors.node import call_reads
 from cluster_reconciler.executors.node.call import MODULES
 from cluster_reconciler.executors.node.call_reads import ABSENT, MIXED, SECRET
 from cluster_reconciler.executors.providers.process.sessions import DEVICE_LIMITS
 from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages.freshness import assess_reads
 from cluster_reconciler.messages.reads import Reads
 from cluster_reconciler.messages.verdicts import Done, Stale
 

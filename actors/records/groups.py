@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 from cluster_reconciler.actors.records.format import GroupRecord
 from cluster_reconciler.actors.records.homes import relative
-from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.executors.made_from import Sources, sources_of, without_paths
 from cluster_reconciler.messages import ClusterShape, Lifecycle, LogicalNodeSpec, RunNodeGroupSpec
+from cluster_reconciler.messages.records import command_digest
 
 
 def portable_digest(spec: RunNodeGroupSpec | LogicalNodeSpec) -> str:

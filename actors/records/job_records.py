@@ -15,7 +15,6 @@ from cluster_reconciler.actors.records.homes import relative
 from cluster_reconciler.actors.records.live import NOT_FETCHED, live_files
 from cluster_reconciler.actors.records.summary import read_summary, with_summary
 from cluster_reconciler.actors.reports.accounts import account_of, accounts_of, without_success
-from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.decider import ExpandedShape, Life, ManagedNode
 from cluster_reconciler.decider.checkpoints import suspect_after
 from cluster_reconciler.decider.lives.results import result_of
@@ -41,6 +40,7 @@ from cluster_reconciler.messages.records import (
     PrintedNumbers,
     Settings,
     TaskKey,
+    command_digest,
     earlier_step,
     task_key,
 )

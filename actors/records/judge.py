@@ -1,4 +1,4 @@
-"""Gathers what `decider/freshness.py` needs from the project's files, and asks it for verdicts.
+"""Gathers what `messages/freshness.py` needs from the project's files, and asks it for verdicts.
 
 Live runs, ended runs and new starts all go through `FreshnessJudge`.  It reads files, so the
 driver's thread must not call it.  This module is slow to import.
@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import results_folders
-from cluster_reconciler.decider.freshness import Assessment, OwnFiles, Wanted, assess
 from cluster_reconciler.executors.copied_files import matching
 from cluster_reconciler.executors.input_hashes import fingerprint_of
 from cluster_reconciler.executors.made_from import (
@@ -33,6 +32,7 @@ from cluster_reconciler.executors.providers.state_dir import default_state_dir
 from cluster_reconciler.executors.text import printable, some
 from cluster_reconciler.executors.workdir_code import JobTimes, edits_among
 from cluster_reconciler.messages import ClusterShape, RunNodeGroupSpec
+from cluster_reconciler.messages.freshness import Assessment, OwnFiles, Wanted, assess
 from cluster_reconciler.messages.matrix import MatrixFiles
 from cluster_reconciler.messages.records import (
     OWN_FILES,

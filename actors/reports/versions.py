@@ -1,14 +1,14 @@
 """Reports which code and command a node has run, and whether they are outdated."""
 
 import os
-from hashlib import sha256
 from typing import Any
 
 from cluster_reconciler.decider import ExpandedShape, ManagedNode
 from cluster_reconciler.decider.life import Version
 from cluster_reconciler.decider.state import DESTROYED, is_asked_to_restart
-from cluster_reconciler.messages import BootSpec, ClusterShape, Lifecycle
+from cluster_reconciler.messages import BootSpec, ClusterShape
 from cluster_reconciler.messages.pools import is_pool
+from cluster_reconciler.messages.records import command_digest
 
 
 class Versions:
@@ -61,19 +61,6 @@ def awaits_restart(node: ManagedNode, shape: ClusterShape) -> bool:
     """
     is_due = node.record.stage is DESTROYED and is_asked_to_restart(node, shape)
     return is_due and node.record.logical_node_id not in shape.stopped
-
-
-def command_digest(boot: BootSpec, image: str) -> str:
-    """Return a hash of the settings that affect what a job computes: command, setup, image, env,
-    inputs and requirements.
-    """
-    lifecycle = boot.lifecycle or Lifecycle()
-    named = sorted(boot.env.items()), [*boot.env_file], sorted(lifecycle.inputs.items())
-    parts = boot.start_swactor_command, [*boot.args], lifecycle.setup, image, named
-    text = ascii(parts) + lifecycle.requirements_digest
-    if files := boot.matrix_files:  # The same values mean other work with `files` than without.
-        text += ascii((files.variable, bool(files.shards)))
-    return sha256(text.encode()).hexdigest()[:16]
 
 
 def _fingerprint(snapshot: str) -> str:

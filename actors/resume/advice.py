@@ -17,9 +17,9 @@ from cluster_reconciler.actors.resume.progress import History, Progress, history
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
 from cluster_reconciler.actors.system.text import counted
-from cluster_reconciler.decider.freshness import wanted_in
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.freshness import wanted_in
 from cluster_reconciler.messages.records import JobRecord, TaskKey
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import Cancelled, Done, NotDone, Stale

@@ -10,7 +10,6 @@ from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.records.groups import portable_digest
 from cluster_reconciler.actors.records.homes import homes_of
 from cluster_reconciler.actors.records.reader import Records, with_each_checkpoint
-from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.actors.resume.history import spent_in
 from cluster_reconciler.actors.resume.keeping import (
     EarlierWork,
@@ -29,12 +28,12 @@ from cluster_reconciler.actors.resume.progress import (
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.store.file import Stored
-from cluster_reconciler.decider.freshness import presumptions
 from cluster_reconciler.executors import origins
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.freshness import presumptions
 from cluster_reconciler.messages.lifecycle import folder_name
 from cluster_reconciler.messages.lives import Copy
-from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
+from cluster_reconciler.messages.records import JobRecord, TaskKey, command_digest, task_key
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (
     NotDone,

@@ -23,7 +23,12 @@ from cluster_reconciler.actors.records.reader import RecordedStart, Records, rea
 from cluster_reconciler.actors.records.writer import noted_start
 from cluster_reconciler.actors.resume.history import Standing, numbered, standing_in
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.decider.freshness import (
+from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.executors.made_from import Fingerprinter
+from cluster_reconciler.executors.provider import ProviderError
+from cluster_reconciler.executors.text import printable
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.freshness import (
     DEALT_ANEW,
     Assessment,
     Running,
@@ -31,11 +36,6 @@ from cluster_reconciler.decider.freshness import (
     to_run,
     wanted_in,
 )
-from cluster_reconciler.executors.kinds import DEFAULT
-from cluster_reconciler.executors.made_from import Fingerprinter
-from cluster_reconciler.executors.provider import ProviderError
-from cluster_reconciler.executors.text import printable
-from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.records import JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.start_mode import Mode
 from cluster_reconciler.messages.verdicts import (

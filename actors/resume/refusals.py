@@ -13,8 +13,8 @@ from cluster_reconciler.actors.resume.progress import (
     results_under_old_name,
 )
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.decider.freshness import Running
 from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.freshness import Running
 from cluster_reconciler.messages.start_mode import Mode
 
 

@@ -19,10 +19,10 @@ from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import Life, ManagedNode
-from cluster_reconciler.decider.freshness import Assessment, Wanted, assess, wanted_in
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
+from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, wanted_in
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
 

@@ -23,7 +23,7 @@ from cluster_reconciler.actors.resume.progress import (
 from cluster_reconciler.actors.service.verdicts import with_assessment
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import printable
-from cluster_reconciler.decider.freshness import wanted_in
+from cluster_reconciler.messages.freshness import wanted_in
 from cluster_reconciler.messages.start_mode import Mode
 
 

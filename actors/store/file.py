@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.store.version import VERSION, too_new
+from cluster_reconciler.actors.store.version import VERSION, changes_of, too_new
 from cluster_reconciler.decider.account import HOUR, Bill
 from cluster_reconciler.decider.life import Life
 from cluster_reconciler.decider.state import Gathering, ManagedNode
@@ -463,7 +463,7 @@ class RunStore:
         """A description of the data that the last `read` found missing or damaged, or None.  It may
         be wrong while a cluster is writing.
         """
-        self._changes = Path(f"{self.path}.changes")
+        self._changes = changes_of(self.path)
         self._is_damaged = self._is_last = False
         self._written: _Written | None = None
 

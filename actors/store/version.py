@@ -1,9 +1,16 @@
-"""Gives the state file's format version to clients that need not import its reader."""
+"""Describes the state file to clients that need not import its reader."""
+
+from pathlib import Path
 
 VERSION = 7
 """The newest format version of the state file that this release can read.  Each file is written
 with the lowest version that can express its content.
 """
+
+
+def changes_of(store: Path) -> Path:
+    """Return the path of the file that holds what has changed since `store` was last written."""
+    return Path(f"{store}.changes")
 
 
 def too_new(file: object, found: int, known: int) -> str:

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import asdict, replace
 
-from cluster_reconciler.decider.freshness import (
+from cluster_reconciler.messages.freshness import (
     OwnFiles,
     Wanted,
     assess,

@@ -1,5 +1,6 @@
 """Presents a run's costs, as report data and as text."""
 
+import os
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.jobs import is_spent, jobs_of, warm_machines
 from cluster_reconciler.actors.control.api.reports import RunStatus, SpendView
+from cluster_reconciler.actors.store.version import changes_of
 from cluster_reconciler.actors.system.text import counted
 from cluster_reconciler.executors.durations import format_duration, in_seconds
 from cluster_reconciler.executors.text import some
@@ -40,6 +42,8 @@ def stored_spend(store: Path, lasts: float | None, alone: float) -> SpendView | 
 
     Return None if the file is unreadable or records no costs.
     """
+    if not (os.path.lexists(store) or os.path.lexists(changes_of(store))):
+        return None
     from cluster_reconciler.actors.store import file  # noqa: PLC0415  # slow
 
     try:

@@ -28,7 +28,6 @@ from cluster_reconciler.actors.records.homes import relative
 from cluster_reconciler.actors.records.reader import Records
 from cluster_reconciler.actors.records.start_files import StartFiles
 from cluster_reconciler.actors.records.writer import noted_start
-from cluster_reconciler.actors.reports.versions import command_digest
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.text import printable
 from cluster_reconciler.messages import BootSpec, Lifecycle
@@ -40,6 +39,7 @@ from cluster_reconciler.messages.records import (
     MadeFrom,
     Outcome,
     TaskKey,
+    command_digest,
     earlier_step,
     task_key,
 )

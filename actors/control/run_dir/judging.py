@@ -27,12 +27,12 @@ from cluster_reconciler.actors.records.reader import RecordedStart, Records
 from cluster_reconciler.actors.records.summary import Summary, summary_of
 from cluster_reconciler.actors.reports.staleness import GONE
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load
-from cluster_reconciler.decider.freshness import Wanted, wanted_in
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.fingerprints import shape_files
 from cluster_reconciler.executors.made_from import Fingerprinter, Sources
 from cluster_reconciler.executors.origins import RESULTS
 from cluster_reconciler.executors.text import printable
+from cluster_reconciler.messages.freshness import Wanted, wanted_in
 from cluster_reconciler.messages.records import JobRecord, task_key
 from cluster_reconciler.messages.verdicts import Done, Verdict
 

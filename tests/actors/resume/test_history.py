@@ -15,7 +15,7 @@ from cluster_reconciler.actors.resume.history import (
 )
 from cluster_reconciler.actors.resume.progress import still_counting
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.decider.freshness import Assessment
+from cluster_reconciler.messages.freshness import Assessment
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.verdicts import CodeChanged, Done, OutputsGone, Stale
 

@@ -8,11 +8,11 @@ import pytest
 from cluster_reconciler import Cluster
 from cluster_reconciler.actors.records.judge import FreshnessJudge, sources_by_group
 from cluster_reconciler.actors.shapes.shape_file import load
-from cluster_reconciler.decider.freshness import wanted_in
 from cluster_reconciler.executors import fingerprints, input_hashes
 from cluster_reconciler.executors.input_hashes import InputFiles
 from cluster_reconciler.executors.made_from import Fingerprinter
 from cluster_reconciler.executors.providers.process import ProcessProvider
+from cluster_reconciler.messages.freshness import wanted_in
 from cluster_reconciler.messages.verdicts import Done, Stale
 from tests.kits.waiting import DEADLINE_S, until
 

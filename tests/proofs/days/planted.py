@@ -36,9 +36,9 @@ def _no_findings(_add, status, _judged):
 
 FAULTS = {
     "copies": ("actors.records.reader.Records._identify", _only_labelled),
-    "steps": ("decider.freshness._Present._changed_steps", _no_steps),
+    "steps": ("messages.freshness._Present._changed_steps", _no_steps),
     "overwrite": ("executors.providers.common.outputs.move_to_earlier", _delete),
-    "commands": ("decider.freshness.is_due", _keep_old_commands),
+    "commands": ("messages.freshness.is_due", _keep_old_commands),
     "dashboard": ("actors.web.runs._with_findings", _no_findings),
 }
 """The function that each fault replaces, and the replacement, which gets the original first."""

@@ -45,7 +45,12 @@ DESELECT = (
 
 SETS = {
     "decider": MutationSet(
-        files=_files("decider/*.py", "decider/folding/*.py", "messages/retry_policy.py"),
+        files=_files(
+            "decider/*.py",
+            "decider/folding/*.py",
+            "messages/freshness.py",
+            "messages/retry_policy.py",
+        ),
         tests=_tests(
             "decider/lives/test_results.py",
             "decider/test_rows.py",

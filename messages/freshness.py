@@ -3,6 +3,8 @@
 `assess` compares what each result was made from with what its group would get now.  Staleness is
 always shown, but `to_run` repeats a stale task only on request.
 It never runs a cancelled task.
+
+This is outside `decider/` because `status` needs it, and importing that package loads all of it.
 """
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
