@@ -20,6 +20,8 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Struct
 
+from cluster_reconciler.executors.patterns import lazy_pattern
+
 PROJECT, LOCK = "pyproject.toml", "uv.lock"
 BYTES_MAX = 8 * 1024 * 1024
 """The size limit of all files together.  They travel in one message of at most 16 MiB."""
@@ -31,21 +33,21 @@ UNREADABLE = "unreadable"
 _PACKAGES = ".whl", ".tar.gz", ".zip"
 _WORD = r"""(?P<path>"[^"]+"|'[^']+'|\S+)"""
 _INCLUDE = re.compile(rf"\s*(?:-[rc]\s*|--(?:requirement|constraint)[\s=]+){_WORD}")
-_FIND_LINKS = re.compile(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
-_EDITABLE = re.compile(r"\s*(?:-e|--editable)")
-_REPOSITORY = re.compile(r"[\s=e](git|hg|svn|bzr)(\+|://)")
+_FIND_LINKS = lazy_pattern(rf"(?<!\S)(?:-f\s*|--find-links[\s=]+){_WORD}")
+_EDITABLE = lazy_pattern(r"\s*(?:-e|--editable)")
+_REPOSITORY = lazy_pattern(r"[\s=e](git|hg|svn|bzr)(\+|://)")
 _PACKAGE = re.compile(r"\s*(?:[\w.\[\], -]+@\s*)?(?P<path>[^\s\[;-][^\s\[;]*)")
-_OF_THE_NODE = re.compile(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
+_OF_THE_NODE = lazy_pattern(r"[/~]|\$\{|[A-Za-z][\w+.-]*:")
 """Matches the start of an absolute path, a variable or a URL, which the node resolves."""
-_LOGIN = re.compile(r"://([^\s/]+)@")
-_QUERY = re.compile(r"""://[^\s?]*\?([^\s#"']+)""")
-_SECRET_PARAMETER = re.compile(r"(?i)token|key|secret|sig|pass|auth|credential")
+_LOGIN = lazy_pattern(r"://([^\s/]+)@")
+_QUERY = lazy_pattern(r"""://[^\s?]*\?([^\s#"']+)""")
+_SECRET_PARAMETER = lazy_pattern(r"(?i)token|key|secret|sig|pass|auth|credential")
 _TOKEN_LENGTH_MIN = 16
 """A user's name or a parameter in a URL that is this long counts as a token."""
-_INSTALLS = re.compile(
+_INSTALLS = lazy_pattern(
     r"\bpip[\d.]*( +-\S+)* +(install|uninstall|sync)\b|\bsetup\.py +(inst|devel)"
 )
-_VARIABLE = re.compile(r"://[^\s/]*@|\$\{(\w+)\}")
+_VARIABLE = lazy_pattern(r"://[^\s/]*@|\$\{(\w+)\}")
 """Matches the login of a URL, which is skipped, or a variable."""
 _OWN_CODE = (
     'remove it, and send your own code with `copy`; if that is in src/, set env.PYTHONPATH = "src"'

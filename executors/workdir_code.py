@@ -23,6 +23,7 @@ from cluster_reconciler.executors.copied_files import matcher, run_git
 from cluster_reconciler.executors.listings import NOT_COUNTED, Listing
 from cluster_reconciler.executors.named_inputs import above
 from cluster_reconciler.executors.node.trees.listing import version_of
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.messages import BootSpec
 from cluster_reconciler.messages.verdicts import CodeGaps, Difference
 
@@ -40,8 +41,8 @@ _SOURCE_SUFFIXES = (
 )  # fmt: skip
 _SETTINGS_SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
 _OF_TOOLS = {"__pycache__", "node_modules", ".git", ".idea", ".vscode", ".ipynb_checkpoints"}
-_INTERPRETER = re.compile(r"python[\d.]*|(?:ba|da|z)?sh|source|perl|ruby|node|julia|Rscript")
-_REDIRECTION = re.compile(r"\d*>+&?\s*[^\s;&|]+")
+_INTERPRETER = lazy_pattern(r"python[\d.]*|(?:ba|da|z)?sh|source|perl|ruby|node|julia|Rscript")
+_REDIRECTION = lazy_pattern(r"\d*>+&?\s*[^\s;&|]+")
 _BY_SIZE = "size "
 
 

@@ -113,8 +113,8 @@ def translator(stages: Mapping[Any, str], calls: Mapping[Any, str]) -> Callable[
         **{f"{kind} had no answer": f"the provider did not {do}" for kind, do in calls.items()},
         **{f"{kind} was withdrawn": f"the provider could not {do}" for kind, do in calls.items()},
     }
-    parts = re.compile("|".join(map(re.escape, shown)))
-    return lambda text: parts.sub(lambda match: shown[match[0]], text)
+    parts = "|".join(map(re.escape, shown))  # Slow to compile, so `re` does that at the first call.
+    return lambda text: re.sub(parts, lambda match: shown[match[0]], text)
 
 
 def wait_kind_of(text: str) -> WaitKind:

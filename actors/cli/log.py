@@ -4,7 +4,6 @@ Tracebacks do not show the values of variables, because these could be secrets.
 """
 
 import os
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,12 +16,13 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.output import Output, write_all
 from cluster_reconciler.actors.system.writer import Writer
 from cluster_reconciler.executors.log import logger as ours
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.state_dir import private
 
 KEPT_MAX = 1024 * 1024
 _LEVELS = ("WARNING", "INFO", "DEBUG", "TRACE")
 _EVENTS = "cluster_reconciler.actors.runtime.host"
-_TRACEBACK = re.compile(r"(?ms):?\s*Traceback \(most recent call last\):.*^ .*?\n")
+_TRACEBACK = lazy_pattern(r"(?ms):?\s*Traceback \(most recent call last\):.*^ .*?\n")
 """Matches a traceback, up to the line with the error message."""
 _FORMAT = "<dim>{time:HH:mm:ss}</dim> <level>{level: <8}</level> {message}"
 _FILE_FORMAT = "{time:YYYY-MM-DDTHH:mm:ss.SSSZ} {level: <8} {name}: {message}"

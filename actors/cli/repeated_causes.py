@@ -1,10 +1,9 @@
 """Quotes each cause of a failure once, so that a different cause stands out in a sweep."""
 
-import re
-
 from cluster_reconciler.executors.node.reasons import NOT_BUILT
+from cluster_reconciler.executors.patterns import lazy_pattern
 
-_EXIT = re.compile(
+_EXIT = lazy_pattern(
     r"(exited with code [1-9]\d*: )(.{30,}?)((?: \(on [^()]*\))?(?: \(restart \d+ in [^()]*\))?)$"
 )
 """Matches the report of an exit whose quoted line is longer than a reference to it would be.  The

@@ -22,10 +22,11 @@ from cluster_reconciler.actors.numbers.series import Series
 from cluster_reconciler.actors.records.logs import SCALARS
 from cluster_reconciler.actors.records.summary import Summary, extremes_of, series_of
 from cluster_reconciler.executors.node.keeper.recent_output import REDRAWN, RENUMBERED
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.messages.records import JobRecord, PrintedNumbers
 
 LOG_GONE = "its log was not kept here, so the present scalars cannot be read"
-_LOSS = re.compile(
+_LOSS = lazy_pattern(
     rf"{re.escape(RENUMBERED)}|{re.escape(UNREAD)}"
     r"|\[output that was not kept: |\[keeper\] \d+ bytes are left out"
 )

@@ -9,12 +9,13 @@ from typing import BinaryIO
 from cluster_reconciler.actors.numbers.formats import Log, format_of, is_event_file
 from cluster_reconciler.actors.numbers.rows import Cell, Numbers, Unusable, read_document
 from cluster_reconciler.actors.numbers.series import Collector, Series
+from cluster_reconciler.executors.patterns import lazy_pattern
 
 DOCUMENT_MAX = 5_000_000
 """The most bytes of a JSON document, which must be parsed whole after each change."""
 
-_DIGITS = re.compile(r"[0-9]+")
-_REPETITION = re.compile(r"(?<![a-z])(?:k?fold|seed|split|rank)[_=-]?[0-9]+", re.IGNORECASE)
+_DIGITS = lazy_pattern(r"[0-9]+")
+_REPETITION = lazy_pattern(r"(?<![a-z])(?:k?fold|seed|split|rank)[_=-]?[0-9]+", re.IGNORECASE)
 _SAMPLE = 1024
 
 

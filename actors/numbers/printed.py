@@ -8,6 +8,7 @@ from math import nan
 from msgspec import Struct, field
 
 from cluster_reconciler.actors.numbers.series import Collector, Series
+from cluster_reconciler.executors.patterns import lazy_pattern
 
 STEP = "step"
 """The name in `scalars` whose number is the step of the other numbers."""
@@ -22,8 +23,8 @@ _NUMBER = r"""(?x:
     ( [kKMG]\b )?
 )"""
 _FACTORS = {"k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9}
-_ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
-_QUALIFIER = re.compile(
+_ESCAPE = lazy_pattern(r"\x1b\[[0-?]*[ -/]*[@-~]")
+_QUALIFIER = lazy_pattern(
     r"""(?x) (?<![\w/.-])
     (?: (?: [A-Za-z]\w*+ [/.-] )+
       | (?i: train(?:ing)? | val(?:id(?:ation)?)? | eval | test | dev ) \]? :? [ ]++ ) $"""
@@ -31,8 +32,8 @@ _QUALIFIER = re.compile(
 """Matches the end of a text that says which number follows, such as "val/" or "train "."""
 _QUALIFIER_LENGTH_MAX = 60
 _QUALIFIERS_MAX = 4
-_CUT_NUMBER = re.compile(r"[.eEdD+-]{0,2}|,\d{0,2}")
-_RICH_BAR = re.compile(r"[━╸╺] {1,200}\d{1,20}[%/]")
+_CUT_NUMBER = lazy_pattern(r"[.eEdD+-]{0,2}|,\d{0,2}")
+_RICH_BAR = lazy_pattern(r"[━╸╺] {1,200}\d{1,20}[%/]")
 _WRAPPED = " " * 20
 """Begins the further lines of a bar whose numbers do not fit beside it."""
 # We do not set these variables ourselves: a bar of several lines then logs each of its redraws, and

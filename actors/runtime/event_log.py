@@ -8,7 +8,6 @@
 - A failed call that repeats a warning about the whole cluster is not logged for each node.
 """
 
-import re
 from collections import deque
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -17,6 +16,7 @@ from msgspec import Struct
 
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
 from cluster_reconciler.actors.system.log import RepeatedFailureFilter
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.messages import LogicalNodeId
 from cluster_reconciler.messages.uncoded import command_and_output
 
@@ -41,8 +41,8 @@ VARIETY_MAX = 8
 STEPS_MAX = 64
 """The most distinct progress messages that are logged for one node."""
 
-_NUMBER = re.compile(r"\d+")
-_IDENTITY = re.compile(
+_NUMBER = lazy_pattern(r"\d+")
+_IDENTITY = lazy_pattern(
     r"\b(?=[\da-f-]*\d)[\da-f]{4,}(?:-[\da-f]{4,})+\b|\b(?=[a-f]*\d)[\da-f]{8,}\b|\d{4,}"
 )
 """A pattern for long numbers, UUIDs and hashes, which are ignored when failures are compared.  Exit

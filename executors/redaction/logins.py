@@ -7,6 +7,7 @@ function must stay as it is, because it decides which variables count in the dig
 import re
 from collections.abc import Mapping
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.redaction.secret_references import LITERAL, looks_like_secret
 
 _GAP = r"""(?:[ \t'",(<\\]|(?<=[\\,])\n[+-]?){1,40}"""
@@ -17,7 +18,7 @@ _OPTION = r"""(?:--?[\w-]{1,40}+|https?://)[^\s'",]{0,200}+"""
 _LOGIN = rf"(?:(?<![\w./-])|(?<=wandb\.))login(?:{_GAP}{_OPTION}){{0,6}}{_GAP}"
 _INTO_LOGIN = r"""['"]?[ ]?\|[ ]?[\w./-]{1,100}+[ ](?:auth[ ])?login\b"""
 _PLACES = tuple(
-    re.compile(pattern, re.VERBOSE)
+    lazy_pattern(pattern, re.VERBOSE)
     for pattern in (
         rf"{_LOGIN}{_KEY}",
         rf"""(?<![^\s'"]){_KEY}{_INTO_LOGIN}""",
@@ -28,11 +29,11 @@ _PLACES = tuple(
             [ ]-p[ =]?\\?['"]?(?P<key>[^\s'"\\$;&|-][^\s'"\\;&|]{3,})""",
     )
 )
-_URL_USER = re.compile(r"://([\w-]{20,200}+)(?::[^/\s@]{0,200}+)?@")
+_URL_USER = lazy_pattern(r"://([\w-]{20,200}+)(?::[^/\s@]{0,200}+)?@")
 """Matches a long user name in an address, which may be a token: `https://TOKEN@github.com`."""
 _VARIABLE = r"\$\{?(\w++)\}?"
-_LOGIN_VARIABLE = re.compile(rf"{_LOGIN}{_VARIABLE}|{_VARIABLE}{_INTO_LOGIN}")
-_ASSIGNMENT = re.compile(r"""(?<![\w-])(\w++)=\\?['"]?([\w-]++)""")
+_LOGIN_VARIABLE = lazy_pattern(rf"{_LOGIN}{_VARIABLE}|{_VARIABLE}{_INTO_LOGIN}")
+_ASSIGNMENT = lazy_pattern(r"""(?<![\w-])(\w++)=\\?['"]?([\w-]++)""")
 
 
 def keys_in(text: str, name: str = "") -> set[str]:

@@ -7,20 +7,21 @@ narrower than those for commands, which would take `tokenizer = load()` for a se
 import re
 from collections.abc import Iterable
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.redaction.logins import keys_in
 from cluster_reconciler.executors.redaction.secret_references import (
     looks_like_secret,
     parts_to_hide,
 )
 
-_FILE_START = re.compile(rb"^(?=diff --git )", re.MULTILINE)
-_SECRET_FILE = re.compile(
+_FILE_START = lazy_pattern(rb"^(?=diff --git )", re.MULTILINE)
+_SECRET_FILE = lazy_pattern(
     r"(\.env(rc|\.[^/]*)?|\.(netrc|npmrc|pypirc|pgpass|pem)|[._]key|/id_(rsa|dsa|ecdsa|ed25519)"
     r'|(secrets?|credentials?|/token|/password|kubeconfig)(\.\w+)?|/\.?(secrets|ssh|aws)/.*)"?$',
     re.IGNORECASE,
 )
 _NAME = r"(?:pass(?:word|wd|phrase)|_pass|_pwd?|secret|token|(?:api|access|secret|private)[-_]?key)"
-_IN_ANY_FILE = re.compile(
+_IN_ANY_FILE = lazy_pattern(
     rf"""{_NAME}["'\]]{{0,2}}[ ]*+(?::[ ]*+str[ ]*+)?[:=,][ ]*+(?:default=)?
         b?["'](?!env:|file:|[<\[{{$])[^\s"']{{4}}       # password = "X", but no token = "<eos>"
     |--[\w-]{{0,40}}{_NAME}[ =]["']?\w\S{{3}}           # --token X
@@ -29,12 +30,12 @@ _IN_ANY_FILE = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 )
-_UNQUOTED = re.compile(
+_UNQUOTED = lazy_pattern(
     rf"{_NAME} *+[:=] *+(?!env:|file:|null|none|true|false)\w\S{{3}}", re.IGNORECASE
 )
 """Matches `password: X`.  In a Python file, X would be an expression."""
-_WORD = re.compile(r"\w[\w+/.-]{15,}")
-_CLASS_NAME = re.compile(r"[A-Z][A-Za-z0-9]{0,9}(?:[A-Z][a-z]{2,}+){2,}")
+_WORD = lazy_pattern(r"\w[\w+/.-]{15,}")
+_CLASS_NAME = lazy_pattern(r"[A-Z][A-Za-z0-9]{0,9}(?:[A-Z][a-z]{2,}+){2,}")
 """Matches a name such as `T5ForConditionalGeneration`, which is as varied as a random key."""
 
 

@@ -14,6 +14,7 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.redaction.handed_over import HELD, environment, is_controller
 from cluster_reconciler.messages.addresses import named_node
 from cluster_reconciler.messages.boot import LITERAL as LITERAL  # noqa: PLC0414 - one of the forms
@@ -197,18 +198,18 @@ def _on_disk(path: str, shown: str) -> bytes:
         raise ReferenceUnresolved(f"{shown}: is no usable path: {error}") from None
 
 
-_SECRET_NAME = re.compile(
+_SECRET_NAME = lazy_pattern(
     r"pass(word|wd|phrase)|(^|_)(pass|pw)$|_pwd$|(^|_)sig(nature)?$|secret|token|api_?key|access_?key|private_?key|credential|_key$"
     r"|(^|_)auth$|authorization|cookie",
     re.IGNORECASE,
 )
-_PASSWORD_NAME = re.compile(
+_PASSWORD_NAME = lazy_pattern(
     r"(pass(word|wd|phrase)?|pwd?|secret|token|api[-_]?key)$", re.IGNORECASE
 )
 """Matches variable names, such as `DB_PASSWORD`, whose value counts as a secret even if it is a
 number.  A name such as `MAX_TOKENS` does not match.
 """
-_SECRET_VALUE = re.compile(
+_SECRET_VALUE = lazy_pattern(
     r"""-----BEGIN[ ][A-Z ]*PRIVATE[ ]KEY
     |\b[a-z][a-z0-9+.-]{0,30}+://[^/\s:@]*+:[^/\s@]++@      # a password in an address
     |^(sk|pk|rk)[-_](live|test|proj|ant|or)?[-_]?[A-Za-z0-9_-]{16,}
@@ -219,13 +220,13 @@ _SECRET_VALUE = re.compile(
     """,
     re.VERBOSE,
 )
-_HARMLESS_VALUE = re.compile(
+_HARMLESS_VALUE = lazy_pattern(
     r"""^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$   # a UUID
     |^(sha256:)?[0-9a-f]{40}$|^sha(256|512):          # a commit, a digest
     """,
     re.VERBOSE | re.IGNORECASE,
 )
-_ONE_TOKEN = re.compile(r"^[A-Za-z0-9+/=_\-]{20,}$")
+_ONE_TOKEN = lazy_pattern(r"^[A-Za-z0-9+/=_\-]{20,}$")
 _ENTROPY_MIN = 3.5
 """The entropy, in bits per character, from which a string looks like a random key.
 

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.redaction.handed_over import environment
 from cluster_reconciler.executors.redaction.logins import keys_among, keys_in
 from cluster_reconciler.executors.redaction.secret_references import (
@@ -28,7 +29,7 @@ _NAME_MAX = 100
 """How many characters before a possible secret are searched for a telltale name, such as
 `--password` in `--password X`.
 """
-_WORD = re.compile(
+_WORD = lazy_pattern(
     r"""\$[^\s'"]*+|'[^']*+(?:'|\Z)|"(?:\\[\s\S]|[^"\\]++)*(?:"|\\?\Z)|&?(?:[^\s'"=,;\[\]{}&]++|&(?![\w.-]{1,100}=))+"""
 )
 """Matches one word or quoted string of a command or a line of a file.
@@ -36,15 +37,15 @@ _WORD = re.compile(
 Repeats of characters here and below are possessive (`++`), which avoids quadratic time.  Repeats of
 groups are not, since Python 3.11.2 matches those wrongly.
 """
-_NAME_BEFORE = re.compile(
+_NAME_BEFORE = lazy_pattern(
     r"""(?:([A-Za-z0-9_-]+)\\?['"]?\s*[=:]\s*(?:\[\s*)?     # TOKEN=X, "TOKEN": X or [X
     |(?<![\w-])(--?[A-Za-z0-9_-]+)(?:['"]\s*,)?\s*)\\?['"]?$       # --token X; "--token", "X"
     """,
     re.VERBOSE,
 )
-_PATH_NAME = re.compile(r"(file|path|dir)$", re.IGNORECASE)
+_PATH_NAME = lazy_pattern(r"(file|path|dir)$", re.IGNORECASE)
 """Matches names such as `--token-file`, whose value is a path and not a secret."""
-HARMLESS_NAME = re.compile(
+HARMLESS_NAME = lazy_pattern(
     r"(tokeni[sz](er|ers|e|ed|ation)(_(name|path|dir|file|id|type|model|name_or_path))?"
     r"|(^|_)(max|min|num|n|new|total|train)_tokens|(^|_)(pad|bos|eos|unk|sep|cls|mask)_token"
     r"|(^|_)(label|text|sort|metric)_key)$",
@@ -55,42 +56,42 @@ _QUOTES_MAX = 100
 """The maximum depth of nested quotes that is searched for secrets.  Deeper text is masked entirely.
 Each escaped quote counts as one level.
 """
-_PART = re.compile(r"""&?(?:[^\s'"=,;\[\]{}\\&]++|&(?![\w.-]{1,100}=))+""")
+_PART = lazy_pattern(r"""&?(?:[^\s'"=,;\[\]{}\\&]++|&(?![\w.-]{1,100}=))+""")
 """Splits a line into words, to find out which of them were masked as secrets.  Words end at
 separators and quotes, and before `&name=` in a URL.
 """
-_OPTION = re.compile(r"--?[A-Za-z0-9_-]+")
-_VARIABLE = re.compile(r"\$(?:\(.*|\{?\w+\}?.*)", re.DOTALL)
+_OPTION = lazy_pattern(r"--?[A-Za-z0-9_-]+")
+_VARIABLE = lazy_pattern(r"\$(?:\(.*|\{?\w+\}?.*)", re.DOTALL)
 """Matches a shell variable or substitution, which reveals no value and needs no mask."""
 _SCHEME = r"(?:bearer|basic|digest|negotiate|token|apikey)"
-_SCHEME_ALONE = re.compile(_SCHEME, re.IGNORECASE)
-_HEADER = re.compile(
+_SCHEME_ALONE = lazy_pattern(_SCHEME, re.IGNORECASE)
+_HEADER = lazy_pattern(
     rf"""(\b(?:authorization|cookie)\\?['"]?\s*[:=]\s*\\?['"]?(?:{_SCHEME}\s+)?)(?!{_SCHEME}\s)[^\s'"\\$][^'"\\]*""",
     re.IGNORECASE,
 )
 """Matches `Authorization: Bearer X` or `Cookie: a=X; b=Y`, up to the closing quote."""
-_BEARER = re.compile(r"""(\bbearer\s+)[^\s'"\\$][^\s'"\\]*""", re.IGNORECASE)
-_LOGIN = re.compile(
+_BEARER = lazy_pattern(r"""(\bbearer\s+)[^\s'"\\$][^\s'"\\]*""", re.IGNORECASE)
+_LOGIN = lazy_pattern(
     r"""((?:^|\s)(?:-u|--user)[\s=]++['"]?[^\s:'"]++:)(?!\d+(?:\s|$))[^\s'"$][^\s'"]*"""
 )
 """Matches the login in `curl -u name:X`, but not the numeric ids in `docker run -u 1:1`."""
-_AT_HOST = re.compile(r"(?<![\w/:@.+-])([\w.+-]++:)(?!\$)([^\s@/:'\"]++)(@(?!sha\d)[\w.-]+)")
+_AT_HOST = lazy_pattern(r"(?<![\w/:@.+-])([\w.+-]++:)(?!\$)([^\s@/:'\"]++)(@(?!sha\d)[\w.-]+)")
 """Matches a login `name:X@host` without a scheme, but not `image:tag@sha256:...`."""
-_NO_SPACE = re.compile(
+_NO_SPACE = lazy_pattern(
     r"""(?<![\w-])([A-Z0-9_]*?(?:PASSWORD|PASSPHRASE|SECRET|TOKEN|KEY):)(?!\$|env:|file:)[^\s'",;{}\[\]]++"""
 )
 """Matches a secret directly after an upper-case name and a colon, as in `{API_KEY:X}`.  Lower-case
 names are not matched, because they could be `image:tag`.
 """
 _CLIENT = r"(?:mysql|mysqldump|mysqladmin|mysqlimport|mysqlsh|mariadb|mariadb-dump|sshpass)"
-_CLIENT_ALONE = re.compile(rf"(?:.*/)?{_CLIENT}")
-_GLUED = re.compile(
+_CLIENT_ALONE = lazy_pattern(rf"(?:.*/)?{_CLIENT}")
+_GLUED = lazy_pattern(
     rf"""((?<![\w-]){_CLIENT}(?=\s)[^|;&\n]{{0,200}}?\s-p\\?['"]?)(?!\$)[^\s'"\\-][^\s'"\\]*"""
 )
 """Matches a password attached to `-p`, as in `mysql -pX`.  For other commands `-p` is a port."""
-_OPTION_LAST = re.compile(r"""(?<![\w-])(--?[A-Za-z0-9_-]+)['"]?\s*,?\s*\Z""")
-_LIST_ENTRY = re.compile(r"(?:-\s+)?")
-_PASSWORD = re.compile(r"://[^/\s:@]*+:([^/\s@]++)@")
+_OPTION_LAST = lazy_pattern(r"""(?<![\w-])(--?[A-Za-z0-9_-]+)['"]?\s*,?\s*\Z""")
+_LIST_ENTRY = lazy_pattern(r"(?:-\s+)?")
+_PASSWORD = lazy_pattern(r"://[^/\s:@]*+:([^/\s@]++)@")
 """Matches the password in a URL, which a program may print without the rest of the URL."""
 _LOGIN_OPTIONS = ("-u", "--user")
 

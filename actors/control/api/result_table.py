@@ -8,6 +8,7 @@ from math import isfinite
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.text import some
 from cluster_reconciler.messages.addresses import group_of
 
@@ -21,7 +22,7 @@ NUMBERS_MAX = 200
 """The most columns of metrics that a table has, besides those that were asked for."""
 TOO_MANY = f"numbers beyond the first {NUMBERS_MAX} are shown only on request"
 
-_NUMBER = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
+_NUMBER = lazy_pattern(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
 """Matches a cell of the results table that is a number, such as `-1.5e3`.  `assets/plot.js` uses
 the same rule.
 """

@@ -22,19 +22,20 @@ from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.system.text import listed
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors import code, fingerprints
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.process.sessions import INHERITED, NEVER_INHERITED
 from cluster_reconciler.executors.redaction import handed_over
 from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 from cluster_reconciler.messages.pools import is_pool, served_by
 from cluster_reconciler.messages.spec_changes import COPY
 
-_PLAIN = re.compile(
+_PLAIN = lazy_pattern(
     r"(?!(setup|pyproject|environment|package|Cargo)\b).*\.(py|sh|ya?ml|json|toml|md)"
 )
 """Matches the names of files that can usually be edited without repeating `setup`, such as
 `train.py`.  Files that package managers read, such as `pyproject.toml`, do not match.
 """
-_ONLY_FETCHES = re.compile(
+_ONLY_FETCHES = lazy_pattern(
     r"(\w+=\S* |sudo |uv |\S*python[\d.]* -m |\S*/)*(pip3? install|(conda|mamba) install|apt(-get)?"
     r"|venv|curl|wget|hf|huggingface-cli|mkdir|echo|sleep|true|(\.|source) \S*/activate)( |$)"
 )

@@ -13,9 +13,10 @@ from cluster_reconciler.actors.shapes.faults import LoggedNotice
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.kind import GroupTable
+from cluster_reconciler.executors.patterns import lazy_pattern
 
-_TORCHRUN = re.compile(r"(?:^|[/;&|(])(?:torchrun|torch\.distributed\.(?:run|launch))$")
-_ACCELERATE = re.compile(r"(?:^|[\0/;&|(])accelerate(?:[\0-]|\.commands\.)launch$")
+_TORCHRUN = lazy_pattern(r"(?:^|[/;&|(])(?:torchrun|torch\.distributed\.(?:run|launch))$")
+_ACCELERATE = lazy_pattern(r"(?:^|[\0/;&|(])accelerate(?:[\0-]|\.commands\.)launch$")
 """Detects `accelerate launch` in a group's command, so that its options can be checked.  Apply it
 to two adjacent words, joined by a NUL character.
 """

@@ -9,6 +9,7 @@ from itertools import islice
 
 from cluster_reconciler.actors.shapes.syntax.document import DEPTH_MAX, Broken, Document
 from cluster_reconciler.executors.kinds.key import Path
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.text import quoted
 
 SIZE_MAX = 1024 * 1024
@@ -18,14 +19,14 @@ SUFFIXES = (".toml", ".yaml", ".yml", ".json")
 
 Opener = Callable[[str, int], int]
 
-_TOO_LONG = re.compile(r"(?m)^[ \t]*\[*(?:[\w-]+[ \t]*\.[ \t]*){64}|(?<=[=:,\[\s])\d{4000}")
+_TOO_LONG = lazy_pattern(r"(?m)^[ \t]*\[*(?:[\w-]+[ \t]*\.[ \t]*){64}|(?<=[=:,\[\s])\d{4000}")
 """A pattern for keys and numbers that are so long that they would stall a parser."""
 
 
 _STRING = r'"(?>(?:[^"\\\n]|\\.)*)"' + r"|'[^'\n]*'"
-_PART = re.compile(rf"{_STRING}|[\w-]+")
+_PART = lazy_pattern(rf"{_STRING}|[\w-]+")
 _KEYS = rf"(?:{_PART.pattern})(?>(?:[ \t]*\.[ \t]*(?:{_PART.pattern}))*)"
-_TOKEN = re.compile(
+_TOKEN = lazy_pattern(
     rf"#.*|[=:]|^[ \t]*(?P<is_entry>\[?)\[[ \t]*(?P<table>{_KEYS})[ \t]*\]*"
     rf"|(?P<key>{_KEYS}(?=\s*=)|(?:{_STRING})(?=\s*:))|(?P<end>[\]}}])"
     r'|(?P<value>[\[{]|"""(?>(?:[^"\\]|\\[\s\S]|"(?!""))*)"{3,5}|'

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.common.options import Options
 from cluster_reconciler.executors.providers.gpus.key import ONLY_ONE, parse_gpu, parse_gpus
 
-_SIZE = re.compile(r"(\d{1,15}(?:\.\d+)?) ?(?:([kmgt])i?)?b?", re.ASCII)
+_SIZE = lazy_pattern(r"(\d{1,15}(?:\.\d+)?) ?(?:([kmgt])i?)?b?", re.ASCII)
 _LEAST_MEMORY = 6 * 1024**2
 """The smallest valid `memory`.  Docker refuses less, and a smaller value probably lacks its unit.
 """

@@ -5,11 +5,15 @@ import re
 from functools import lru_cache
 from typing import NamedTuple
 
+from cluster_reconciler.executors.patterns import lazy_pattern
+
 EXPECTED = 'a model, a number or both, such as "A100:2"'
 ONLY_ONE = "one model or memory, because only a cloud can choose from a list"
 
-_GPU = re.compile(r"(?:(?P<name>[^:A-Za-z]*[A-Za-z][^:]*|\d{4,})(?::|$))?(?P<count>[1-9]\d{0,2})?")
-_NO_MODEL = re.compile(
+_GPU = lazy_pattern(
+    r"(?:(?P<name>[^:A-Za-z]*[A-Za-z][^:]*|\d{4,})(?::|$))?(?P<count>[1-9]\d{0,2})?"
+)
+_NO_MODEL = lazy_pattern(
     r"(?i)all|any|auto|none|true|false|yes|no|-.*|.*[.,].*|\S( +\S)+"
     r"|\d+ ?[x*] ?\w.*|.*\d ?[x*] ?\d+"
 )
@@ -24,7 +28,7 @@ _SPELLINGS = (
     (r"(?<=\d{4}) +s\b", " super"),
     (r"sxm\d?\b", " sxm"),
 )
-_MEMORY = re.compile(r"(?<!\b[a-z] )\b(\d{1,3}) ?(?:gi?b|g)\b")
+_MEMORY = lazy_pattern(r"(?<!\b[a-z] )\b(\d{1,3}) ?(?:gi?b|g)\b")
 _VARIANTS = frozenset({"ti", "super", "d", "ada", "pro", "laptop"})
 _FORMS = frozenset({"sxm", "pcie", "nvl", "server", "workstation"})
 _PLAINLY_SXM = frozenset({"a100", "h100", "h200", "b200", "b300"})

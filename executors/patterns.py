@@ -1,0 +1,23 @@
+"""Defers the compiling of regular expressions, which would slow down the start of every command."""
+
+import re
+from typing import AnyStr, cast
+
+
+def lazy_pattern(pattern: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
+    """Return what `re.compile` would, but compile it only when it is first used.
+
+    Only call its methods.  Functions such as `re.sub` do not accept it, and no `match.re` is it.
+    """
+    return cast("re.Pattern[AnyStr]", _LazyPattern(pattern, flags))
+
+
+class _LazyPattern:
+    def __init__(self, pattern: str | bytes, flags: int) -> None:
+        self.pattern = pattern
+        self._flags = flags
+
+    def __getattr__(self, name: str) -> object:
+        value = getattr(re.compile(self.pattern, self._flags), name)
+        setattr(self, name, value)  # Later calls then cost no more than those of a real pattern.
+        return value
