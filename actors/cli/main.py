@@ -87,6 +87,8 @@ def main(
         output.last_step()
         if exit_now is not None and code != exit_codes.after_signal(signal.SIGINT):
             exit_now(code)
+    if output.exits_quickly and exit_now is not None and code == exit_codes.DONE:
+        _exit_quickly(exit_now)
     return code
 
 
@@ -117,6 +119,8 @@ def _run(
         forwarding = choose(options)
         verb = forwarding or _own_verb(options.verb, options)
         call = partial(_call, verb, options, output, imported)
+        # These write no file late, and freeing their modules would take a twentieth of their time.
+        output.exits_quickly = not forwarding and options.verb in {"status", "results"}
         # Not for `run`: `ps` would show its command line, which may hold secrets, until the end.
         if run_in_fork and not forwarding and options.verb == "up" and options.detach:
             return _with_spare(call, run_in_fork, output)
@@ -139,22 +143,24 @@ def _with_spare(
 
     if order := spare.fork():
         return run_in_fork(launch.service_words(*order))
+    # Python's own shutdown would copy every page that this process shares with the reconciler.
+    output.exits_quickly = True
     try:
-        code = call()
+        return call()
     finally:
         spare.dismiss()
-    if code == exit_codes.DONE and output.last_step is None:
-        # Python's own shutdown would copy every page that this process shares with the reconciler.
-        output.last_step = _prepare_exit
-    return code
 
 
-def _prepare_exit() -> None:
-    """Do the parts of Python's shutdown that the log and plug-ins rely on."""
+def _exit_quickly(exit_now: Callable[[int], object]) -> None:
+    """Exit with success, after the parts of Python's shutdown that the log and plug-ins rely on.
+
+    Return if buffered output cannot be written, so that Python reports it as usual.
+    """
     atexit._run_exitfuncs()
-    for stream in sys.stdout, sys.stderr:
-        with suppress(OSError, ValueError):
-            stream.flush()
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+        sys.stderr.flush()
+        exit_now(exit_codes.DONE)
 
 
 def _state_refusal(options: Options) -> str:

@@ -33,6 +33,8 @@ class Output:
         """Whether a terminal may get coloured text."""
         self.last_step: Callable[[], None] | None = None
         """A callback that a subcommand sets to run just before the process exits."""
+        self.exits_quickly = False
+        """Whether the program may skip Python's slow shutdown after a success."""
         self.passes_code_on = False
         """Whether the exit code is that of a command which `exec` ran in a node.  If so, code 130
         is passed on as it is, instead of being treated as Ctrl-C in this process.

@@ -175,6 +175,7 @@ def load(
     needs_inputs: bool = True,
     provider: str | None = None,
     samples_grids: bool = False,
+    advises: bool = True,
     opener: Opener | None = None,
 ) -> Loading:
     """Read and validate a shape file.  Errors are returned in the result, not raised.
@@ -188,11 +189,13 @@ def load(
         needs_inputs: an unusable path in `inputs` or `env_file` is a fault, not just a notice.
         provider: the provider of the groups that name none.
         samples_grids: do not expand a large `matrix`.  The shape then lacks most of its tasks.
+        advises: look for probable mistakes.  Without that, the cautions are incomplete.
         opener: opens the file, as for `open`.
     """
     document = read_document(file, opener)
     document.is_from_options, document.default_provider = is_from_options, provider or ""
     document.samples_grids, document.may_take_over = samples_grids, starts
+    document.advises = advises
     loaded, files, nodes = None, list[str](), 0
     if document.tree is not None:
         document, checked = with_chosen_kinds(document, judge, _stored_kinds)

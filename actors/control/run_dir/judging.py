@@ -5,6 +5,7 @@ This module is slow to import, so clients import it only when they need it.
 
 import os
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -128,15 +129,13 @@ class StartJudge:
         except RequestRefused as refusal:
             self.warnings.append(f"results are only partly checked for changes: {refusal}")
             return None
-        loading = load(file, provider=provider, opener=opener)
+        read = partial(load, file, provider=provider, advises=False, opener=opener)
+        loading = read()
         if loading.faults:
             cause = "the shape file has a fault, so results are only partly checked for changes"
             self.warnings.append(printable(f"{cause}: {loading.faults[0]}"))
         # Missing data must not hide an edit of the command.
-        return (
-            loading.loaded
-            or load(file, provider=provider, needs_inputs=False, opener=opener).loaded
-        )
+        return loading.loaded or read(needs_inputs=False).loaded
 
 
 def _is_among_outputs(project: Path) -> bool:

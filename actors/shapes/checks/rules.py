@@ -75,9 +75,11 @@ def judge_groups(document: Document, checked: Checked) -> None:
         _judge_join_after(document, path, group)
         judge_shell(document, path, group)
         judge_matrix(document, path, group)
-        judge_hidden_failures(document, path, group)
-        judge_launcher(document, path, group)
-    judge_imports(document, checked)
+        if document.advises:
+            judge_hidden_failures(document, path, group)
+            judge_launcher(document, path, group)
+    if document.advises:
+        judge_imports(document, checked)
     _judge_names(document, checked.texts["group_id"])
     first: dict[str, Path] = {}
     for path, name in checked.texts["group_id"].items():
@@ -131,6 +133,8 @@ def _judge_texts(document: Document, texts: Mapping[Path, str], lenient: Collect
             _judge_reference(document, path, text)
         elif not in_env and name == "join_token_ref" and text:
             _judge_secret(document, path, text)
+        elif not document.advises:
+            continue
         elif (
             above[-1:] not in (["inputs"], ["task_inputs"], ["scalars"])
             and value_without_secrets(texts, path) != text

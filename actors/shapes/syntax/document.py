@@ -56,6 +56,8 @@ class Document(Struct, dict=True):
     """Whether the file is read for a start, which takes over the file's run if there is one."""
     samples_grids: bool = False
     """Whether a large `matrix` is checked by a sample of its rows, which no run may start from."""
+    advises: bool = True
+    """Whether anyone reads the cautions.  If not, slow checks that find no fault are skipped."""
     grid_sizes: dict[Path, int] = {}
     """The true number of tasks of each group whose `matrix` was sampled."""
     matrix_files: dict[Path, MatrixFiles] = {}
@@ -115,6 +117,8 @@ class Document(Struct, dict=True):
 
     def has_fault(self, path: Path) -> bool:
         """Return whether a fault was found at this key path or below it."""
+        if not self.faults:  # Formatting a path hides its secrets, which is slow the first time.
+            return False
         where = format_path(path)
         return any(f"{fault.path}.".startswith((f"{where}.", f"{where}[")) for fault in self.faults)
 
