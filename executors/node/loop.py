@@ -68,7 +68,8 @@ class Loop:
         self.has_child_news = True
         """Whether a child may have ended.  SIGCHLD sets this, and whoever reaps may clear it."""
         self._watched: dict[tuple[int, int], Callable[[], object]] = {}
-        woken, wake = os.pipe()
+        self.own_descriptors = woken, wake = os.pipe()
+        """The ends of the pipe through which a signal ends a wait."""
         os.set_blocking(wake, False)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         self.watch(woken, lambda: os.read(woken, 4096))
@@ -98,6 +99,13 @@ class Loop:
     def forget(self, descriptor: int, events: int = _POLLIN) -> None:
         """Stop watching the descriptor.  Do this before closing it."""
         self._watched.pop((descriptor, events), None)
+
+    def forget_all(self) -> None:
+        """Drop all callbacks, so that the loop can serve another node."""
+        self.ticks.clear()
+        self.beats.clear()
+        woken = self.own_descriptors[0], _POLLIN
+        self._watched = {woken: self._watched[woken]}
 
     def run_until(self, holds: Callable[[], object], seconds: float = NEVER) -> bool:
         """Run the loop until `holds()` is true.  Return False if `seconds` pass first."""

@@ -221,13 +221,13 @@ def remove_flat(folder: str | os.PathLike[str], names: Collection[str] | None = 
     return True
 
 
-def close_inherited(but: int | None = None) -> None:
+def close_inherited(*but: int | None) -> None:
     """Close all descriptors except the standard streams and `but`.
 
     An inherited pipe or socket would otherwise block a process that waits for it to close.
     """
     with suppress(OSError):
-        for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, but}:
+        for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, *but}:
             with suppress(OSError):  # That of the listing is closed already.
                 os.close(descriptor)
 

@@ -57,9 +57,11 @@ def wake_on_input(descriptor: int) -> None:
     A request to stop the node is then handled even if somebody has suspended this process.
     """
     with suppress(AttributeError, OSError):  # Only Linux can.
-        fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGCONT)
-        fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
-        fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_ASYNC)
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+        if not flags & os.O_ASYNC:
+            fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGCONT)
+            fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_ASYNC)
 
 
 class Connection:
@@ -77,7 +79,6 @@ class Connection:
         self._loop, self._reads, self._writes, self._handle = loop, reads, writes, handle
         self._unread = b""
         self._beat: Beat | None = None
-        self._wakes = False
         self._heard_at = time.monotonic()
         os.set_blocking(reads, False)
         os.set_blocking(writes, False)
@@ -125,13 +126,7 @@ class Connection:
             beat.at = time.monotonic() + beat.step
             self._loop.beats.append(self._offer_beat)
         self._beat = beat
-        self.wake_on_input()
-
-    def wake_on_input(self) -> None:
-        """Make input on this connection resume the process if somebody has suspended it."""
-        if not self._wakes:
-            self._wakes = True
-            wake_on_input(self._reads)
+        wake_on_input(self._reads)
 
     def pause(self, is_paused: bool) -> None:
         """Pause or resume reading from the connection."""

@@ -47,10 +47,16 @@ DESCRIPTORS = struct.Struct("2i")
 
 NEW_MOUNTS, NEW_USERS, NEW_PIDS = 0x20000, 0x10000000, 0x20000000
 _SAME_PARENT = 0x8000
-_CLONE = {"x86_64": 56, "aarch64": 220, "riscv64": 220, "ppc64le": 120}
-"""The number of the `clone` system call on each architecture.  `clone3` has the same number
+_SYSTEM_CALLS = {
+    "x86_64": (56, 252),
+    "aarch64": (220, 31),
+    "riscv64": (220, 31),
+    "ppc64le": (120, 274),
+}
+"""The numbers of `clone` and `ioprio_get` on each architecture.  `clone3` has the same number
 everywhere, but containers and old kernels lack it.  Forks were tested on x86_64 only.
 """
+_IOPRIO_WHO_PROCESS = 1
 _ALL_AS_SLAVES = 0x4000 | 0x80000
 _NO_SUID_DEVICES_OR_PROGRAMS = 2 | 4 | 8
 _CAPABILITIES_V3 = 0x20080522
@@ -99,7 +105,8 @@ class _Forks:
         self._syscall, self._mount, self._capset = libc.syscall, libc.mount, libc.capset
         self._syscall.argtypes = [ctypes.c_long] * 6
         self._mount.argtypes = [*[ctypes.c_char_p] * 3, ctypes.c_ulong, ctypes.c_void_p]
-        self._clone = _CLONE[os.uname().machine if sys.maxsize > 2**32 else ""]
+        architecture = os.uname().machine if sys.maxsize > 2**32 else ""
+        self._clone, self._ioprio_get = _SYSTEM_CALLS[architecture]
         self._ids = os.geteuid(), os.getegid()
 
         # Find the memory from which /proc reads this process's arguments and environment.
@@ -143,6 +150,9 @@ class _Forks:
     def _mark(self, folder: bytes) -> None:
         self._shown[:] = (self._before_folder + folder).ljust(len(self._shown), b"\0")
 
+    def _io_priority(self) -> int:
+        return int(self._syscall(self._ioprio_get, _IOPRIO_WHO_PROCESS, 0, 0, 0, 0))
+
     def _become_keeper(self, folder: bytes, connection: int, log: int) -> NoReturn:
         self._mark(folder)
         try:
@@ -154,7 +164,7 @@ class _Forks:
             os.write(connection, ANSWER.pack(-(error.errno or errno.EINVAL)))
             os._exit(1)
         os.write(connection, ANSWER.pack(0))
-        keep_in_turn(self._mark)
+        keep_in_turn(self._mark, self._io_priority)
 
     def _furnish_namespaces(self) -> None:
         """Set up the new namespaces like `unshare --map-current-user --mount-proc --propagation

@@ -18,12 +18,13 @@ import sys
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.containment import Processes, find_prctl
+from cluster_reconciler.executors.node.keeper.connections import wake_on_input
 from cluster_reconciler.executors.node.keeper.keeper import Keeper
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, begin
 from cluster_reconciler.executors.node.keeper.logs import KEEPER_LOG, encoded
 from cluster_reconciler.executors.node.keeper.presence import OF_KEEPER
 from cluster_reconciler.executors.node.loop import STOP_SIGNALS, Loop
-from cluster_reconciler.executors.node.machine import boot_id, close_inherited, exit_code
+from cluster_reconciler.executors.node.machine import boot_id, close_inherited, exit_code, opened
 from cluster_reconciler.executors.node.stable_paths import move_out
 
 TYPE_CHECKING = False
@@ -50,54 +51,113 @@ def main() -> NoReturn:
     os._exit(0)
 
 
-def keep(spec: Spec, rest: bytes) -> int | None:
+def keep(spec: Spec, rest: bytes) -> None:
     """Run and supervise the node that `spec` describes, until the node has ended.
 
     The caller has read `spec` from its connection to the reconciler, and passes any bytes that it
     read too far as `rest`.
-
-    If this process can go on to run another node, return the connection's file descriptor.
-    Otherwise return None.
     """
-    prepare_process(spec)
-    return keep_next(spec, rest)
+    ThisProcess(spec).keep(spec, rest)
 
 
-def prepare_process(spec: Spec) -> None:
+class ThisProcess:
+    """Holds what a keeper's process sets up only once, however many nodes it keeps in turn."""
+
+    def __init__(self, spec: Spec) -> None:
+        """Prepare this process for its first node, and claim that node's folder."""
+        self.reads, self.writes = 0, 1
+        """The descriptors of the connection to the reconciler."""
+        self._has_released_stdio = False
+        _prepare_inheritance(spec)
+        self.claim(spec["folder"])
+        if spec["orphan_after"] > 0:  # The end of a login must not reach it.
+            with suppress(PermissionError):  # It has a session of its own already.
+                os.setsid()
+        self._processes = Processes(spec["folder"])
+        self._first_pid = self._processes.own_pid
+        self._parent = None
+        if self._processes.adopts and not self._processes.has_namespace:
+            self._parent = _fork_and_guard(self._processes)
+            self._processes = Processes(spec["folder"])
+        self.loop = Loop()
+
+    def claim(self, folder: str) -> None:
+        """Create a node's folder if necessary, make it the working directory, and lock it.  If that
+        fails, tell the reconciler why, and exit.
+        """
+        try:
+            if not os.path.isdir(work := os.path.join(folder, "work")):
+                for path in (folder, work):
+                    os.makedirs(os.path.realpath(path), 0o700, exist_ok=True)
+            os.chdir(folder)
+            lock = os.open("lock", os.O_RDWR | os.O_CREAT, 0o600)
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self._refuse(f"the node of {folder} runs already")
+        except OSError as error:
+            self._refuse(f"the node's folder cannot be written: {error}")
+
+    def keep(self, spec: Spec, rest: bytes) -> bool:
+        """Supervise the node whose folder has been claimed, until it has ended.  Return whether
+        this process can go on to another node.
+        """
+        try:
+            may_go_on = self._keep(spec, rest)
+        except BaseException:
+            self._processes.kill()
+            if self._has_released_stdio:
+                with suppress(OSError):  # A spare gets no log until it has something to write.
+                    _redirect(KEEPER_LOG, 2)
+            raise
+        if self._parent is not None and os.getppid() == self._first_pid:
+            os.kill(self._first_pid, signal.SIGCONT)  # It has to end too, even if it is paused.
+        return may_go_on
+
+    def _keep(self, spec: Spec, rest: bytes) -> bool:
+        loop = self.loop
+        OF_KEEPER.keeper_runs(loop)
+        is_first = not os.path.exists(LIFE_FILE)
+        obstacle = _use_stable_path(spec) if is_first else ""
+        if "life" in spec and (end := begin(spec["folder"], spec["life"])):
+            os.write(self.writes, b"\n" + encoded({"t": "ended", "end": end}))
+            return False
+        keeper = Keeper(spec, loop, self._processes, is_first=is_first)
+        keeper.attachment.listen()
+        if not self._has_released_stdio:  # Until here, `fork` reports errors on standard output.
+            self._has_released_stdio = True
+            self.reads, self.writes = os.dup(0), os.dup(1)
+            wake_on_input(self.reads)
+            _release_stdio()
+        first = keeper.attachment.connect(self.reads, self.writes)
+        first.unsent = b"\n"  # A login script may have left its line unfinished.
+        first.feed(rest)
+        if first.unsent:  # Otherwise it has gone out with the answer to the hello.
+            first.send()
+        if (owner := spec["owner_pidfd"]) is not None:
+            loop.once(owner, first.close)  # A fork of the reconciler may hold the connection open.
+        if self._parent is not None:
+            loop.watch(self._parent, sys.exit)
+        if obstacle:
+            keeper.complain(f"{obstacle}, so absolute paths in the job's checkpoints may be wrong")
+        keeper.live()
+        is_idle = first.is_open and not first.unsent and loop.stop_signal is None
+        return is_idle and keeper.was_brief()
+
+    def _refuse(self, reason: str) -> NoReturn:
+        os.write(self.writes, b"\n" + encoded({"t": "refused", "reason": reason}))
+        os._exit(1)
+
+
+def _prepare_inheritance(spec: Spec) -> None:
     """Set the descriptors, signals and limits of this process that its commands will inherit."""
     close_inherited(spec["owner_pidfd"])
+    if spec["owner_pidfd"] is not None:
+        os.set_inheritable(spec["owner_pidfd"], False)
     for number in _IGNORED:
         signal.signal(number, lambda _number, _frame: None)
     if spec["open_files"] is not None:
         hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (spec["open_files"], hard))
-
-
-def keep_next(spec: Spec, rest: bytes) -> int | None:
-    """Do what `keep` does, in a process that has called `prepare_process`."""
-    try:
-        _claim(spec["folder"])
-    except BlockingIOError:
-        _refuse(f"the node of {spec['folder']} runs already")
-    except OSError as error:
-        _refuse(f"the node's folder cannot be written: {error}")
-    if spec["orphan_after"] > 0:  # The end of a login must not reach it.
-        with suppress(PermissionError):  # It has a session of its own already.
-            os.setsid()
-    processes = Processes(spec["folder"])
-    first = processes.own_pid
-    parent = None
-    if processes.adopts and not processes.has_namespace:
-        parent = _fork_and_guard(processes)
-        processes = Processes(spec["folder"])
-    try:
-        connection = _keep(spec, rest, processes, parent)
-    except BaseException:
-        processes.kill()
-        raise
-    if parent is not None and os.getppid() == first:
-        os.kill(first, signal.SIGCONT)  # It has to end too, even if somebody has paused it.
-    return connection
 
 
 def warm_up() -> None:
@@ -133,64 +193,18 @@ def fork(work: Callable[[], object]) -> tuple[int, int]:
             os._exit(0)
 
 
-def read_spec() -> tuple[Spec, bytes]:
-    """Read a node's configuration from standard input.  Return it together with the bytes that were
+def read_spec(descriptor: int = 0) -> tuple[Spec, bytes]:
+    """Read a node's configuration from the descriptor.  Return it together with the bytes that were
     read beyond it, which include the reconciler's `Hello` message.
     """
     data = b""
     while data.count(b"\n") < 2:
-        data += os.read(0, 65536) or sys.exit("the input ended before the spec and the hello")
+        more = os.read(descriptor, 65536)
+        data += more or sys.exit("the input ended before the spec and the hello")
         while data.startswith(b'{"t":') and b"\n" in data:  # It was meant for the node before.
             data = data.partition(b"\n")[2]
     line, _, rest = data.partition(b"\n")
     return json.loads(line), rest
-
-
-def _refuse(reason: str) -> NoReturn:
-    os.write(1, b"\n" + encoded({"t": "refused", "reason": reason}))
-    os._exit(1)
-
-
-def _claim(folder: str) -> None:
-    """Create the node's folder if necessary, make it the working directory, and lock it until this
-    process exits.
-    """
-    if not os.path.isdir(work := os.path.join(folder, "work")):
-        for path in (folder, work):
-            os.makedirs(os.path.realpath(path), 0o700, exist_ok=True)
-    os.chdir(folder)
-    fcntl.flock(os.open("lock", os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-
-def _keep(spec: Spec, rest: bytes, processes: Processes, parent: int | None) -> int | None:
-    loop = Loop()
-    OF_KEEPER.keeper_runs(loop)
-    is_first = not os.path.exists(LIFE_FILE)
-    obstacle = _use_stable_path(spec) if is_first else ""
-    if "life" in spec and (end := begin(spec["folder"], spec["life"])):
-        os.write(1, b"\n" + encoded({"t": "ended", "end": end}))
-        return None
-    keeper = Keeper(spec, loop, processes, is_first=is_first)
-    keeper.attachment.listen()
-    connection = os.dup(0)
-    first = keeper.attachment.connect(connection, os.dup(1))
-    first.wake_on_input()
-    _release_stdio()
-    first.unsent = b"\n"  # A login script may have left its line unfinished.
-    first.feed(rest)
-    if first.unsent:  # Otherwise it has gone out with the answer to the hello.
-        first.send()
-    if (owner := spec["owner_pidfd"]) is not None:
-        # A fork of the reconciler may hold the connection open.
-        os.set_inheritable(owner, False)
-        loop.once(owner, first.close)
-    if parent is not None:
-        loop.watch(parent, sys.exit)
-    if obstacle:
-        keeper.complain(f"{obstacle}, so absolute paths in the job's checkpoints may be wrong")
-    keeper.live()
-    is_idle = first.is_open and not first.unsent and loop.stop_signal is None
-    return connection if is_idle and keeper.was_brief() else None
 
 
 def _use_stable_path(spec: Spec) -> str:
@@ -210,12 +224,14 @@ def _use_stable_path(spec: Spec) -> str:
 def _release_stdio() -> None:
     """Redirect the three standard streams to files, so that they do not keep an SSH channel
     open."""
-    flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NONBLOCK
-    for path, numbers in (os.devnull, (0, 1)), (KEEPER_LOG, (2,)):
-        opened = os.open(path, flags, 0o600)
-        for number in numbers:
-            os.dup2(opened, number)
-        os.close(opened)
+    _redirect(os.devnull, 0, 1)
+    _redirect(KEEPER_LOG, 2)
+
+
+def _redirect(path: str, *streams: int) -> None:
+    with opened(path, os.O_RDWR | os.O_CREAT | os.O_APPEND) as descriptor:
+        for stream in streams:
+            os.dup2(descriptor, stream)
 
 
 def _fork_and_guard(processes: Processes) -> int:

@@ -8,8 +8,9 @@ from subprocess import PIPE
 
 import pytest
 
+from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.node.machine import read
-from cluster_reconciler.executors.providers.process import Containment, kept, spares
+from cluster_reconciler.executors.providers.process import Containment, kept, sessions, spares
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import identify
 from cluster_reconciler.messages import EndCause
@@ -89,7 +90,15 @@ def test_a_supervisor_process_is_reused_only_for_a_task_of_the_same_group_with_t
 
 
 @pytest.mark.parametrize(
-    "change", ["renice -n 19 -p 1", "prlimit -p 1 --cpu=999", "mount -t tmpfs none $EMPTY"]
+    "change",
+    [
+        "renice -n 19 -p 1",
+        "ionice -c 3 -p 1",
+        "chrt --idle -p 0 1",
+        "prlimit -p 1 --cpu=999",
+        "echo 999 > /proc/1/oom_score_adj",
+        "mount -t tmpfs none $EMPTY",
+    ],
 )
 def test_a_supervising_process_is_not_reused_after_a_task_changed_its_os_settings(
     ground, tmp_path, change
@@ -101,6 +110,24 @@ def test_a_supervising_process_is_not_reused_after_a_task_changed_its_os_setting
     first = ran(ground, "n-0", change, env={"EMPTY": str(empty)})
 
     assert identify(first.pid) is None
+
+
+def test_a_signal_to_an_idle_supervising_process_does_not_end_the_next_task(ground):
+    first = ran(ground, "n-0")
+    os.kill(first.pid, signal.SIGTERM)
+
+    node = live(ground, 1, "true", name="n-1")
+
+    assert node.wait_end().is_success and keeper_of(node) == first
+
+
+def test_a_reused_supervising_process_that_fails_gives_its_error_as_the_reason(ground, monkeypatch):
+    first = ran(ground, "n-0")
+    monkeypatch.setattr(sessions, "encoded", lambda spec: encoded({**spec, "verify": 1}))
+
+    node = live(ground, 1, "true", name="n-1")
+
+    assert "TypeError" in node.wait_end().reason and keeper_of(node) == first
 
 
 def test_a_supervising_process_is_not_reused_after_an_exec_session(
