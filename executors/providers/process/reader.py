@@ -4,11 +4,9 @@ If a keeper was killed, it also kills the processes that the keeper has left.
 """
 
 import os
-import selectors
+import select
 import threading
-from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from time import monotonic, sleep
 
@@ -50,11 +48,14 @@ class Reader:
     """
 
     def __init__(self) -> None:
-        self._selector = selectors.DefaultSelector()
-        self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._selector.register(self._wake_read, selectors.EVENT_READ, self._take_fresh)
+        self._epoll = select.epoll()
+        self._handlers: dict[int, Callable[[], object]] = {}
+        """What to call when each watched descriptor becomes readable."""
+        self._wake_read, self._wake_write = os.pipe()
+        self._watch(self._wake_read, lambda: None)
         self.spares = Spares()
-        self._fresh: deque[Session] = deque()
+        self._fresh: list[Session] = []
+        """The sessions that were added since the thread's last pass."""
         self._heard: set[Session] = set()
         self._polled: set[Session] = set()
         """The sessions whose supervisor process must be polled for its exit, because it has no
@@ -75,7 +76,8 @@ class Reader:
         """Start reading messages from one more node's supervisor process.  Do not call this after
         `close`.
 
-        Raises RuntimeError if the reading thread cannot be started.  The next call tries again.
+        Raises OSError, or RuntimeError if the reading thread cannot be started.  The next call
+        tries again.
         """
         with self._lock:
             assert not self._closing, "nobody is heard any more"
@@ -83,8 +85,17 @@ class Reader:
                 thread = threading.Thread(target=self._run, name="process-node-reader", daemon=True)
                 thread.start()
                 self._thread = thread
+            # The thread needs no waking: it learns of the session with the keeper's first message.
+            keeper = session.keeper
             self._fresh.append(session)
-            self._wake()
+            try:
+                self._watch(keeper.connection.fileno(), partial(self._hear, session))
+                if keeper.exited is not None:
+                    self._watch(keeper.exited, partial(self._ended.append, session))
+            except OSError:
+                self._unwatch(keeper.connection.fileno(), keeper.exited)
+                self._fresh.remove(session)
+                raise
 
     def close(self, seconds: float) -> None:
         """Stop the reading thread, and wait up to `seconds` for it.  It is safe to call
@@ -94,30 +105,34 @@ class Reader:
             if self._closing:
                 return
             self._closing = True
-            self._wake()
+            os.write(self._wake_write, b"x")
             thread = self._thread
         if thread is None:
             self._let_go()
         elif thread is not threading.current_thread():
             thread.join(seconds)
 
-    def _wake(self) -> None:
-        with suppress(BlockingIOError):  # The pipe is full, so the thread will wake up anyway.
-            os.write(self._wake_write, b"x")
+    def _watch(self, descriptor: int, handle: Callable[[], object]) -> None:
+        self._epoll.register(descriptor, select.EPOLLIN)
+        self._handlers[descriptor] = handle
 
     def _run(self) -> None:
         while not self._closing:
-            until_count = self._count_at - monotonic() if self._beating or self.spares else None
-            timeout = POLL_SECONDS if self._polled else until_count
+            timeout = POLL_SECONDS if self._polled else max(0.0, self._count_at - monotonic())
             if len(self._beating) >= MANY and not self._has_news:
                 sleep(GATHER_SECONDS)
             self._has_news = False
-            for key, _ in self._selector.select(timeout):
-                self._contained(key.data)
+            events = self._epoll.poll(timeout)
+            if self._fresh:
+                self._take_fresh()
+            # All are looked up first, because a handler may free a number for another session.
+            for handle in filter(None, [self._handlers.get(number) for number, _ in events]):
+                self._contained(handle)
             for session in self._polled:
                 if session.keeper.process.poll() is not None:
                     self._ended.append(session)
-            self._contained(self._collect)
+            if self._ended:
+                self._contained(self._collect)
             if monotonic() >= self._count_at:
                 self._contained(self._count_beats)
         self._let_go()
@@ -150,29 +165,23 @@ class Reader:
             logger.error("a node's reports could not be read: {!r}", error)
 
     def _take_fresh(self) -> None:
-        os.read(self._wake_read, 4096)
-        while self._fresh:
-            session = self._fresh.popleft()
+        with self._lock:  # This waits until `add` watches all of their descriptors.
+            fresh, self._fresh = self._fresh, []
+        for session in fresh:
             self._heard.add(session)
             if session.is_kept:
                 self._beating.add(session)
-            keeper = session.keeper
-            read = partial(self._hear, session)
-            self._selector.register(keeper.connection, selectors.EVENT_READ, read)
-            if keeper.exited is None:
+            if session.keeper.exited is None:
                 self._polled.add(session)
-            else:
-                seen = partial(self._ended.append, session)
-                self._selector.register(keeper.exited, selectors.EVENT_READ, seen)
 
     def _read(self, session: Session) -> bool:
         """Read once from the connection to the node's supervisor, and return whether more data may
         be available.
         """
-        if not self._is_watched(session.keeper.connection.fileno()):
+        if (connection := session.keeper.connection.fileno()) not in self._handlers:
             return False
         try:
-            data = os.read(session.keeper.connection.fileno(), READ_BYTES)
+            data = os.read(connection, READ_BYTES)
         except BlockingIOError:
             return False
         except ConnectionResetError:  # The keeper has ended without reading all that we sent.
@@ -181,7 +190,7 @@ class Reader:
             self._has_news |= len(data) > BEATS_BYTES
             session.feed(data)
             return True
-        self._selector.unregister(session.keeper.connection)  # Its end is noticed separately.
+        self._unwatch(connection)  # Its end is noticed separately.
         return False
 
     def _hear(self, session: Session) -> None:
@@ -193,7 +202,7 @@ class Reader:
         if not (self._read(session) and session.has_left_node):
             return
         if session.may_hand_on() and self.spares.has_room():
-            self._unwatch(session)
+            self._unwatch(session.keeper.connection.fileno(), session.keeper.exited)
             self.spares.add(session.keeper.hand_on(), session.kind, session.directory)
             self._ended.append(session)
         else:
@@ -205,8 +214,7 @@ class Reader:
         """
         ended = dict.fromkeys(self._ended)
         self._ended.clear()
-        if ended:
-            collect_left()
+        collect_left()
         for session in ended:
             self._contained(partial(self._read_the_rest, session))
         torn = [session.directory for session in ended if not session.clean]
@@ -229,26 +237,19 @@ class Reader:
         self._heard.discard(session)
         self._polled.discard(session)
         self._beating -= {session}
-        self._unwatch(session)
+        self._unwatch(session.keeper.connection.fileno(), session.keeper.exited)
         session.keeper.release()
 
-    def _unwatch(self, session: Session) -> None:
-        for watched in (session.keeper.connection.fileno(), session.keeper.exited):
-            if watched is not None and self._is_watched(watched):
-                self._selector.unregister(watched)
-
-    def _is_watched(self, descriptor: int) -> bool:
-        """Return whether the descriptor is registered with the selector.
-
-        It is looked up by number, because a failed lookup of a socket object costs system calls.
-        """
-        return descriptor >= 0 and descriptor in self._selector.get_map()
+    def _unwatch(self, *descriptors: int | None) -> None:
+        for descriptor in descriptors:
+            if descriptor is not None and self._handlers.pop(descriptor, None):
+                self._epoll.unregister(descriptor)
 
     def _let_go(self) -> None:
         for session in (*self._fresh, *self._heard):
             self._forget(session)
         self.spares.end(ends_all=True)
-        self._selector.close()
+        self._epoll.close()
         with self._lock:  # The thread can see `_closing` before `close` has written to the pipe.
             os.close(self._wake_read)
             os.close(self._wake_write)

@@ -89,6 +89,9 @@ def unshare_command(*, own_proc: bool = True) -> tuple[str, ...] | None:
 
 
 _connections: WeakSet[socket.socket] = WeakSet()
+_CLOSED = socket.socket(socket.AF_UNIX)
+"""The connection of a handle whose keeper has gone on to another task."""
+_CLOSED.close()
 
 
 def _close_in_a_fork() -> None:
@@ -193,11 +196,9 @@ class KeeperProcess:
         behaves as if the process had exited.
         """
         with self._writing:
-            later, old = copy.copy(self), self.connection
-            later.connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM, 0, old.detach())
-            later.connection.settimeout(WRITE_SECONDS)
+            later = copy.copy(self)
             later._writing = threading.Lock()
-            _connections.add(later.connection)
+            self.connection = _CLOSED
             self.process, self.exited = Fork(self.process.pid, code=0), None
         return later
 
