@@ -3,7 +3,8 @@
 `folder` is the node's own folder, which has the records below.  `work` is where its command starts.
 
     begun                    dated to the first command's start; older files are not its results
-    outputs.json             the declared outputs, and whether they were fetched since the start
+    outputs.json             the declared outputs, and whether they were fetched since the start;
+                             a local node without any has no such file
     found.json               with a `workdir`: the files that the outputs matched before the start
 
 Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
@@ -588,10 +589,12 @@ def _declares_nothing(folder: str) -> bool:
     The summary file that the reconciler adds to a job's outputs by itself does not count.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
-    if paths is None or len(paths) > 1 or not _has_succeeded(folder):
-        return False
     life = read_life(folder)
-    return bool(life and life.get("may_end") and not {*paths} & {*life.get("results", paths)})
+    if not (life and life.get("may_end") and _has_succeeded(folder)):
+        return False
+    if paths is None:
+        return life.get("results") == []
+    return len(paths) <= 1 and not {*paths} & {*life.get("results", paths)}
 
 
 def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:
@@ -664,10 +667,8 @@ def left_behind(folder: str, work: str, most: int = NAMED_MAX) -> list[str]:
 
     This never raises, and examines at most 100 000 files.
     """
-    with suppress(OSError), os.scandir(work) as entries:
-        if next(entries, None) is None:
-            return []
-    return _made(folder, work, most, with_made(folder, work, _declared(folder)["paths"]))
+    outputs = _declared(folder)["paths"]
+    return _made(folder, work, most, outputs, with_made(folder, work, outputs))
 
 
 def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
@@ -689,7 +690,7 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
             for path in brought(folder, "inputs")
             if not any(covers(glob, path) for glob in outputs)
         )
-        made = {*put_back, *_made(folder, work, 100_000, ())}
+        made = {*put_back, *_made(folder, work, 100_000, _declared(folder)["paths"], ())}
         for path in (path for path in made if not f"{path}/".startswith(inputs)):
             with suppress(OSError):
                 info = os.lstat(os.path.join(work, path))
@@ -702,11 +703,13 @@ def with_made(folder: str, work: str, paths: Sequence[str]) -> list[str]:
     return outputs
 
 
-def _made(folder: str, work: str, most: int, safe: Sequence[str]) -> list[str]:
+def _made(
+    folder: str, work: str, most: int, outputs: Sequence[str], safe: Sequence[str]
+) -> list[str]:
     created: list[str] = []
     with suppress(OSError):
-        begun, patterns = os.stat(os.path.join(folder, BEGUN)).st_mtime, _declared(folder)["paths"]
-        patterns = [*patterns, ".call-modules/**/*.py"]  # `call.py` unpacks these for a function.
+        begun = os.stat(os.path.join(folder, BEGUN)).st_mtime
+        patterns = [*outputs, ".call-modules/**/*.py"]  # `call.py` unpacks these for a function.
         known = {*brought(folder, "code"), *brought(folder, "inputs"), *safe}
         known.update(map(os.path.normpath, os.fsdecode(_read(folder, BEGUN)).split("\0")))
         prefix = len(os.path.join(work, ""))

@@ -21,7 +21,7 @@ from msgspec import Struct
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.node.containment import KILL_S
 from cluster_reconciler.executors.node.files import is_worth_keeping, left_behind, owes_outputs
-from cluster_reconciler.executors.node.machine import boot_id, own_pid, remove_flat
+from cluster_reconciler.executors.node.machine import boot_id, names_in, own_pid, remove_flat
 from cluster_reconciler.executors.node.stable_paths import LINK, find_work, move_back
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, brought
 from cluster_reconciler.executors.node.trust import make_private
@@ -106,6 +106,14 @@ def _remove_empty_work(path: Path) -> bool:
     return False
 
 
+def _remove_small_work(path: Path) -> bool:
+    """Delete the working folder in `path` if it has only a few files and no folder, and return
+    whether it was deleted.
+    """
+    names = names_in(f"{path}/work")
+    return len(names) < MANY_FILES and remove_flat(f"{path}/work", names)
+
+
 def _may_have_results(path: Path) -> bool:
     """Return whether the node in `path` owes outputs, or has made files that no output covers.
 
@@ -132,6 +140,7 @@ class LeaseDirectories:
         self.ended = EndedLogs(state_dir / "ended")
         self._instance = instance
         self._maker: tuple[float, ProcessIdentity, str, Hardware] | None = None
+        self._unused: dict[AttemptIdentity, LeaseRecord] = {}
         self._changing_runs = threading.Lock()
         """Keeps the removal of a run's last node from taking the directory of its next one."""
 
@@ -146,32 +155,45 @@ class LeaseDirectories:
         record there.
         """
         path = self.path(identity)
+        (owner, machine, parts), now = self._made_by(), datetime.now(UTC)
+        record = LeaseRecord(identity, owner, now, options, self._instance, machine, digest, parts)
         try:
-            self._make(path, identity, options, digest)
+            is_new = self._make_folder(path)
+            with contextlib.suppress(FileExistsError):
+                os.mkdir(f"{path}/work", 0o700)
+            self.write(path, record)
         except OSError:
             remove_tree(path)  # No listing would show half a lease.
             raise
+        if is_new:
+            self._unused[identity] = record
         return path
 
-    def _make(
-        self, path: Path, identity: AttemptIdentity, options: dict[str, str], digest: str
-    ) -> None:
+    def _make_folder(self, path: Path) -> bool:
+        """Create the folder and those above it.  Return False if it may have existed before."""
         try:
-            path.mkdir(exist_ok=True, mode=0o700)
+            os.mkdir(path, 0o700)
         except OSError:
             make_private(self.state_dir)
             # One by one, because `parents=True` would ignore the mode.
             with self._changing_runs:
                 for directory in (path.parent, path):
                     directory.mkdir(exist_ok=True, mode=0o700)
-        with contextlib.suppress(FileExistsError):
-            os.mkdir(f"{path}/work", 0o700)
-        (owner, machine, parts), now = self._made_by(), datetime.now(UTC)
-        record = LeaseRecord(identity, owner, now, options, self._instance, machine, digest, parts)
-        self.write(path, record)
+            return False
+        return True
+
+    def begin_use(self, identity: AttemptIdentity) -> LeaseRecord | None:
+        """Note that the node's directory is about to change.  Return its record if `create` has
+        just made it, so that it has nothing else, and otherwise None.
+        """
+        record = self._unused.pop(identity, None)
+        return (
+            record if record and os.path.lexists(f"{self.path(identity)}/identity.json") else None
+        )
 
     def write(self, path: Path, record: LeaseRecord) -> None:
         """Replace `identity.json` in the node directory `path`.  Raises OSError."""
+        self._unused.pop(record.identity, None)
         temporary = f"{path}/identity.json.{os.getpid()}"
         write_synced(temporary, os.O_CREAT | os.O_TRUNC, msgspec.json.encode(record))
         os.replace(temporary, f"{path}/identity.json")
@@ -243,25 +265,27 @@ class LeaseDirectories:
         """
         for directory in (path.parent, path):
             regain(directory)
-        refuse_mounts(path)
         lost, names = list[str](), set[str]()
         is_large = False
         if is_folder(path):
             is_moved = os.path.islink(f"{path}/{LINK}")
             if is_moved or not _remove_empty_work(path):
+                refuse_mounts(path)
                 if (is_moved or _may_have_results(path)) and not self._spare_outputs(path):
                     lost = left_behind(str(path), f"{path}/work")
-                is_large = _got_many_files(path)
             try:
                 names = set(os.listdir(path))
                 self.ended.keep(path, names)
             except OSError as error:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
+            if "identity.json" not in names:  # Another disk may hide the node's own files.
+                refuse_mounts(path)
             # The identity first: after an interruption, the rest does not count as a lease.
             remove_tree(path / "identity.json")
             names.discard("identity.json")
-            if "work" in names and not is_large and remove_flat(f"{path}/work"):
+            if "work" in names and _remove_small_work(path):
                 names.remove("work")
+            is_large = "work" in names and _got_many_files(path)
         is_gone = "work" not in names and remove_flat(path, names)
         if not (is_gone or remove_tree(path, is_large=is_large)):
             logger.warning("{}: its node is gone, but not all of its files can be removed", path)

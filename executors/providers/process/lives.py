@@ -76,14 +76,7 @@ class Lives:
         if verdict == "start":
             if session or start or (number > 1 and life.read_life(str(path))):
                 self._halt(identity, path)
-            try:
-                prepare()
-                self._sessions.start(path, context, spec, order)
-            except (OSError, ProviderError) as error:  # The folder may have checkpoints.
-                reason = f"its command cannot be started: {error}"
-                self._answer(context, LifeEnd(number, EndCause.START, reason))
-            else:
-                self._stopped.pop(identity, None)
+            self.launch(path, context, spec, order, prepare)
         elif not isinstance(verdict, str):
             if not (session or answered or self.is_stopped(identity)):
                 KeeperReports(context).take_unread(str(path))
@@ -95,6 +88,27 @@ class Lives:
             elif not self._sessions.attach(path, context, start):
                 lost = LifeEnd(number, EndCause.LOST, kept.why_ended(path, start))
                 self._answer(context, self._end(identity, path) or lost)
+
+    def launch(
+        self,
+        path: Path,
+        context: BootstrapContext,
+        spec: Spec,
+        order: kept.Order,
+        prepare: Callable[[], None],
+    ) -> None:
+        """Start the command as `start` does, in a directory that is known to have no process and no
+        record of this life.  The keeper checks the latter again.
+        """
+        self._followed.add(context.identity)
+        try:
+            prepare()
+            self._sessions.start(path, context, spec, order)
+        except (OSError, ProviderError) as error:  # The folder may have checkpoints.
+            reason = f"its command cannot be started: {error}"
+            self._answer(context, LifeEnd(spec["life"]["number"], EndCause.START, reason))
+        else:
+            self._stopped.pop(context.identity, None)
 
     def stop(self, identity: AttemptIdentity, path: Path, number: int) -> LifeEnd | None:
         """Stop the command of the node in the directory `path`.  Return how it ended, or None if no

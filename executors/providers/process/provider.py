@@ -315,6 +315,7 @@ class ProcessProvider:
         """End all processes of the node, then remove its directory.  Outputs that were not fetched
         are kept."""
         self._refuse_elsewhere(identity)
+        self._leases.begin_use(identity)
         path = self._leases.path(identity)
         session = self._sessions.get(identity)
         self._exec_sessions.end(identity)
@@ -463,7 +464,8 @@ class ProcessProvider:
         """
         self._sessions.refuse_if_closed()
         identity, path = context.identity, self._leases.path(context.identity)
-        record = self._local_record(identity, Disposition.ATTEMPT_ENDING)
+        unused = self._leases.begin_use(identity)
+        record = unused or self._local_record(identity, Disposition.ATTEMPT_ENDING)
         if record is None:
             raise ProviderError(f"the node's folder is gone: there is no {path}")
         earlier = self._sessions.get(identity)
@@ -473,7 +475,7 @@ class ProcessProvider:
         context = self._with_gpus(record, session, context)
         options = ProcessOptions.of(record.options)
         address = self._address or LOOPBACK
-        folder = WorkingFolder(path, options)
+        folder = WorkingFolder(path, options, is_unused=unused is not None)
 
         def prepare() -> None:
             copies = folder.gets_files(session)
@@ -499,7 +501,8 @@ class ProcessProvider:
                 OPEN_FILES.reserve(self._instance, identity, FILES_A_KEPT_NODE)
                 jobs = self._sessions.jobs
                 (jobs.add if is_job(session.boot) else jobs.discard)(identity)
-                self._lives.start(path, context, spec, order, prepare)
+                start = self._lives.start if unused is None else self._lives.launch
+                start(path, context, spec, order, prepare)
             elif not self._take_over(record, context, order):
                 prepare()
                 self._sessions.start(path, context, spec, order)
@@ -593,6 +596,7 @@ class ProcessProvider:
         earlier ones are rejected from now on, in case they arrive late.  See `RunsLives`.
         """
         self._refuse_elsewhere(identity)
+        self._leases.begin_use(identity)
         end_commands(str(self._leases.path(identity)), is_removed=False)
         try:
             return self._lives.stop(identity, self._leases.path(identity), life)

@@ -18,7 +18,7 @@ from cluster_reconciler.executors.named_inputs import excluded_from_copy, link_i
 from cluster_reconciler.executors.node import files
 from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.stable_paths import LINK
-from cluster_reconciler.executors.node.trees.delivery import INPUTS, deliver, delivered
+from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, deliver, delivered
 from cluster_reconciler.executors.node.trees.listing import Entry, Tree
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
@@ -56,8 +56,10 @@ class WorkingFolder:
     Methods raise OSError or ProviderError.
     """
 
-    def __init__(self, lease: Path, options: ProcessOptions) -> None:
+    def __init__(self, lease: Path, options: ProcessOptions, *, is_unused: bool = False) -> None:
+        """`is_unused` says that the node directory `lease` has no records of earlier starts."""
         self._lease, self._copy = str(lease), options.copy
+        self._is_unused = is_unused
         self.workdir = os.path.expanduser(options.workdir)
         """The user's existing folder in which the command runs, or "" if the node gets a folder of
         its own.
@@ -95,23 +97,30 @@ class WorkingFolder:
                 write_file(f"{self._lease}/{files.BEGUN}", b"", os.O_EXCL)
             return
         self.check()
-        self._unshare()
+        if not self._is_unused:
+            self._unshare()
         if life.code and not self.workdir:
-            if delivered(self._lease) != (name := os.path.basename(life.code)):
+            if self._delivered(CODE) != (name := os.path.basename(life.code)):
                 deliver(code.saved_tree(life.code), self._lease, self.path, name)
-        elif not delivered(self._lease):
+        elif not self._delivered(CODE):
             left_out = (*lifecycle.outputs, *filter(None, [lifecycle.outputs_to]))
             self._copy_as_it_is(
                 life.copy or self._copy, (*left_out, *excluded_from_copy(session.boot))
             )
         if self.workdir:  # It still has the files of `resumes`.
             life = replace(life, resumes="", shared=())
-        if life.has_inputs and not delivered(self._lease, INPUTS):
+        if life.has_inputs and not self._delivered(INPUTS):
             named = life.named_inputs
             own = self._to_copy(named, lifecycle.inputs) if lifecycle.matrix_files else {}
             link_in(self.path, {name: named[name] for name in named if name not in own})
             self._bring_inputs(life, own)
-        files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
+        if self._is_unused and not (lifecycle.outputs or life.is_setup):
+            write_file(f"{self._lease}/{files.BEGUN}", b"", 0)
+        else:
+            files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
+
+    def _delivered(self, kind: str) -> str:
+        return "" if self._is_unused else delivered(self._lease, kind)
 
     def relink(self, inputs: Mapping[str, str]) -> None:
         """Repair the broken links to the node's `inputs`, given as present paths by name."""

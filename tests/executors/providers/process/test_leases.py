@@ -71,6 +71,16 @@ def test_a_local_node_whose_folder_is_missing_can_be_destroyed_but_not_started(
     assert ground.destroy(node)
 
 
+def test_a_node_whose_folder_is_deleted_before_its_first_start_is_not_started(ground):
+    ground.create("other")
+    node = ground.create()
+
+    remove_tree(node.directory)
+
+    with pytest.raises(ProviderError, match="is gone: there is no"):
+        ground.bootstrap(node)
+
+
 def test_taking_the_run_lock_finishes_an_interrupted_removal_of_a_node_folder(ground):
     # Given a whole lease, and one whose removal was interrupted by a kill
     whole, half = ground.create(), ground.create(attempt=2)
@@ -320,6 +330,18 @@ def test_destroying_a_local_node_is_refused_while_its_folder_contains_a_mount_po
     assert (node.directory / "work" / "precious").exists()
     assert ground.listed() == [node.identity]
     assert ground.destroy(node)
+
+
+def test_a_disk_that_is_mounted_over_a_nodes_folder_keeps_its_files(ground, monkeypatch):
+    node = ground.create()
+    (node.directory / "identity.json").rename(node.directory / "precious")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(process_files, "mounts_at", lambda path: [str(path)])
+        with pytest.raises(ProviderError, match="unmount that first"):
+            ground.destroy(node)
+
+    assert (node.directory / "precious").exists()
 
 
 def test_mount_points_with_escaped_spaces_are_parsed_from_mountinfo(tmp_path, monkeypatch):
