@@ -119,7 +119,10 @@ def write(folder: str, origin: Origin, *, beside: str = "") -> None:
 
     If the folder is still at a temporary path, `beside` is its final path.
     """
-    record = msgspec.json.encode(as_text(msgspec.to_builtins(origin)))
+    try:
+        record = msgspec.json.encode(origin)
+    except UnicodeError:
+        record = msgspec.json.encode(as_text(msgspec.to_builtins(origin)))
     with suppress(OSError, AttributeError):
         return os.setxattr(folder, ATTRIBUTE, record)
     path = _file_of(folder, beside)

@@ -193,10 +193,10 @@ def _type_of_own_mount(path: str, facts: os.stat_result) -> str:
 
 
 def _is_listed(path: str) -> bool:
-    place = _without_links(path)
     entries = filter(os.path.isabs, os.environ.get(VARIABLE, "").split(os.pathsep))
     return any(
-        place == _without_links(entry) or _is_in(place, os.path.realpath(entry))
+        (place := _without_links(path)) == _without_links(entry)
+        or _is_in(place, os.path.realpath(entry))
         for entry in entries
     )
 
