@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TextIO
+from typing import TYPE_CHECKING, TextIO
 
 from loguru import logger
 
@@ -19,9 +19,13 @@ from cluster_reconciler.executors.log import logger as ours
 from cluster_reconciler.executors.patterns import lazy_pattern
 from cluster_reconciler.executors.providers.state_dir import private
 
+if TYPE_CHECKING:
+    from loguru import Message
+
 KEPT_MAX = 1024 * 1024
 _LEVELS = ("WARNING", "INFO", "DEBUG", "TRACE")
 _EVENTS = "cluster_reconciler.actors.runtime.host"
+_PROVIDERS = "cluster_reconciler.executors.providers."
 _TRACEBACK = lazy_pattern(r"(?ms):?\s*Traceback \(most recent call last\):.*^ .*?\n")
 """Matches a traceback, up to the line with the error message."""
 _FORMAT = "<dim>{time:HH:mm:ss}</dim> <level>{level: <8}</level> {message}"
@@ -67,10 +71,13 @@ def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
         restore_log()
 
 
-def keep_log(path: Path, options: Options) -> None:
+def keep_log(path: Path, options: Options, note: Callable[[str], object] = bool) -> None:
     """Also write this process's log messages to the file at `path`.
 
     The file is rotated at `KEPT_MAX` bytes, and one older file is kept.
+
+    `note` is called with each warning that a provider logs.  Such warnings say which files were
+    kept or deleted, and would go unseen on a background run's stderr.
     """
 
     def append(text: str, _is_last: bool) -> None:
@@ -81,22 +88,25 @@ def keep_log(path: Path, options: Options) -> None:
                 if path.stat().st_size > KEPT_MAX:
                     path.replace(f"{path}.1")
 
-    sink = Writer(append, lambda _: None)
+    sink = _KeptLog(Writer(append, lambda _: None), note)
     level = _LEVELS[max(1, min(options.verbose, 3))]
     logger.add(sink, level=level, format=_FILE_FORMAT, diagnose=False, backtrace=False)
 
 
-def note_provider_warnings(note: Callable[[str], None]) -> None:
-    """Add a log handler that calls `note` with each warning that a provider logs.
+class _KeptLog:
+    """Serves both purposes of `keep_log` as one sink, because loguru is slow to add another."""
 
-    Such warnings say which files were kept or deleted, and would go unseen on a background run's
-    stderr.
-    """
-    logger.add(
-        lambda message: note(message.record["message"]),
-        level="WARNING",
-        filter="cluster_reconciler.executors.providers",
-    )
+    def __init__(self, file: Writer, note: Callable[[str], object]) -> None:
+        self._file = file
+        self._note = note
+        self.stop = file.stop
+
+    def write(self, message: "Message") -> None:
+        self._file.write(message)
+        record = message.record
+        is_of_provider = f"{record['name']}.".startswith(_PROVIDERS)
+        if is_of_provider and record["level"].no >= logger.level("WARNING").no:
+            self._note(record["message"])
 
 
 def restore_log() -> None:

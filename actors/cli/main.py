@@ -140,7 +140,9 @@ def _with_spare(
 ) -> int:
     """Call the subcommand with a spare process at hand, which runs the reconciler if needed."""
     from cluster_reconciler.actors.control.client import launch, spare  # noqa: PLC0415  # slow
+    from cluster_reconciler.executors.redaction import secret_words  # noqa: PLC0415  # slow
 
+    secret_words.words_without_secrets(["a"])  # Compiles, once, patterns that both processes use.
     if order := spare.fork():
         return run_in_fork(launch.service_words(*order))
     # Python's own shutdown would copy every page that this process shares with the reconciler.

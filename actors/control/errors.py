@@ -60,3 +60,7 @@ class CommandFailed(ControlError):
     def __init__(self, text: str, result: "ExecResult") -> None:
         super().__init__(text)
         self.result = result
+
+
+class RunKept(RequestRefused):
+    """Raised when a run cannot be locked because another reconciler is managing it."""

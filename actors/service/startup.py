@@ -9,27 +9,9 @@ from cluster_reconciler.actors.reports.status import ClusterStatus
 from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.service.status_view import awaited_nodes
 from cluster_reconciler.messages import ClusterShape
-from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 from cluster_reconciler.messages.codes import AT_SCHEDULER, FOR_GPUS
 
-ONCE_TIMEOUT = timedelta(minutes=10)
 QUEUE_POLL_S = 5.0
-
-
-def once_timeout(shape: ClusterShape) -> timedelta:
-    """Return how long `up --once` and `up -d` wait by default for the nodes to start.
-
-    This is ten minutes, plus the slowest group's time for setup and readiness checks.
-    """
-    longest = timedelta(0)
-    for boot in (group.boot for group in shape.groups if group.count):
-        setup = (
-            boot.lifecycle.time_to_set_up
-            if boot.lifecycle and boot.lifecycle.setup_line
-            else timedelta(0)
-        )
-        longest = max(longest, time_to_verify(boot) + time_to_get_ready(boot) + setup)
-    return ONCE_TIMEOUT + longest
 
 
 class TimeLimit:

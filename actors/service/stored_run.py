@@ -19,7 +19,7 @@ from cluster_reconciler.actors.control.api.jobs import with_rows_of
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.connection import damaged
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
-from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.errors import RequestRefused, RunKept
 from cluster_reconciler.actors.control.run_dir import projects
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.folder import (
@@ -59,10 +59,6 @@ from cluster_reconciler.messages.lives import Move
 from cluster_reconciler.messages.vacancies import Vacancies
 
 BACKGROUND_UNATTENDED = timedelta(hours=1)
-
-
-class RunKept(RequestRefused):
-    """Raised when a run cannot be locked because another reconciler is managing it."""
 
 
 class StoredRun:

@@ -21,6 +21,7 @@ from cluster_reconciler.actors.control.api.costs import billing_text, unattended
 from cluster_reconciler.actors.control.api.jobs import NOTHING_TO_RUN, warm_machines
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
 from cluster_reconciler.actors.control.client.repeated_failures import Failures
+from cluster_reconciler.actors.control.client.waiting import once_timeout
 from cluster_reconciler.actors.control.errors import BudgetUsedUp, ControlError
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
@@ -41,7 +42,7 @@ from cluster_reconciler.actors.service.start_cluster import (
     start_for_up,
     store_of,
 )
-from cluster_reconciler.actors.service.startup import TimeLimit, once_timeout
+from cluster_reconciler.actors.service.startup import TimeLimit
 from cluster_reconciler.actors.service.status_view import summary
 from cluster_reconciler.actors.service.verdicts import judged
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape

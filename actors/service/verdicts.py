@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from functools import cache
 from itertools import chain, repeat
 from types import MappingProxyType
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,7 +16,6 @@ from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outp
 from cluster_reconciler.actors.records.contents import Checker
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
-from cluster_reconciler.actors.runtime.cluster import RunningCluster
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.decider import Life, ManagedNode
 from cluster_reconciler.executors import origins
@@ -25,6 +24,9 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId
 from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, wanted_in
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
+
+if TYPE_CHECKING:  # The command `up -d` needs this module, but no runtime.
+    from cluster_reconciler.actors.runtime.cluster import RunningCluster
 
 
 class _Batch(Struct, frozen=True):
@@ -38,7 +40,7 @@ class _Batch(Struct, frozen=True):
 
 def judged(
     status: RunStatus,
-    cluster: RunningCluster,
+    cluster: "RunningCluster",
     fingerprinter: Fingerprinter,
     file: LoadedShape,
     nodes: Mapping[LogicalNodeId, ManagedNode] = MappingProxyType({}),
@@ -203,7 +205,7 @@ def with_assessment(status: RunStatus, assessment: Assessment) -> RunStatus:
 
 
 def stale_steps(
-    cluster: RunningCluster, shape: ClusterShape, repeated: Collection[str]
+    cluster: "RunningCluster", shape: ClusterShape, repeated: Collection[str]
 ) -> list[str]:
     """Return the jobs whose results would be outdated by rerunning the jobs in `repeated`."""
     wanted = wanted_in(shape)

@@ -3,11 +3,10 @@
 from collections.abc import Callable, Mapping
 
 from cluster_reconciler.actors.control.client.selection import hint, id_taken, start_hint
-from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused
+from cluster_reconciler.actors.control.errors import BudgetUsedUp, RequestRefused, RunKept
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, is_command
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.service.run_identity import is_of_another_project
-from cluster_reconciler.actors.service.stored_run import RunKept
 from cluster_reconciler.actors.start.last_run import LastRun
 from cluster_reconciler.actors.start.table import Fact, StartRefusal, Way
 from cluster_reconciler.actors.system.text import counted

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
 from cluster_reconciler.actors.control.client.connection import Connection
 from cluster_reconciler.actors.control.client.run import Run
 from cluster_reconciler.actors.control.client.selection import current_directory, hint
+from cluster_reconciler.actors.control.client.waiting import once_timeout
 from cluster_reconciler.actors.control.errors import (
     BudgetUsedUp,
     ControlError,
@@ -35,7 +36,6 @@ from cluster_reconciler.actors.resume.progress import history_of
 from cluster_reconciler.actors.service.chosen_provider import load_for_run, remembered_provider
 from cluster_reconciler.actors.service.command_file import python_file
 from cluster_reconciler.actors.service.python_shape import PythonShape, Tables, content_of, keys_of
-from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.faults import Caution, Fault, Notice, ShapeFileError
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading
 from cluster_reconciler.actors.start.advice import end_it

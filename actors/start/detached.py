@@ -17,14 +17,13 @@ from cluster_reconciler.actors.control.api.reports import Quote, RunEvent, RunIn
 from cluster_reconciler.actors.control.client.connection import ANSWER_S
 from cluster_reconciler.actors.control.client.launch import Launch
 from cluster_reconciler.actors.control.client.run import Run
+from cluster_reconciler.actors.control.client.waiting import once_timeout
 from cluster_reconciler.actors.control.errors import NoAnswer, RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.actors.resume.refusals import checked_history
 from cluster_reconciler.actors.service import run_identity
-from cluster_reconciler.actors.service.startup import once_timeout
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.actors.start import idle_run
 from cluster_reconciler.actors.start.endings import ENDINGS, end_idle
 from cluster_reconciler.actors.start.last_run import LastRun, StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_table
@@ -155,6 +154,8 @@ class DetachedStart:
     def _reuse(self, last: LastRun) -> RunFolder | None:
         why_not: str | None = "the options need a new reconciler"
         if self._may_reuse:
+            from cluster_reconciler.actors.start import idle_run  # noqa: PLC0415  # slow
+
             why_not = idle_run.repeat(last, self._caller.note, self._agree)
         if why_not:
             end_idle(last, why_not)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.api.wording import ARGUMENTS
 from cluster_reconciler.actors.control.client.selection import current_directory, id_taken
-from cluster_reconciler.actors.control.errors import ControlError
+from cluster_reconciler.actors.control.errors import ControlError, RunKept
 from cluster_reconciler.actors.control.run_dir.archiving import archive
 from cluster_reconciler.actors.control.run_dir.controlled import why_not_at
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder, folders_with_id, runs_dir
@@ -38,7 +38,7 @@ from cluster_reconciler.actors.service.id_conflicts import OWN_ID, guarded
 from cluster_reconciler.actors.service.own_files import OwnFiles, PrivateFiles, output_event
 from cluster_reconciler.actors.service.run_identity import folder_of
 from cluster_reconciler.actors.service.start_cluster import begin_guarded, start_cluster, store_of
-from cluster_reconciler.actors.service.stored_run import RunKept, StoredRun
+from cluster_reconciler.actors.service.stored_run import StoredRun
 from cluster_reconciler.actors.shapes.checks.controller import ONLY_BY_UP
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, load_shape, run_id_of
 from cluster_reconciler.actors.start import program_run

@@ -190,8 +190,7 @@ class UpSession:
     def starting(self, folder: RunFolder | None) -> None:
         """Open the run's log file, and start the metrics server."""
         if folder is not None and self._options.service:
-            log.keep_log(folder.log, self._options)
-            log.note_provider_warnings(self._service.note_warning)
+            log.keep_log(folder.log, self._options, self._service.note_warning)
         if address := metrics_address(self._options):
             is_ending = self._service.is_ending
             self._metrics = serve_metrics(address, self._screen, self._port, is_ending=is_ending)

@@ -12,10 +12,10 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.metrics.address import MetricsAddress
 from cluster_reconciler.actors.runtime.errors import ClusterError
-from cluster_reconciler.actors.service.report import RunListener
 
 if TYPE_CHECKING:
     from cluster_reconciler.actors.metrics.collector import MetricsCollector
+    from cluster_reconciler.actors.service.report import RunListener
 
 
 def metrics_address(options: Options) -> MetricsAddress | None:
@@ -48,7 +48,7 @@ def print_address(
 
 
 def serve_metrics(
-    address: MetricsAddress, screen: RunListener, cleanup: ExitStack, *, is_ending: bool
+    address: MetricsAddress, screen: "RunListener", cleanup: ExitStack, *, is_ending: bool
 ) -> "MetricsCollector | None":
     """Start the metrics server, and return its collector.  Raises ClusterError if it cannot start.
 

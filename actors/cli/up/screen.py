@@ -21,7 +21,6 @@ from cluster_reconciler.actors.cli.formatting import drain_waits, event_line, no
 from cluster_reconciler.actors.cli.output import Output, as_json, fitted, harmless
 from cluster_reconciler.actors.cli.repeated_causes import RepeatedCauses
 from cluster_reconciler.actors.cli.results import comparison_hints, rerun_hint, result_text
-from cluster_reconciler.actors.cli.up.live_numbers import LiveNumbers
 from cluster_reconciler.actors.control.api.costs import (
     budget_advice,
     cost_line,
@@ -158,6 +157,7 @@ class UpScreen(RunListener):
             # It is the same terminal, so the same thread must write to it.
             before, self._prose = self._prose, self._data
             before.end(1.0)
+        from cluster_reconciler.actors.cli.up.live_numbers import LiveNumbers  # noqa: PLC0415
         from cluster_reconciler.actors.cli.up.live_view import LiveView  # noqa: PLC0415 - slow
 
         numbers = LiveNumbers(cluster, folder) if folder else None

@@ -38,10 +38,13 @@ from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.logs.segments import Cursor
 from cluster_reconciler.executors.durations import checked_timeout, duration
 from cluster_reconciler.executors.text import some
+from cluster_reconciler.messages import ClusterShape
+from cluster_reconciler.messages.boot import time_to_get_ready, time_to_verify
 from cluster_reconciler.messages.codes import AT_SCHEDULER, CORDONED, FOR_CAPACITY, Step, WaitKind
 
 KEPT_NAMED_MAX = 5
 WAIT = timedelta(minutes=10)
+ONCE_TIMEOUT = timedelta(minutes=10)
 BRIEF = timedelta(seconds=1)
 """A wait for nodes with this timeout or less prints no warnings.  Such short waits come from
 polling callers, which report the warnings themselves.
@@ -369,3 +372,19 @@ def _late_start(status: RunStatus, *, until_healthy: bool) -> NotReady:
     if until_healthy and status.on_trial and not late:
         return NotReady(f"the time is up; {waiting_text(status)}", status)
     return _late(late, status)
+
+
+def once_timeout(shape: ClusterShape) -> timedelta:
+    """Return how long `up --once` and `up -d` wait by default for the nodes to start.
+
+    This is ten minutes, plus the slowest group's time for setup and readiness checks.
+    """
+    longest = timedelta(0)
+    for boot in (group.boot for group in shape.groups if group.count):
+        setup = (
+            boot.lifecycle.time_to_set_up
+            if boot.lifecycle and boot.lifecycle.setup_line
+            else timedelta(0)
+        )
+        longest = max(longest, time_to_verify(boot) + time_to_get_ready(boot) + setup)
+    return ONCE_TIMEOUT + longest

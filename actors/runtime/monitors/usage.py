@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
-from statistics import fmean
 from typing import cast
 
 from msgspec import Struct
@@ -183,7 +182,7 @@ def _next(last: _Sample | None, new: Reading | None, now: float, *, is_at_work: 
     usage = NodeUsage(
         cpu,
         new.memory,
-        round(fmean(percents), 1) if percents else None,
+        round(sum(percents) / len(percents), 1) if percents else None,
         sum(memories) if memories else None,
         None if since is None else timedelta(seconds=round(now - since)),
     )

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster_reconciler import BootSpec, ReadyCheck
 from cluster_reconciler.actors.cli.main import main
-from cluster_reconciler.actors.service.startup import once_timeout
+from cluster_reconciler.actors.control.client.waiting import once_timeout
 from cluster_reconciler.actors.shapes.comparison import node_lines, plan_report
 from cluster_reconciler.actors.testing.words import cluster, group, shape
 from cluster_reconciler.actors.trace.checksums import effect_mark
