@@ -34,8 +34,10 @@ from cluster_reconciler.decider.transitions import fresh_node
 from cluster_reconciler.executors.picklable import PicklableError
 from cluster_reconciler.executors.synced import sync_folder, write_synced
 from cluster_reconciler.messages import (
+    BootSpec,
     ClusterShape,
     LeaseFacts,
+    Lifecycle,
     LogicalNodeId,
     LogicalNodeSpec,
     NodeAttemptId,
@@ -255,7 +257,7 @@ class _Written(Struct):
     """
 
     series: str
-    resting: tuple[StoredAttempt, ...]
+    resting: list[StoredAttempt]
     bytes_left: int
     shape: ClusterShape
 
@@ -277,31 +279,34 @@ def version_of(stored: Stored) -> int:
     instead of silently ignoring the fields that they do not know.
     """
     shape = stored.shape
-    boots = [g.boot for g in stored.shape.groups] + [spec.boot for spec in stored.specs.values()]
-    lifecycles = [boot.lifecycle for boot in boots if boot.lifecycle]
-    if any(lifecycle.matrix_files or lifecycle.matrix_table for lifecycle in lifecycles):
+    if shape.vacant:
+        of_shape = 7
+    elif shape.pinned or shape.cancelled or shape.extra_machines or shape.added_rows():
+        of_shape = 6
+    elif shape.rows:
+        of_shape = 5
+    else:
+        of_shape = 2 if shape.budget else 1
+    boots = [g.boot for g in shape.groups] + [spec.boot for spec in stored.specs.values()]
+    return max([of_shape, *map(_version_of_boot, boots)])
+
+
+def _version_of_boot(boot: BootSpec) -> int:
+    own = boot.lifecycle or Lifecycle()
+    if own.matrix_files or own.matrix_table or own.requirements:
         return 7
-    if shape.vacant or any(lifecycle.requirements for lifecycle in lifecycles):
-        return 7
-    if shape.pinned or shape.cancelled or shape.extra_machines or shape.added_rows():
+    if own.task_inputs or own.final_exit_codes:
         return 6
-    if any(lifecycle.task_inputs or lifecycle.final_exit_codes for lifecycle in lifecycles):
-        return 6
-    if stored.shape.rows or any(
-        lifecycle.checkpoints or lifecycle.checkpoint_every for lifecycle in lifecycles
-    ):
+    if own.checkpoints or own.checkpoint_every or own.reuse:
         return 5
-    if any(lifecycle.reuse for lifecycle in lifecycles):
+    if boot.env_file or own.inputs or own.setup_time:
         return 5
-    if any(boot.env_file for boot in boots) or any(e.inputs or e.setup_time for e in lifecycles):
-        return 5
-    if any(boot.before_stop for boot in boots):
+    if boot.before_stop:
         return 4
-    has_options = any(mount.options for boot in boots for mount in boot.mounts)
-    has_new_check = any(boot.ready and (boot.ready.http or boot.ready.port_step) for boot in boots)
-    if has_options or has_new_check or any(boot.stop_signal for boot in boots):
+    has_new_check = boot.ready and (boot.ready.http or boot.ready.port_step)
+    if has_new_check or boot.stop_signal or any(mount.options for mount in boot.mounts):
         return 3
-    return 2 if stored.shape.budget or any(boot.lifecycle or boot.shell for boot in boots) else 1
+    return 2 if boot.lifecycle or boot.shell else 1
 
 
 def decoded(content: bytes, name: object) -> Stored:
@@ -543,10 +548,26 @@ class RunStore:
 
     def write(self, stored: Stored) -> None:
         """Write the state so that a crash leaves either the old or the new one.  Raises OSError."""
+        self._written = None  # After a failure, nothing may be appended.
+        self._written = self._replace(stored)
+
+    @property
+    def can_append(self) -> bool:
+        """Return whether the last write was of a large state, and has succeeded."""
+        return self._written is not None
+
+    def append(self, change: Stored) -> None:
+        """Write a state whose `resting` has only the results that are new since the last write.
+
+        Call this only if `can_append`.  It is as safe as `write`.  Raises OSError.
+        """
         written, self._written = self._written, None  # After a failure the file is replaced.
-        if written is None or not self._append(stored, written):
-            written = self._replace(stored)
-        self._written = written
+        assert written is not None, "the earlier results are unknown"
+        written.resting += change.resting
+        if self._append(change, written):
+            self._written = written
+        else:
+            self.write(replace(change, resting=tuple(written.resting)))
 
     def begin_anew(self, *, is_last: bool = False) -> None:
         """Make the next write replace the whole state file instead of appending an update.
@@ -556,20 +577,19 @@ class RunStore:
         self._written, self._is_last = None, is_last
 
     def _append(self, stored: Stored, written: _Written) -> bool:
-        known = len(written.resting)
-        if written.bytes_left <= 0 or stored.resting[:known] != written.resting:
+        if written.bytes_left <= 0:
             return False
         is_new = (stored.shape.rows or written.shape.rows) and stored.shape is not written.shape
         if (added := _added_between(written.shape, stored.shape) if is_new else {}) is None:
             return False
-        change = replace(stored, shape=_without_rows(stored.shape), resting=stored.resting[known:])
-        line = encoded(replace(change, added=added), written.series)
+        change = replace(stored, shape=_without_rows(stored.shape), added=added)
+        line = encoded(change, written.series)
         try:
             self.path.stat()
             write_synced(self._changes, os.O_APPEND, line)
         except FileNotFoundError:  # Somebody has removed one of the two.
             return False
-        written.resting, written.bytes_left = stored.resting, written.bytes_left - len(line)
+        written.bytes_left -= len(line)
         written.shape = stored.shape
         return True
 
@@ -597,4 +617,4 @@ class RunStore:
             self._changes.unlink(missing_ok=True)
             return None
         os.truncate(self._changes, 0)
-        return _Written(series, stored.resting, 2 * len(content), stored.shape)
+        return _Written(series, [*stored.resting], 2 * len(content), stored.shape)

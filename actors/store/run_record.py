@@ -53,6 +53,8 @@ class StoredStateTracker:
         self._keys = 0
         self._attempts: dict[LogicalNodeId, StoredAttempt] = {}
         self._resting: dict[LogicalNodeId, StoredAttempt] = {}
+        self._new_resting: dict[LogicalNodeId, StoredAttempt] | None = {}
+        """What `_resting` has gained since the last write, or None if it has lost anything."""
         self._resting_specs: Counter[int] = Counter()
         """A reference count for each stored spec: the number of finished attempts that use it.  It
         lets a write drop unused specs without scanning all attempts.
@@ -151,11 +153,16 @@ class StoredStateTracker:
     ) -> None:
         if rested := self._resting.get(slot):
             self._resting_specs[rested.spec] -= 1
+            if not (self._new_resting and self._new_resting.pop(slot, None)):
+                self._new_resting = None
         for known in (self._attempts, self._resting, self._restarts, self.versions):
             known.pop(slot, None)
         if entry is not None:
             (self._resting if rests else self._attempts)[slot] = entry
-            self._resting_specs[entry.spec] += rests
+            if rests:
+                self._resting_specs[entry.spec] += 1
+                if self._new_resting is not None:
+                    self._new_resting[slot] = entry
             self.versions[slot] = self.version
             self._lost_outputs.pop(slot, None)  # An abandoned fetch may still have completed.
             if entry.life and type(entry.life.fetch) is NotFetched and not self._run[0].groups:
@@ -163,15 +170,21 @@ class StoredStateTracker:
         if restarts:
             self._restarts[slot] = restarts
 
-    def stored(self, *, is_last: bool = False) -> Stored:
-        """Return the content to write to the state file.
+    def take_new_resting(self) -> tuple[StoredAttempt, ...] | None:
+        """Return the results that are new since the last call, or None if an older one changed."""
+        new, self._new_resting = self._new_resting, {}
+        return None if new is None else tuple(new.values())
+
+    def stored(
+        self, resting: tuple[StoredAttempt, ...] | None = None, *, is_last: bool = False
+    ) -> Stored:
+        """Return the content to write to the state file, with the results `resting`, or else all.
 
         Each new machine for a node gets an attempt id from a counter.  The counter is saved with
         some headroom, so that ids handed out just before a crash are not reused.  Pass
         `is_last=True` for the final write, which saves the exact value.
         """
         attempts = (*map(self._billed, self._attempts.values()), *self._without_provider)
-        resting = tuple(self._resting.values())
         self._resting_specs = +self._resting_specs
         used = {attempt.spec for attempt in attempts} | self._resting_specs.keys()
         self._specs = {
@@ -195,7 +208,7 @@ class StoredStateTracker:
             attempts,
             specs,
             restarts,
-            resting=resting,
+            resting=tuple(self._resting.values()) if resting is None else resting,
             peers=dict(self._peers),
             spent=self._account.closed,
             used_up=self._account.used_up,
@@ -226,7 +239,7 @@ class StoredStateTracker:
     ) -> StoredAttempt:
         record, before = node.record, self._attempts.get(slot)
         life = node.life
-        if life is not None and life.runs and life.peers:
+        if life is not None and life.peers and life.runs:
             self._peers[record.group_id] = life.peers
         has_same_spec = life is None or (seen is not None and seen.record.desired is record.desired)
         if before is not None and before.attempt == node.attempt and has_same_spec:
@@ -246,18 +259,21 @@ class StoredStateTracker:
             node.addresses,
             node.started_at,
             node.trial_time,
-            life and replace(_lasting(life), next_at=self._pause_of(node, life)),
+            life and self._stored_life(node, life, seen, before),
             node.bill,
             cost=self._driver.costs.get(slot),
             values=record.desired.values,
             unusable=node.failed_rentals % RENTALS_MAX,  # A takeover ends the pause after those.
         )
 
-    def _pause_of(self, node: ManagedNode, life: Life) -> datetime | None:
-        """Return the time before which the next reconciler must not retry the node, if any."""
-        if not self._keeps_pauses:
-            return None
-        return max(filter(None, (life.next_at, node.retry.restart_at)), default=None)
+    def _stored_life(
+        self, node: ManagedNode, life: Life, seen: ManagedNode | None, before: StoredAttempt | None
+    ) -> Life | None:
+        """Return what is stored of `life`.  `before` is the entry of the earlier state `seen`."""
+        if self._keeps_pauses:
+            pause = max(filter(None, (life.next_at, node.retry.restart_at)), default=None)
+            return replace(_lasting(life), next_at=pause)
+        return before.life if before and seen and seen.life is life else _lasting(life)
 
     def _key(self, spec: LogicalNodeSpec) -> int:
         shared, known = shared_part(spec), self._specs.setdefault(spec.group_id, {})
@@ -274,5 +290,14 @@ def _lasting(life: Life) -> Life:
     retry time and download progress.
     """
     fetch = None if type(life.fetch) is Fetching else life.fetch
-    life = replace(life, peers=(), inputs=(), shared=(), unwatched_s=0)
-    return replace(life, next_at=None, fetch=fetch, fetched_most=0, stuck_since=None)
+    return replace(
+        life,
+        peers=(),
+        inputs=(),
+        shared=(),
+        unwatched_s=0,
+        next_at=None,
+        fetch=fetch,
+        fetched_most=0,
+        stuck_since=None,
+    )

@@ -167,13 +167,16 @@ class StoreWriter:
                 if (others := self._record.active - 1) > 0:
                     self._work.wait_for(lambda: self._is_closed, min(others * SHARE_S, SHARE_MAX_S))
                 is_last, version = self._is_closed, self._record.version
-                stored = self._record.stored(is_last=is_last)
-            if is_last:
-                self._store.begin_anew(is_last=True)
+                if is_last:
+                    self._store.begin_anew(is_last=True)
+                # Listing all results for each write would slow down a large sweep.
+                new = self._record.take_new_resting()
+                appends = new is not None and self._store.can_append
+                stored = self._record.stored(new if appends else None, is_last=is_last)
             self.before_write(stored)
             began = monotonic()
             try:
-                self._write(stored)
+                self._write(stored, appends=appends)
             except Exception as error:  # noqa: BLE001 - the next write must still come
                 with self._lock:
                     self._failed(getattr(error, "strerror", None) or repr(error))
@@ -186,9 +189,10 @@ class StoreWriter:
                     self._is_failing = False
                     self._warn(None)
 
-    def _write(self, stored: Stored) -> None:
+    def _write(self, stored: Stored, *, appends: bool) -> None:
         if self._aside is not None:
             with suppress(FileNotFoundError):
                 self._store.move_to(self._aside)
             self._aside = None
-        self._store.write(replace(stored, notes=self._store.notes.copy()))
+        write = self._store.append if appends else self._store.write
+        write(replace(stored, notes=self._store.notes.copy()))

@@ -1,37 +1,107 @@
-"""Nodes that wait for the state file at about the same time share one write."""
+"""What a sweep's writes of the state file cost: nodes share a sync, and old results are skipped."""
 
+import os
 import threading
-from unittest.mock import Mock
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock, patch
 
 import pytest
 
 from cluster_reconciler.actors.store import writer
+from cluster_reconciler.actors.store.file import RESTING_MANY, RunStore
+from cluster_reconciler.actors.store.first_state import first_state
+from cluster_reconciler.actors.store.run_record import StoredStateTracker
 from cluster_reconciler.actors.store.writer import StoreWriter
-from tests.kits.waiting import DEADLINE_S
+from tests.kits.decider.lives_kit import World, job
+from tests.kits.waiting import DEADLINE_S, NEVER_S, until
+
+RUNNING = [f"g-{RESTING_MANY + number}" for number in range(4)]
 
 
-@pytest.mark.parametrize(("active", "is_put_off"), [(1, False), (8, True)])
-def test_an_awaited_write_is_put_off_only_if_other_nodes_may_join_it(
-    monkeypatch, active, is_put_off
-):
-    # given a writer whose thread notes each pause that it takes
-    monkeypatch.setattr(writer, "replace", lambda stored, **_: stored)
-    store = Mock()
-    made = StoreWriter(store, Mock(version=1, active=active), None, Mock())
-    pauses = []
+class Sweep:
+    """A sweep with enough results for its state to be appended, and with the tasks `RUNNING`."""
+
+    def __init__(self, folder):
+        self.world = World(job(count=RESTING_MANY + len(RUNNING)))
+        self.world.exit(*(f"g-{number}" for number in range(RESTING_MANY)))
+        cluster = self.world.cluster
+        self.record = StoredStateTracker(cluster._driver, first_state(None, {}, cluster.desired))
+        self.store = RunStore(folder / "store.json")
+        self.writer = StoreWriter(self.store, self.record, None, Mock())
+        cluster._actor.changed = self.writer.look
+        self.writer.start()
+
+    def results_on_disk(self):
+        return {entry.node for entry in RunStore(self.store.path).read().resting}
+
+
+@pytest.fixture
+def sweep(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "GATHER_S", NEVER_S)
+    monkeypatch.setattr(writer, "WAIT_S", NEVER_S)
+    sweep = Sweep(tmp_path)
+    yield sweep
+    sweep.writer.close(DEADLINE_S)
+
+
+def test_tasks_that_end_one_shortly_after_another_share_one_sync(sweep, monkeypatch):
+    # given that no time passes during the writer's pause
+    has_paused, is_over = threading.Event(), threading.Event()
+    work = sweep.writer._work
 
     def wait_for(condition, seconds=None):
-        pauses.append(seconds)
-        return threading.Condition.wait_for(made._work, condition, seconds)
+        if seconds and seconds <= writer.SHARE_MAX_S:
+            has_paused.set()
+            condition, seconds = is_over.is_set, DEADLINE_S
+        return threading.Condition.wait_for(work, condition, seconds)
 
-    monkeypatch.setattr(made._work, "wait_for", wait_for)
+    monkeypatch.setattr(work, "wait_for", wait_for)
+    ending, waits = RUNNING[:3], []
 
-    # when somebody waits for a write
-    made.start()
-    before_the_write = pauses.copy()
-    made.close(DEADLINE_S)
+    # when each of three tasks ends, and waits for its result to be stored
+    with patch("os.fsync", wraps=os.fsync) as fsync, ThreadPoolExecutor(len(ending)) as threads:
+        for task in ending:
+            sweep.world.exit(task)
+            waits.append(threads.submit(sweep.writer.flush))
+            until(lambda: has_paused.is_set() and sweep.writer._awaited == sweep.record.version)
+        assert not any(wait.done() for wait in waits)
+        with work:
+            is_over.set()
+            work.notify()
 
-    # then the write waits for other nodes if there are any, but only briefly
-    assert store.write.called
-    brief = [pause for pause in before_the_write if pause and pause <= writer.SHARE_MAX_S]
-    assert bool(brief) == is_put_off
+    # then one sync has stored all three
+    assert fsync.call_count == 1
+    assert sweep.results_on_disk() >= {*ending}
+
+
+def test_a_write_is_not_put_off_for_the_only_node_with_a_machine(sweep, monkeypatch):
+    sweep.world.exit(*RUNNING[1:])
+    monkeypatch.setattr(writer, "SHARE_S", NEVER_S)
+    monkeypatch.setattr(writer, "SHARE_MAX_S", NEVER_S)
+
+    threading.Thread(target=sweep.writer.flush, daemon=True).start()
+
+    until(lambda: sweep.results_on_disk() >= {*RUNNING[1:]})
+
+
+def test_a_write_handles_only_the_new_results(sweep):
+    written = []
+    sweep.writer.before_write = written.append
+
+    for task in RUNNING:
+        sweep.world.exit(task)
+        sweep.writer.flush()
+
+    assert [entry.node for stored in written for entry in stored.resting] == RUNNING
+    assert len(sweep.results_on_disk()) == RESTING_MANY + len(RUNNING)
+
+
+def test_the_result_of_a_task_that_runs_again_leaves_the_state_file(sweep):
+    sweep.world.exit(RUNNING[0])
+    sweep.writer.flush()
+    before = sweep.results_on_disk()
+
+    sweep.world.order("restart", "g-0")
+    sweep.writer.flush()
+
+    assert sweep.results_on_disk() == before - {"g-0"}

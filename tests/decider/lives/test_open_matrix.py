@@ -228,7 +228,7 @@ def test_added_rows_are_appended_to_the_store_and_keep_their_numbers_after_damag
 
     for number in 200, 201:
         desired = with_tasks(desired, "g", {number: {"x": str(number)}})
-        store.write(Stored(desired.shape))
+        store.append(Stored(desired.shape))
 
     assert store.path.read_bytes() == whole and store.read() == Stored(desired.shape)
     changes.write_text(changes.read_text().replace('"200"', '"2oo"'))
