@@ -73,6 +73,10 @@ class JobRecords:
         self._nodes: dict[NodeGroupId, dict[LogicalNodeId, ManagedNode]] = {}
         """The last state of each job, including those that a shutdown has removed."""
         self._costs: dict[LogicalNodeId, float | None] = {}
+        self._settled: set[LogicalNodeId] = set()
+        """The jobs outside gangs whose success is recorded.  Neither the removal of a machine nor
+        the run's end changes such a record.
+        """
         self._steps: dict[str, EarlierStep] = {}
         self._has_observed = False
         self._outdated = frozenset(start.outdated)
@@ -180,11 +184,20 @@ class JobRecords:
         for node, cost in nodes:
             name = node.record.logical_node_id
             group = node.record.group_id
-            judged[name] = self._nodes.setdefault(group, {})[name] = node
+            known = self._nodes.setdefault(group, {})
+            if name in self._settled and not (
+                _is_same_try(known[name], node) and self._costs[name] == cost
+            ):
+                self._settled.remove(name)
+            judged[name] = known[name] = node
             self._costs[name] = cost
             if lifecycle_of(node).together and not life_of(node).runs:
                 groups.add(group)
-        judged |= self._take_added(desired)
+        added = self._take_added(desired)
+        judged |= added
+        self._settled.difference_update(added)
+        if desired is not self.desired:
+            self._settled.clear()
         if is_over or desired is not self.desired or not self._has_observed:
             self.desired = desired
             self._steps = {}
@@ -193,7 +206,8 @@ class JobRecords:
             groups = set(self._nodes)
         for group in groups:
             judged |= self._nodes[group]
-        for name, account in accounts_of(judged.values(), desired, until).items():
+        unsettled = [node for name, node in judged.items() if name not in self._settled]
+        for name, account in accounts_of(unsettled, desired, until).items():
             self._follow(judged[name], account, is_over=is_over)
 
     def _follow(self, node: ManagedNode, account: JobAccount, *, is_over: bool) -> None:
@@ -213,7 +227,9 @@ class JobRecords:
             self._keep_late_success(node)
             self._without_result(node, is_wanted=is_wanted, is_over=is_over)
         elif not owes_outputs(node) or (is_over and account.outcome == "failed"):
-            self._with_result(node, account, is_wanted=is_wanted)
+            self._with_result(job, node, account, is_wanted=is_wanted)
+            if account.outcome == "succeeded" and not lifecycle_of(node).together:
+                self._settled.add(name)
 
     def _keep_late_success(self, node: ManagedNode) -> None:
         """Record a success that a change has undone before it was collected."""
@@ -248,6 +264,7 @@ class JobRecords:
     def withdraw(self, spec: LogicalNodeSpec) -> None:
         """Record that a job's result no longer counts, because the job will run from scratch."""
         self._nodes.get(spec.group_id, {}).pop(spec.logical_node_id, None)
+        self._settled.discard(spec.logical_node_id)
         job = self.latest.get(task_key(spec.group_id, spec.logical_node_id, spec.values))
         if job and job.outcome in _FINAL:
             blank = self._blank(job.group, job.node, job.values)
@@ -265,10 +282,11 @@ class JobRecords:
             elif job and job.outcome == "skipped":  # It was skipped in an earlier start.
                 self.put(replace(job, outcome="stopped", cause=""))
 
-    def _with_result(self, node: ManagedNode, account: JobAccount, *, is_wanted: bool) -> None:
-        """Record that a job has succeeded or has finally failed."""
+    def _with_result(
+        self, job: JobRecord | None, node: ManagedNode, account: JobAccount, *, is_wanted: bool
+    ) -> None:
+        """Record that a job has succeeded or has finally failed.  `job` is its latest record."""
         life = life_of(node)
-        job = self.latest.get(_task_of(node))
         undone = self._by_id.get(job.replaces) if job and not job.began_at else None
         if undone and (life.version or self._is_of(undone, node)):
             if is_wanted:  # The change was taken back before the job ran again.
@@ -324,7 +342,10 @@ class JobRecords:
             ended_at = job.ended_at or self._to_wall_time(life.end.at)
             job = replace(job, ended_at=ended_at, exit_code=account.exit_code)
         runs_again = account.result is None and job.outcome != "cancelled"
-        job, home = _with_paths(job, without_success(node) if runs_again else node)
+        if runs_again and (afresh := without_success(node)) is not node:
+            job, home = _with_paths(job, afresh, account_of(afresh, None))
+        else:
+            job, home = _with_paths(job, node, account)
         # A job is recorded as cancelled while it still runs, so its end changes no outcome.
         has_ended = job.outcome != before.outcome or (
             job.outcome == "cancelled" and is_over and not (job.outputs or job.numbers)
@@ -446,6 +467,12 @@ def _task_of(node: ManagedNode) -> TaskKey:
     return task_key(spec.group_id, spec.logical_node_id, spec.values)
 
 
+def _is_same_try(old: ManagedNode, new: ManagedNode) -> bool:
+    """Return whether two states of a job differ only in what has become of its machine."""
+    has_same_spec = old.record.desired is new.record.desired
+    return has_same_spec and old.attempt == new.attempt and old.life == new.life
+
+
 def _secrets_of(node: ManagedNode) -> tuple[frozenset[str], bool]:
     """Return the job's secrets, and whether this process could read all of them."""
     boot = node.record.desired.boot
@@ -479,7 +506,7 @@ def _continued_from(
         before and before.began_at and lifecycle_of(node).checkpoints
     )
     is_on_machine = before and before.attempt == node.attempt and may_have_saved
-    if not (is_on_machine or any(map(os.path.lexists, (life.resumes, *life.shared)))):
+    if not (is_on_machine or any(map(os.path.lexists, filter(None, (life.resumes, *life.shared))))):
         return ()
     made = before.made_from if before else MadeFrom()
     last = Fingerprints(
@@ -495,13 +522,12 @@ def _continued_from(
     return made.checkpoint if last in made.checkpoint else (*made.checkpoint, last)
 
 
-def _with_paths(job: JobRecord, node: ManagedNode) -> tuple[JobRecord, str]:
+def _with_paths(job: JobRecord, node: ManagedNode, account: JobAccount) -> tuple[JobRecord, str]:
     """Fill in the relative paths of a job's fetched outputs and checkpoint.
 
     Return the record and the folder that those paths start from, which is "" if it has none.
     """
     life = life_of(node)
-    account = account_of(node, None)
     # `apply` may have changed `outputs_to` since the fetch.
     home = os.path.dirname(life.fetched_to) or lifecycle_of(node).outputs_to
     outputs = relative(account.outputs, home)

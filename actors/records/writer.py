@@ -51,12 +51,15 @@ class RecordFile:
         """
         if not self._unwritten:
             return
-        if not os.path.exists(self.path):
+        flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
+        try:
+            descriptor = os.open(self.path, flags, 0o666)
+        except FileNotFoundError:
             os.makedirs(os.path.dirname(self.path), exist_ok=True)
-            self._is_new = True
-        descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o666)
+            descriptor = os.open(self.path, flags, 0o666)
         try:
             size = os.fstat(descriptor).st_size
+            self._is_new |= not size
             lines = self._lines if size < max(self._size, 1) else self._unwritten
             start = next((line for line in lines.values() if isinstance(line, StartRecord)), None)
             # The last line is whole, so that an ended start does not depend on any other line.

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -56,6 +56,9 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.spec_changes import COPY
+
+_without_secrets = lru_cache(maxsize=256)(without_secrets)
+"""The search for secrets is slow, and the tasks of a group share their command and variables."""
 
 
 class Provenance:
@@ -418,10 +421,11 @@ class Provenance:
         `id_` identifies the download of those outputs.  The strings in `secrets` are masked.
         """
         record, spec = node.record, node.record.desired
+        lifecycle = lifecycle_of(node)
         workdir = spec.shape.options.get("workdir", "").removesuffix(SAME_FOLDER)
 
         def shown(text: str, name: str = "") -> str:
-            return references.mask(without_secrets(text, name), secrets)
+            return references.mask(_without_secrets(text, name), secrets)
 
         return Origin(
             ids=(id_,),
@@ -435,14 +439,14 @@ class Provenance:
             exit_code=life.exit_code,
             provider=spec.provider,
             image=spec.shape.image,
-            setup=shown(lifecycle_of(node).setup),
+            setup=shown(lifecycle.setup),
             command=shown(spec.boot.start_swactor_command),
             args=tuple(references.mask(w, secrets) for w in words_without_secrets(spec.boot.args)),
             env={
                 name: shown(self._value(value, life), name) for name, value in spec.boot.env.items()
             },
             env_file=spec.boot.env_file,
-            inputs=lifecycle_of(node).inputs,
+            inputs=lifecycle.inputs,
             count=life.size,
             values=spec.values,
             source=spec.shape.options.get(COPY) or workdir,

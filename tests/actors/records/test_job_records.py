@@ -1,0 +1,67 @@
+"""Which changes of a job that has succeeded still bear on its record."""
+
+from datetime import UTC, datetime
+from unittest.mock import Mock, patch
+
+import pytest
+from msgspec.structs import replace
+
+from cluster_reconciler.actors.records import job_records
+from cluster_reconciler.actors.records.format import StartRecord
+from cluster_reconciler.actors.records.job_records import JobRecords
+from cluster_reconciler.executors.origins import Origin
+from tests.kits.decider.lives_kit import World, job
+
+NOW = datetime.now(UTC)
+
+
+class Recorded:
+    """A job that has succeeded, and its records."""
+
+    def __init__(self):
+        self.world = World(job())
+        self.world.exit("g-0")
+        self.driver = self.world.cluster._driver
+        self.node = self.driver.state.nodes["g-0"]
+        origin = Origin(ids=(), run="r", run_id=7, node="g-0", attempt=1, fetched_at=NOW)
+        start = StartRecord(id="s", run="r", began_at=NOW)
+        self.records = JobRecords(
+            start, self.driver.desired, Mock(return_value=origin), lambda at: at
+        )
+        self.observe((self.node, None))
+        assert self.record.outcome == "succeeded"
+
+    def observe(self, *nodes, is_over=False):
+        self.records.observe(nodes, self.driver.desired, self.world.now, is_over=is_over)
+
+    @property
+    def record(self):
+        [record] = self.records.latest.values()
+        return record
+
+
+@pytest.fixture
+def done():
+    return Recorded()
+
+
+def test_a_success_is_not_worked_out_again_for_its_machine_or_at_the_end_of_the_run(done):
+    with patch.object(job_records, "_with_paths", wraps=job_records._with_paths) as work:
+        done.observe((replace(done.node), None))
+        done.observe(is_over=True)
+
+    assert not work.called
+
+
+def test_a_cost_that_is_known_only_after_the_success_is_recorded(done):
+    done.observe((done.node, 1.5))
+
+    assert done.record.cost == 1.5
+
+
+def test_an_edit_of_the_command_withdraws_the_recorded_success(done):
+    done.world.change(job(command="other"))
+
+    done.observe()
+
+    assert done.record.outcome != "succeeded"
