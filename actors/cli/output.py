@@ -164,8 +164,6 @@ def write_all(stream: TextIO, text: str) -> None:
     except (OSError, ValueError):  # The stream is in memory.
         stream.write(text)
         return
-    # A program on the same terminal may have made it non-blocking: long writes would fail.
-    os.set_blocking(descriptor, True)
     write_bytes(descriptor, text.encode(stream.encoding, "backslashreplace"))
 
 

@@ -348,8 +348,9 @@ class UpScreen(RunListener):
         output = self._output
         if self._view is not None:
             self._view.draw(text, is_last=is_last)
-        else:
+        elif text:
             output.data(text, end="")
+        else:
             output.look_for_reader()
         if output.failure is not None:
             raise output.failure
