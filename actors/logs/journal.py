@@ -242,6 +242,7 @@ class Journal:
         self._is_job = is_job
         self.fault: str | None = None
         self._folder, self._catch_up = folder, catch_up
+        self._output_root = str(folder / "output")
         self._lock = threading.Lock()
         """Guards the in-memory buffers.  It is never held during disk access."""
         self._events: list[RunEvent] = []
@@ -324,8 +325,9 @@ class Journal:
                 for event in events:
                     if event.kind == "restarted" and event.same_machine:
                         self._write_restart(event)
+                of_jobs = self._limit_of_jobs()
                 for (node, attempt), new in records.items():
-                    self._write_output(node, attempt, new)
+                    self._write_output(node, attempt, new, self._limit(node, of_jobs))
                     del self._unsaved[node, attempt]
                 self.fault = None
             except OSError as error:
@@ -352,12 +354,13 @@ class Journal:
         line = msgspec.json.encode(_Restart(attempt, event.at, life))
         append(folder / _LIVES, 0, [line], LIVES_PART)
 
-    def _write_output(self, node: str, attempt: int, records: list[_OutputRecord]) -> None:
-        folder = output_folder(self._folder, node)
+    def _write_output(
+        self, node: str, attempt: int, records: list[_OutputRecord], limit: _Limit
+    ) -> None:
+        folder = self._folder_of(node)
         position = self._position(node, attempt)
         lines: list[bytes] = []
         filled = position.filled
-        limit = self._limit(node)
         for record in records:
             if filled >= limit.part_size:
                 append_to_part(
@@ -370,9 +373,14 @@ class Journal:
         append_to_part(folder, attempt, position.part, lines, limit.attempts, limit.first_parts)
         position.filled = filled
 
-    def _limit(self, node: str) -> _Limit:
-        if not self._is_job(node):
-            return _Limit(OUTPUT_PART)
+    def _folder_of(self, node: str) -> str:
+        """Return the node's `output_folder` as text, which is far cheaper than a `Path`."""
+        return f"{self._output_root}/{log_name(node)}"
+
+    def _limit(self, node: str, of_jobs: _Limit) -> _Limit:
+        return of_jobs if self._is_job(node) else _Limit(OUTPUT_PART)
+
+    def _limit_of_jobs(self) -> _Limit:
         with suppress(OSError):
             disk = shutil.disk_usage(self._folder)
             if disk.free < min(FREE_MIN, disk.total // 10):
@@ -391,10 +399,10 @@ class Journal:
 
     def _stored_positions(self, node: str) -> dict[int, _Position]:
         positions: dict[int, _Position] = {}
-        if not os.path.exists(folder := output_folder(self._folder, node)):
+        if not os.path.exists(folder := self._folder_of(node)):
             return positions
-        size_of = self._limit(node).size_of
-        for part, _, kept in _latest_attempts(folder).pieces():
+        size_of = self._limit(node, self._limit_of_jobs()).size_of
+        for part, _, kept in _latest_attempts(Path(folder)).pieces():
             last = kept[-1]
             before = positions.get(kept[-1].attempt)
             filled = sum(map(size_of, kept), before.filled if before and before.part == part else 0)

@@ -23,7 +23,7 @@ to the end of that line.
 """
 
 
-def parts(folder: Path) -> list[tuple[int, int]]:
+def parts(folder: Path | str) -> list[tuple[int, int]]:
     """List the folder's rotated log files, which are named `SERIES.PART`, as pairs of those two
     numbers, oldest first.
     """
@@ -54,7 +54,7 @@ def append(folder: Path, series: int, lines: list[bytes], size: int) -> None:
 
 
 def append_to_part(
-    folder: Path,
+    folder: Path | str,
     series: int,
     part: int,
     lines: list[bytes],
@@ -92,7 +92,7 @@ def append_to_part(
         if file_series not in kept or (
             file_series == series and first_parts <= file_part < part - 1
         ):
-            (folder / f"{file_series}.{file_part}").unlink()
+            os.unlink(f"{folder}/{file_series}.{file_part}")
 
 
 class Cursor(Generic[T]):
