@@ -29,7 +29,7 @@ from cluster_reconciler.messages import (
     is_adopt_only,
     kind_of,
 )
-from cluster_reconciler.messages.ids import pool_of
+from cluster_reconciler.messages.pools import served_by
 from cluster_reconciler.messages.shape import NODES_MAX
 
 _ROUNDING = 1e-9
@@ -134,8 +134,9 @@ def slots_of(gate: Gate, shape: ClusterShape, next_attempt_id: NodeAttemptId) ->
     if gate[1] == CHANGE:
         return next(g.max_unavailable or 1 for g in shape.groups if g.group_id == gate[0])
     if gate[1] == PARALLEL:
-        named = (g for g in shape.groups if gate[0] in {g.group_id, pool_of(g.group_id)})
-        return max(named, key=lambda g: g.group_id == gate[0]).parallel or 2 * NODES_MAX
+        limits = {group.group_id: group.parallel for group in shape.groups}
+        name = NodeGroupId(gate[0])
+        return limits[name if name in limits else served_by(name)] or 2 * NODES_MAX
     limit = shape.limits.get(ProviderKind(gate[0]))
     return limit.in_flight if limit else DEFAULT_IN_FLIGHT
 

@@ -822,9 +822,15 @@ class Driver:
         self._outputs += self._history.events(node_id, old, node, self._now, cause)
         if old is None or node is None or node.life is old.life:
             return
-        if (assignment_of(old) is None) != (assignment_of(node) is None):
+        place = assignment_of(node)
+        if (assignment_of(old) is None) != (place is None):
             self._note_turn(old, node)
-        elif is_spoiled(node) and not is_spoiled(old) and (machine := machine_of(node, self.state)):
+        elif (
+            place
+            and place.spoiled
+            and not is_spoiled(old)
+            and (machine := machine_of(node, self.state))
+        ):
             # The machine and its bill will be gone when the task leaves.
             self._history.add_cost(node_id, cost_of_turn(machine, self._now))
 

@@ -59,8 +59,9 @@ class JobEnds:
 
     def _changed_from_outside(self, earlier: ExpandedShape) -> set[LogicalNodeId]:
         """Return the jobs that a new shape or the result of an earlier step may have ended."""
-        driver, desired, names = self._driver, self._desired, set[LogicalNodeId]()
-        names.update(added := desired.added_since(earlier))
+        driver, desired = self._driver, self._desired
+        added = desired.added_since(earlier)
+        names = set(added)
         is_edited = desired is not earlier and not added
         if is_edited:
             names.update(earlier.nodes.keys() - desired.nodes, earlier.stopped, desired.stopped)

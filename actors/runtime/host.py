@@ -154,8 +154,9 @@ class RuntimeHost:
             self.news.may_have_finished.set()
         else:
             self._subscriptions.publish(event)
-        if logger.wants("WARNING"):  # No event has a higher level.
-            self._log(event)
+        level = _LEVELS.get(event.kind, "INFO")
+        if logger.wants("WARNING" if event.kind in COUNTED else level):
+            self._log(event, level)
 
     def pass_done(self, generation: int, converged: bool) -> None:
         """Tell waiting threads the outcome of a reconcile pass: whether the nodes now match version
@@ -163,10 +164,7 @@ class RuntimeHost:
         """
         self.news.publish(generation, converged)
 
-    def _log(self, event: ClusterEvent) -> None:
-        level = _LEVELS.get(event.kind, "INFO")
-        if event.kind not in COUNTED and not logger.wants(level):
-            return  # Most events are steps, which many logs don't show.
+    def _log(self, event: ClusterEvent, level: str) -> None:
         text = self._folding.line(event)
         if text is None:
             return

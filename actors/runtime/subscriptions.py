@@ -93,8 +93,8 @@ class Subscriptions:
             self._published += 1
             numbered = self._published, event
             self._past[lane].put(numbered)
-            if self._readers:
-                for reader in self._live_readers():
+            for known in self._readers:
+                if (reader := known()) is not None:
                     reader.put(lane, numbered)
 
     def subscribe(self, *, past: bool = False) -> Iterator[ClusterEvent]:
@@ -134,10 +134,7 @@ class Subscriptions:
                 reader.close()
 
     def _live_readers(self) -> "list[Reader]":
-        live = [reader for known in self._readers if (reader := known()) is not None]
-        if len(live) < len(self._readers):
-            self._readers = [weakref.ref(reader) for reader in live]
-        return live
+        return [reader for known in self._readers if (reader := known()) is not None]
 
 
 def _read(reader: "Reader") -> Iterator[ClusterEvent]:
@@ -247,7 +244,8 @@ class Reader:
             return any(lane.events for lane in self._lanes)
 
     def _has_enough(self) -> bool:
-        return self._closed or any(len(lane.events) >= self._wanted for lane in self._lanes)
+        others, output = self._lanes
+        return self._closed or max(len(others.events), len(output.events)) >= self._wanted
 
     def take_all(self) -> list[ClusterEvent]:
         """Remove and return all unread events, without waiting."""

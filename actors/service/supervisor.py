@@ -456,21 +456,21 @@ class Supervisor:
         It never returns normally: once the cluster stops, it raises an error that gives the reason.
         """
         cluster = self._cluster
+        provisioning = self._desired.provisioning
         failures = Failures()
         for event in events:
             if not self.service.outcome.is_noise(event):
                 self._listener.event(event)
             self._limit.hear(event)
-            self._desired.provisioning.hear(event, cluster)
-            self._queue_task_for(event)
+            provisioning.hear(event, cluster)
+            self._queue_task_for(event, cluster)
             why = self._limit.is_default and failures.why_give_up(event)
             if why and not _is_job(str(event.node), cluster.shape):
                 self._tasks.put(partial(self._give_up, str(event.node), why))
         cluster.status()
         raise errors.ClusterError("the cluster has ended by itself")
 
-    def _queue_task_for(self, event: ClusterEvent) -> None:
-        cluster = self._cluster
+    def _queue_task_for(self, event: ClusterEvent, cluster: RunningCluster) -> None:
         match event.kind:
             case EventKind.FINISHED:
                 self._tasks.put(partial(self._end_if_finished, is_news=True))

@@ -5,12 +5,12 @@ the same in a group of any size.  The full planner rebuilds the counts in each p
 incremental planner updates only the nodes that have changed.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable
 from datetime import datetime
 from enum import Enum, auto
 from graphlib import TopologicalSorter
-from itertools import filterfalse
+from itertools import compress, filterfalse
 
 from cluster_reconciler.decider.addresses import awaited, why_replaced
 from cluster_reconciler.decider.checkpoints import falls_back
@@ -137,6 +137,9 @@ class Condition(Enum):
     """
 
 
+_NO_COUNTS = dict.fromkeys(Condition, 0)
+
+
 class GangStep(Enum):
     """The next step of a gang, which is a group whose nodes start and fail together.
 
@@ -249,7 +252,7 @@ class Groups:
         self.members: defaultdict[NodeGroupId, dict[LogicalNodeId, frozenset[Condition]]] = (
             defaultdict(dict)
         )
-        self._counts: defaultdict[NodeGroupId, Counter[Condition]] = defaultdict(Counter)
+        self._counts: defaultdict[NodeGroupId, dict[Condition, int]] = defaultdict(_NO_COUNTS.copy)
         self._group: dict[LogicalNodeId, NodeGroupId] = {}
         self._desired: ExpandedShape | None = None
         self._seen: dict[LogicalNodeId, ManagedNode] = {}
@@ -264,7 +267,7 @@ class Groups:
         """Maps each group with `reuse` to its tasks that have a pool machine or are waiting for
         one.
         """
-        self.total: Counter[Condition] = Counter()
+        self.total = _NO_COUNTS.copy()
         self.changed: set[NodeGroupId] = set()
         """The groups in which some node's `Condition` values have changed since the caller last
         cleared this set.
@@ -493,6 +496,7 @@ def _conditions(
     is_gone = node.record.stage is DESTROYED
     wanted = spec or desired.stopped.get(node_id)
     lifecycle = spec.boot.lifecycle if spec else None
+    own = lifecycle_of(node)
     outdated = wanted is None or is_outdated(node, wanted, desired)
     is_cancelled = desired.is_cancelled(node_id)
     concluded = life.result is not None and not (outdated or is_cancelled)
@@ -507,7 +511,7 @@ def _conditions(
     else:
         runs = is_steady(node, spec) and not why_replaced(node, observed, desired)
         is_settled = not outdated and (runs or (done and life.result is None and is_live(node)))
-        is_settled = is_settled and (runs or lifecycle_of(node).together)
+        is_settled = is_settled and (runs or own.together)
     facts = {
         Condition.EXISTS: True,
         Condition.WANTED: spec is not None,
@@ -519,22 +523,20 @@ def _conditions(
         Condition.OUTDATED: outdated,
         Condition.BUSY: life.may_run,
         Condition.CONCLUDED: concluded,
-        Condition.OWES_CHECKPOINTS: life.has_run
-        and not is_gone
-        and lifecycle_of(node).shares_checkpoints,
+        Condition.OWES_CHECKPOINTS: life.has_run and not is_gone and own.shares_checkpoints,
         Condition.SUCCEEDED: rests and life.outcome is JobResult.SUCCEEDED,
         Condition.FAILED: rests and life.outcome is JobResult.FAILED,
         Condition.LEFT_OUT: rests and life.outcome is JobResult.FAILED and spec is None,
         Condition.PRESUMES: bool(life.presumes),
         Condition.CANCELLING: is_cancelled and not is_gone,
     }
-    if is_pool(spec or node.record.desired):
+    if (lifecycle or own).reuse and is_pool(spec or node.record.desired):
         facts |= _of_a_pool(node, life, desired, outdated=outdated)
-    if is_pooled(node.record.desired):
+    if own.reuse and is_pooled(node.record.desired):
         facts[Condition.POOLED] = not is_gone
-    if spec is not None and life.result is None and lifecycle_of(node).together:
+    if spec is not None and life.result is None and own.together:
         facts |= _of_a_gang_member(node, spec, observed, desired, now, outdated=outdated)
-    conditions = [condition for condition, holds in facts.items() if holds]
+    conditions = [*compress(facts, facts.values())]
     return (
         conditions + _holding(node, has_machine) if lifecycle and lifecycle.together else conditions
     )

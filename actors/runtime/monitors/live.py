@@ -105,11 +105,12 @@ class RunLiveFiles:
         """
         for name in touched if self._providers else ():
             node = self._driver.state.nodes.get(name)
-            key = _key_of(node) if node else None
+            lifecycle = node.record.desired.boot.lifecycle if node else None
+            has_summary = lifecycle and lifecycle.summary
+            key = _key_of(node) if node and has_summary else None
             if name in self._jobs and self._jobs[name].key != key:
                 self._jobs.pop(name).cancelled.set()
-            lifecycle = node.record.desired.boot.lifecycle if node else None
-            if not (node and lifecycle and lifecycle.summary) or self._closed.is_set():
+            if not (node and has_summary) or self._closed.is_set():
                 continue
             if name in self._jobs:
                 self._jobs[name].node = node
