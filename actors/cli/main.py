@@ -4,7 +4,7 @@ import atexit
 import signal
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import redirect_stderr, suppress
 from functools import partial
 from importlib import import_module
 
@@ -144,6 +144,8 @@ def _with_spare(
 
     secret_words.words_without_secrets(["a"])  # Compiles, once, patterns that both processes use.
     if order := spare.fork():
+        with redirect_stderr(None):  # Else loguru takes 4 ms to add a sink that `up` removes.
+            import_module("loguru")
         return run_in_fork(launch.service_words(*order))
     # Python's own shutdown would copy every page that this process shares with the reconciler.
     output.exits_quickly = True

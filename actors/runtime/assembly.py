@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
 
@@ -52,7 +52,6 @@ from cluster_reconciler.actors.system.describe import OPERATIONS
 from cluster_reconciler.actors.system.spawning import ThreadSpawner
 from cluster_reconciler.actors.system.text import one_line
 from cluster_reconciler.actors.system.timers import ThreadTimers
-from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.decider import ClusterState, ManagedNode, RetryPolicy, later
 from cluster_reconciler.decider.state import is_live, lifecycle_of
 from cluster_reconciler.executors import Executors
@@ -91,6 +90,9 @@ from cluster_reconciler.messages import (
     SwactorJoined,
 )
 from cluster_reconciler.messages.ids import identity_in
+
+if TYPE_CHECKING:  # Most runs write no trace.
+    from cluster_reconciler.actors.trace.writer import TraceWriter
 
 CLOSE_TIMEOUT = timedelta(seconds=1.5)
 """The time allowed for stopping a cluster's threads and providers, chosen so that
@@ -242,11 +244,13 @@ class Assembly:
         if self._writer is not None:
             self._writer.look(touched)
 
-    def _open_trace(self, shape: ClusterShape, now: datetime) -> TraceWriter | None:
+    def _open_trace(self, shape: ClusterShape, now: datetime) -> "TraceWriter | None":
         settings, resumed = self._settings, self._takeover.resumed
         if settings.trace is None:
             return None
-        return TraceWriter(
+        from cluster_reconciler.actors.trace import writer  # noqa: PLC0415  # slow
+
+        return writer.TraceWriter(
             settings.trace,
             shape=shape,
             policy=settings.retry,

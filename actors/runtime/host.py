@@ -6,6 +6,7 @@ It is called in the driver's thread.
 import threading
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from typing import TYPE_CHECKING
 
 from cluster_reconciler.actors.driver.driver import Driver
 from cluster_reconciler.actors.reports.events import ClusterEvent, EventKind
@@ -14,9 +15,6 @@ from cluster_reconciler.actors.runtime.event_log import COUNTED, LogFolding
 from cluster_reconciler.actors.runtime.subscriptions import Subscriptions
 from cluster_reconciler.actors.system.clock import Clock
 from cluster_reconciler.actors.system.timers import Timers
-from cluster_reconciler.actors.trace.format import ExecutorCall
-from cluster_reconciler.actors.trace.recording import TraceRecording
-from cluster_reconciler.actors.trace.writer import TraceWriter
 from cluster_reconciler.executors import Executors, SubmissionRefused
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.messages import (
@@ -26,6 +24,10 @@ from cluster_reconciler.messages import (
     OperationId,
     PlannedEffect,
 )
+
+if TYPE_CHECKING:  # Most runs write no trace.
+    from cluster_reconciler.actors.trace.recording import TraceRecording
+    from cluster_reconciler.actors.trace.writer import TraceWriter
 
 _LEVELS = {
     EventKind.FAILED: "WARNING",
@@ -108,14 +110,18 @@ class RuntimeHost:
         self._recording: TraceRecording | None = None
 
     def connect(
-        self, actor: DriverActor, driver: Driver, executors: Executors, trace: TraceWriter | None
+        self,
+        actor: DriverActor,
+        driver: Driver,
+        executors: Executors,
+        trace: "TraceWriter | None",
     ) -> None:
         """Attach the components that could only be created after this object.
 
         Call this once, before the actor starts.
         """
         self._actor, self._driver, self._executors = actor, driver, executors
-        self._recording = TraceRecording(trace) if trace is not None else None
+        self._recording = trace.recording() if trace is not None else None
 
     # -- what the driver wants done ---------------------------------------------------------------
 
@@ -199,7 +205,9 @@ class RuntimeHost:
 
         If tracing is on, the result is recorded.
         """
-        return self._asked(ExecutorCall.WITHDRAW, operation, self._executors.withdraw)
+        if self._recording is None:
+            return self._executors.withdraw(operation)
+        return self._recording.withdraw(operation, self._executors.withdraw)
 
     def expire(self, operation: OperationId) -> bool:
         """Try to cancel a provider operation that has timed out.  Return True if it was cancelled
@@ -207,16 +215,9 @@ class RuntimeHost:
 
         The result is also written to the trace file, so that the run can be replayed.
         """
-        return self._asked(ExecutorCall.EXPIRE, operation, self._executors.expire)
-
-    def _asked(
-        self, call: ExecutorCall, operation: OperationId, ask: Callable[[OperationId], bool]
-    ) -> bool:
-        """Try to cancel a provider operation by calling `ask`, and return whether that worked.
-
-        If tracing is on, the result is recorded under the name `call`.
-        """
-        return self._recording.ask(call, operation, ask) if self._recording else ask(operation)
+        if self._recording is None:
+            return self._executors.expire(operation)
+        return self._recording.expire(operation, self._executors.expire)
 
     def retire(self, identity: AttemptIdentity) -> None:
         """Clean up after a node's machine has been destroyed, and refuse any later connection that

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from time import monotonic
+
+from msgspec import Struct
 
 from cluster_reconciler.actors.driver.interfaces import BeforeDrain
 from cluster_reconciler.actors.driver.moment import Moment
@@ -23,14 +24,13 @@ from cluster_reconciler.messages import ClusterShape, LogicalNodeId, NodeGroupId
 from cluster_reconciler.messages.money import Spend
 
 
-@dataclass(frozen=True)
-class Hooks:
+class Hooks(Struct, frozen=True):
     """The functions that a cluster calls on behalf of the parts above it."""
 
-    before_update: list[Callable[[ClusterShape], None]] = field(default_factory=list)
+    before_update: list[Callable[[ClusterShape], None]] = []
     """These get each new shape with jobs or a budget, before the driver does."""
-    before_drain: list[Callable[[], None]] = field(default_factory=list)
-    after_close: list[Callable[[], None]] = field(default_factory=list)
+    before_drain: list[Callable[[], None]] = []
+    after_close: list[Callable[[], None]] = []
     """These are called in reverse order, so that what was attached last ends first."""
 
 

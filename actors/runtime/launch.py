@@ -2,8 +2,8 @@
 
 import secrets
 from collections.abc import Iterable
-from dataclasses import dataclass
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.driver.admission import refuse_unknown_providers
@@ -31,8 +31,7 @@ from cluster_reconciler.messages import (
 )
 
 
-@dataclass(frozen=True)
-class Launch:
+class Launch(Struct, frozen=True):
     """The checked arguments of a start.  Nothing runs until `begin` is called."""
 
     kind: type[RunningCluster]

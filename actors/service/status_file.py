@@ -1,10 +1,10 @@
 """Keeps a run's status in its folder, at a cost that follows the changes and not the size."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
@@ -22,8 +22,7 @@ time grows with the sweep, so that rewriting the file takes under a hundredth of
 """
 
 
-@dataclass
-class _Stored:
+class _Stored(Struct):
     """Remembers what the files say, as far as it takes to find the next changes."""
 
     base: datetime

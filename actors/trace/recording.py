@@ -116,6 +116,14 @@ class TraceRecording:
         self._calls.append(Submitted(effect, answer, None))
         return answer
 
+    def withdraw(self, operation: OperationId, ask: Callable[[OperationId], bool]) -> bool:
+        """Call `ask` to cancel an operation that is no longer wanted, and record the result."""
+        return self.ask(ExecutorCall.WITHDRAW, operation, ask)
+
+    def expire(self, operation: OperationId, ask: Callable[[OperationId], bool]) -> bool:
+        """Call `ask` to cancel an operation that has timed out, and record the result."""
+        return self.ask(ExecutorCall.EXPIRE, operation, ask)
+
     def ask(
         self, call: ExecutorCall, operation: OperationId, ask: Callable[[OperationId], bool]
     ) -> bool:

@@ -52,7 +52,7 @@ from cluster_reconciler.actors.trace.format import (
     TraceLine,
     program_versions,
 )
-from cluster_reconciler.actors.trace.recording import Handled, line_of
+from cluster_reconciler.actors.trace.recording import Handled, TraceRecording, line_of
 from cluster_reconciler.decider import RetryPolicy
 from cluster_reconciler.executors.backlog import Backlog
 from cluster_reconciler.executors.log import logger
@@ -189,6 +189,10 @@ class TraceWriter:
         _encode_into(header, self._line)
         self._chain.close(self._line)
         self._send(bytes(self._line))
+
+    def recording(self) -> TraceRecording:
+        """Return an object that collects what the driver does, and adds it to this trace."""
+        return TraceRecording(self)
 
     def add(self, message: object, handled: Handled) -> None:
         """Queue one handled message for writing.

@@ -4,7 +4,8 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 from cluster_reconciler.executors.provider import BootstrapContext, Notices, Wait
 from cluster_reconciler.executors.providers.common.reporter import Reporter
@@ -12,8 +13,7 @@ from cluster_reconciler.executors.providers.common.reporter import Reporter
 LOOK_S = 0.25
 
 
-@dataclass(eq=False)
-class _Copy:
+class _Copy(Struct, eq=False):
     context: BootstrapContext
     notices: Notices
     clock: int
