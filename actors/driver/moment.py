@@ -45,6 +45,10 @@ class Moment(Struct, frozen=True, dict=True):
         """Return the counts of the groups' nodes."""
         return self.counted or Groups.of(self.state, self.desired, self.now)
 
+    def have_jobs_ended(self) -> bool:
+        """Return what the status would say in `finished`, without describing each node."""
+        return self.groups.have_finished(self.desired)
+
     def unlisted(self, examples: int) -> Unlisted:
         """Return the tasks that a short status only counts, if it lists this many of each kind."""
         return unlisted_tasks(self.state, self.desired, self.groups, examples)

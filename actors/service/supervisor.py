@@ -536,7 +536,10 @@ class Supervisor:
     def _end_if_finished(self, *, is_news: bool) -> RunEnd | None:
         desired, cluster = self._desired, self._cluster
         with desired.lock:  # A restart may have come since the event.
-            if not has_jobs(cluster.internals.shape) or not cluster.status(details=False).finished:
+            if (
+                not has_jobs(cluster.internals.shape)
+                or not cluster.internals.look().have_jobs_ended()
+            ):
                 return None
             is_warm = desired.stays_warm and warm_machines(self.service.status(desired))
             if desired.ends_with_jobs and not is_warm:
