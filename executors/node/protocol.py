@@ -316,7 +316,8 @@ class _StateOptions(TypedDict, total=False):
 
 class State(_StateOptions):
     """A node's state, as its supervisor (keeper) reports it.  It is also saved in `state.json`, so
-    it can be read after the supervisor has exited.
+    it can be read after the supervisor has exited.  Only a local job that succeeds at once has no
+    such file.
     """
 
     t: Literal["state"]

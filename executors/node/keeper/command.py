@@ -10,6 +10,7 @@ import subprocess
 import time
 from collections import deque
 from contextlib import suppress
+from functools import lru_cache
 
 from cluster_reconciler.executors.node.containment import Processes
 from cluster_reconciler.executors.node.keeper.presence import Presence
@@ -222,7 +223,13 @@ def _has_own_cgroup() -> bool:
         return False
     if "SLURM_JOB_ID" not in os.environ:
         return "KUBERNETES_SERVICE_HOST" in os.environ
-    return re.search(rb"(?m)^\d+:(memory)?:.*/step_", read(os.getpid(), "cgroup")) is not None
+    return re.search(rb"(?m)^\d+:(memory)?:.*/step_", _cgroups()) is not None
+
+
+@lru_cache(maxsize=None)
+def _cgroups() -> bytes:
+    """Return the cgroups in which this keeper has started its first command."""
+    return read(os.getpid(), "cgroup")
 
 
 def _memory_kills() -> int:
@@ -231,7 +238,7 @@ def _memory_kills() -> int:
     The cgroup root is tried as a fallback, because that is where a container often sees its own
     cgroup.  A Slurm step has no fallback, since the root also counts the kills in other jobs.
     """
-    for line in read(os.getpid(), "cgroup").decode(errors="replace").splitlines():
+    for line in _cgroups().decode(errors="replace").splitlines():
         _, controllers, path = line.split(":", 2)
         if name := _KILL_COUNTS.get(controllers):
             for folder in (path,) if "/step_" in path else (path, ""):

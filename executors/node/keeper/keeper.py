@@ -166,7 +166,7 @@ class Keeper:
         self._reason: str | None = None
         self._end: End | None = None
         self._overdue_at = self._paid_until = NEVER
-        self._clean = self._is_end_saved = False
+        self._clean = self._is_end_saved = self._has_state_file = False
         # On ext4 a file that replaces another goes to the disk at once.  Only an agent reads the
         # first state.
         self._save_at = time.monotonic() + BRIEF_S if "may_stay" in spec else 0.0
@@ -650,13 +650,24 @@ class Keeper:
 
     def _enter(self, stage: Stage) -> None:
         self._stage = stage
-        self._save(time.monotonic())
+        if stage == "ended" and self._is_brief_local_success():
+            self._save_at = NEVER
+        else:
+            self._save(time.monotonic())
         self.attachment.send_state()
+
+    def _is_brief_local_success(self) -> bool:
+        """Return whether a local job has succeeded before its state was ever saved.  It needs no
+        state file then, because `life.json` has all that the local provider asks about it.
+        """
+        has_succeeded = self._is_end_saved and self._end is not None and self._end["code"] == 0
+        return has_succeeded and not self._has_state_file and self._spec.get("may_stay", False)
 
     def _save(self, now: float) -> None:
         if self._stage in ("running", "ready"):
             self._logs.make_files()
         is_saved = replace_file(STATE_FILE, encoded(self._state()))
+        self._has_state_file |= is_saved
         self._save_at = NEVER if is_saved else now + SAVE_AGAIN_S
 
     def _tick(self, now: float) -> float:

@@ -13,6 +13,10 @@ at the fence again after that, so a start cannot slip past a stop.
 An end costs one sync.  It is written into `life.json.new`, whose name is on the disk since the
 start, and synced there.  Only then is `life.json` overwritten, without a sync.  So if that file has
 no end or is torn, as after a power cut, the other one counts.
+
+A start costs two syncs, and neither covers the other.  After the folder's sync alone, ext4 without
+a journal has a name whose inode is not on the disk.  `fsck` removes that name, and the life would
+run again.  And only the folder's sync covers the rename, and the names of the node's other records.
 """
 
 from __future__ import annotations
@@ -227,8 +231,9 @@ def begin(folder: str, life: Life) -> End | None:
         }
         with suppress(OSError):
             os.unlink(os.path.join(folder, UNREAD_FILE))
-        remove_spool(folder)
-        _sync_earlier_end(folder)
+        if number > 1:
+            remove_spool(folder)
+            _sync_earlier_end(folder)
         new = os.path.join(folder, _NEW_FILE)
         _overwrite(new, encoded(record), sync=True)
         os.replace(new, os.path.join(folder, LIFE_FILE))

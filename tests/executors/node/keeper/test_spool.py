@@ -66,7 +66,7 @@ def test_unread_output_buffered_on_disk_is_discarded_when_the_command_starts_aga
 
     begin(
         str(tmp_path),
-        {"number": 1, "digest": "d", "may_end": True, "results": [], "in_gang": False},
+        {"number": 2, "digest": "d", "may_end": True, "results": [], "in_gang": False},
     )
 
     assert list(unread_output(str(tmp_path))) == []

@@ -1,5 +1,6 @@
 """A keeper that has kept a brief task goes on to the next one, which gets nothing of the first."""
 
+import itertools
 import os
 import signal
 import subprocess
@@ -137,6 +138,36 @@ def test_a_supervising_process_is_not_reused_after_a_task_changed_its_os_setting
     first = ran(ground, "n-0", change, env={"EMPTY": str(empty)})
 
     assert identify(first.pid) is None
+
+
+def test_a_brief_success_of_a_reused_supervising_process_leaves_no_state_file_and_no_log(ground):
+    names = (f"n-{number}" for number in itertools.count())
+
+    def leaves_neither():
+        node = live(ground, 1, "true", name=next(names))
+        assert node.wait_end().is_success and stop(ground, node, 1).is_success
+        files = set(os.listdir(node.directory))
+        assert ground.destroy(node)
+        return files.isdisjoint({"state.json", "keeper.log"})
+
+    until(leaves_neither, "a task that is brief enough")
+
+
+def test_a_brief_success_is_known_after_a_provider_restart_and_is_not_repeated(
+    containment, tmp_path
+):
+    grounds = [Ground(tmp_path, containment) for _ in range(2)]
+    try:
+        assert live(grounds[0], 1, "echo ran >> witness").wait_end().is_success
+        grounds[0].provider.close()
+
+        node = live(grounds[1], 1, "echo ran >> witness")
+
+        assert node.wait_end().is_success and stop(grounds[1], node, 1).is_success
+        assert (node.directory / "work" / "witness").read_text() == "ran\n"
+    finally:
+        for ground in grounds:
+            ground.close()
 
 
 def test_a_signal_to_an_idle_supervising_process_does_not_end_the_next_task(ground):

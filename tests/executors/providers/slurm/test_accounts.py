@@ -123,7 +123,7 @@ def test_a_slurm_step_in_cgroup_v2_counts_only_its_own_oom_kills(monkeypatch, ow
         "/sys/fs/cgroup/memory.events": b"oom_kill 9\n",
         f"/sys/fs/cgroup{step}/memory.events": own_events,
     }
-    monkeypatch.setattr(command, "read", lambda *_: f"0::{step}\n".encode())
+    monkeypatch.setattr(command, "_cgroups", f"0::{step}\n".encode)
     monkeypatch.setattr(command, "read_file", files.get)
     monkeypatch.setattr(command.Presence, "address", "socket")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
