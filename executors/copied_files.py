@@ -21,7 +21,7 @@ from threading import Event
 from msgspec import Struct
 
 from cluster_reconciler.executors import gitignore
-from cluster_reconciler.executors.node.files import covers, is_generated, parts_of
+from cluster_reconciler.executors.node.globs import covers, is_generated, parts_of
 from cluster_reconciler.executors.provider import ProviderError
 
 GIT_S = 60.0

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.files import is_generated, parts_of
+from cluster_reconciler.executors.node.globs import is_generated, parts_of
 from cluster_reconciler.messages import LogicalNodeSpec
 from cluster_reconciler.messages.lifecycle import has_wildcard
 from cluster_reconciler.messages.matrix import MatrixFiles

@@ -11,7 +11,7 @@ from functools import cache
 from threading import Event
 
 from cluster_reconciler.executors.matrix_files import left_out_for
-from cluster_reconciler.executors.node.files import parts_of
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry, Lister
 from cluster_reconciler.executors.origins import LIVE, RESULTS
 from cluster_reconciler.messages import BootSpec, ClusterShape, RunNodeGroupSpec

@@ -8,7 +8,7 @@ from threading import Event
 
 from cluster_reconciler.executors.copied_files import all_in
 from cluster_reconciler.executors.node.checkpoints import NUMBERED, is_log
-from cluster_reconciler.executors.node.files import covers, may_match_in
+from cluster_reconciler.executors.node.globs import covers, may_match_in
 from cluster_reconciler.executors.node.trees.delivery import is_folder
 
 

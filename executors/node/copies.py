@@ -14,7 +14,7 @@ import stat
 import tarfile
 from typing import IO, Callable, Iterator
 
-from cluster_reconciler.executors.node.files import parts_of
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.sync import (
     CONTENTS,
     PAGE_BYTES_MAX,

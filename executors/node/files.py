@@ -14,7 +14,6 @@ in it.  Functions raise OSError.
 from __future__ import annotations
 
 import errno
-import fnmatch
 import json
 import os
 import re
@@ -22,6 +21,12 @@ import stat
 from contextlib import suppress
 from functools import lru_cache
 
+from cluster_reconciler.executors.node.globs import (
+    covers,
+    fits,
+    is_generated,
+    parts_of,
+)
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
@@ -65,42 +70,6 @@ _ABSENT = errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
 # -- globs ----------------------------------------------------------------------------------------
 
 
-def parts_of(pattern: str) -> list[str]:
-    """Split a relative path or glob into its components, without empty ones and "."."""
-    return [part for part in pattern.split("/") if part not in {"", "."}]
-
-
-def covers(pattern: str, path: str) -> bool:
-    """Return whether the glob matches the relative path or one of its parent folders."""
-    return _covers(parts_of(pattern), parts_of(path))
-
-
-def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
-    """Return whether a glob matches a path or one of its parent folders.  Both come split at their
-    slashes, as `globs` and `names`.
-
-    With `is_open`, also return True if the glob could match something inside the path, as
-    `logs/*.txt` could inside `logs`.
-    """
-    if not globs or not names:
-        return is_open or not globs
-    if globs[0] != "**":
-        return _fits(globs[0], names[0]) and _covers(globs[1:], names[1:], is_open)
-    if _covers(globs[1:], names, is_open):
-        return True
-    return _fits("*", names[0]) and _covers(globs, names[1:], is_open)
-
-
-def may_match_in(pattern: str, folder: str) -> bool:
-    """Return whether the glob covers the folder, or could match something inside it."""
-    return _covers(parts_of(pattern), parts_of(folder), is_open=True)
-
-
-def _fits(glob: str, name: str) -> bool:
-    is_hidden = name.startswith(".") and not glob.startswith(".")
-    return glob == name or (not is_hidden and fnmatch.fnmatchcase(name, glob))
-
-
 def paths_matching(work: str, pattern: str, failed: Callable[[str, OSError], None]) -> list[str]:
     """Return the relative paths in `work` that match an entry of `outputs`."""
     return list(_expand(work, "", parts_of(pattern), failed))
@@ -133,10 +102,10 @@ def _expand(
             yield from _expand(work, path, globs[1:], failed)
         for name in names:
             inner = os.path.join(path, name)
-            if globs[0] != "**" and _fits(globs[0], name):
+            if globs[0] != "**" and fits(globs[0], name):
                 if name == globs[0] or not _is_closed(os.path.join(work, inner), globs[1:]):
                     yield from _expand(work, inner, globs[1:], failed)
-            elif globs[0] == "**" and _fits("*", name) and _is_folder(os.path.join(work, inner)):
+            elif globs[0] == "**" and fits("*", name) and _is_folder(os.path.join(work, inner)):
                 yield from _expand(work, inner, globs, failed)
 
 
@@ -730,12 +699,6 @@ def _own_files(path: str) -> Iterator[os.DirEntry[str]]:
         if entry.is_dir(follow_symlinks=False) and not is_generated(entry.path):
             with suppress(OSError):
                 yield from _own_files(entry.path)
-
-
-def is_generated(path: str) -> bool:
-    """Return whether the folder is `.git`, `__pycache__` or a virtual environment."""
-    is_named = os.path.basename(path) in {".git", "__pycache__"}
-    return is_named or os.path.exists(os.path.join(path, "pyvenv.cfg"))
 
 
 def _declared(folder: str) -> dict[str, Any]:

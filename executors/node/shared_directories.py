@@ -14,7 +14,8 @@ import time
 from contextlib import suppress
 
 from cluster_reconciler.executors.node.directories import RECORD_FILE, NodeDirectories, state_folder
-from cluster_reconciler.executors.node.files import has_new_outputs, list_outputs, parts_of
+from cluster_reconciler.executors.node.files import has_new_outputs, list_outputs
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.keeper.keeper import STATE_FILE
 from cluster_reconciler.executors.node.keeper.life import end_of, read_life, unread_output
 from cluster_reconciler.executors.node.keeper.logs import COUNTS_FILE, STREAMS

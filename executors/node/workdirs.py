@@ -12,7 +12,8 @@ import re
 from binascii import b2a_base64
 from contextlib import suppress
 
-from cluster_reconciler.executors.node.files import FOUND_FILE, covers, list_outputs, version_of
+from cluster_reconciler.executors.node.files import FOUND_FILE, list_outputs, version_of
+from cluster_reconciler.executors.node.globs import covers
 from cluster_reconciler.executors.node.keeper.logs import encoded, write_atomically
 from cluster_reconciler.executors.node.machine import WORKDIR_FILE, names_in, workdir_of
 

@@ -43,7 +43,6 @@ from cluster_reconciler.actors.records.summary import (
 )
 from cluster_reconciler.actors.reports.staleness import GONE, UNCHECKED
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.node.call import FAILED
 from cluster_reconciler.messages.lifecycle import filled_summary
 
 _FIXED = ("node", "state", "duration", "cost", "note")
@@ -429,6 +428,8 @@ def _failure_of_call(job: NodeView) -> str | None:
     """Return why the job has no value, if it is a failed call of a `ClusterExecutor`."""
     if job.result not in {"failed", "skipped"} or not _is_call(job.values):
         return None
+    from cluster_reconciler.executors.node.call import FAILED  # noqa: PLC0415  # slow
+
     return "it raised an exception; see `logs`" if job.exit_code == FAILED else job.error
 
 

@@ -19,6 +19,7 @@ from cluster_reconciler.actors.shapes.schema.group_spec import lifecycle_of, req
 from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, entries
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
+from cluster_reconciler.executors.node.globs import covers, may_match_in
 from cluster_reconciler.executors.redaction.handed_over import THIS_MACHINE
 from cluster_reconciler.executors.redaction.secret_references import (
     ReferenceUnresolved,
@@ -222,8 +223,6 @@ def _judge_outputs(
 
     Every node would otherwise send the input data back as a result.
     """
-    from cluster_reconciler.executors.node.files import covers, may_match_in
-
     group, overlaps = checked.groups[path], covers if is_file else may_match_in
     for key_path, glob in output_entries(document, path, group):
         patterns = Lifecycle(outputs=(glob,)).outputs_of_all(group.matrix)

@@ -25,6 +25,7 @@ from cluster_reconciler.actors.shapes.syntax.document import Document
 from cluster_reconciler.executors.kinds.key import Path, as_text, entries
 from cluster_reconciler.executors.kinds.kind import GroupTable
 from cluster_reconciler.executors.kinds.paths import HOME, full_path
+from cluster_reconciler.executors.node.globs import may_match_in
 from cluster_reconciler.executors.text import nearest, quoted, some
 from cluster_reconciler.messages import Lifecycle, NodeGroupId
 from cluster_reconciler.messages.conflicts import Conflict, conflicts_in
@@ -269,8 +270,6 @@ def _judge_summary_of_step(document: Document, checked: Checked, path: Path) -> 
     is_wide = has_wildcard(summary) or os.path.normpath(summary) == OUTPUTS_TO
     if not (group.after and is_wide) or document.has_fault(key_path):
         return
-    from cluster_reconciler.executors.node.files import may_match_in  # noqa: PLC0415  # slow
-
     for job in checked.groups.values():
         folder = f"{OUTPUTS_TO}/{job.group_id}-0"
         if job.group_id in group.after and job.all_outputs and may_match_in(summary, folder):

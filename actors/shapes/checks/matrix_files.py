@@ -10,7 +10,7 @@ from cluster_reconciler.executors import copied_files, matrix_files
 from cluster_reconciler.executors.kinds.key import Path
 from cluster_reconciler.executors.kinds.paths import base_folder, full_path
 from cluster_reconciler.executors.matrix_files import RESERVED, TooManyFiles
-from cluster_reconciler.executors.node.files import covers
+from cluster_reconciler.executors.node.globs import covers
 from cluster_reconciler.executors.text import nearest, printable, quoted, some
 from cluster_reconciler.messages import RunNodeGroupSpec
 from cluster_reconciler.messages.lifecycle import folder_name

@@ -58,6 +58,7 @@ _AGENTS = (
     "trees.cache",
     "trees.shared_code",
     "sync",
+    "globs",
     "files",
     "checkpoints",
     "live",
@@ -79,7 +80,7 @@ _AGENTS = (
 )
 _UP_TO_LOGS = MODULES[: MODULES.index("keeper.logs") + 1]
 _TREES = "trees.listing", "trees.stream", "trees.delivery", "sync"
-_COPYING = (*_UP_TO_LOGS, "keeper.life", *_TREES, "files"), ("trees.tar", "copies")
+_COPYING = (*_UP_TO_LOGS, "keeper.life", *_TREES, "globs", "files"), ("trees.tar", "copies")
 _EXEC_NEEDS = {
     "run": (("loop", "machine", "containment", "exec.records"), ("exec.command",)),
     "read": _COPYING,

@@ -30,7 +30,8 @@ from msgspec import UNSET, UnsetType
 
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.log import logger
-from cluster_reconciler.executors.node.files import NAMED_MAX, parts_of
+from cluster_reconciler.executors.node.files import NAMED_MAX
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.trees.listing import (
     SIZE_MAX,
     BadStream,

@@ -23,7 +23,7 @@ from functools import cache, lru_cache
 from time import monotonic
 
 from cluster_reconciler.executors import origins
-from cluster_reconciler.executors.node.files import parts_of
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.machine import boot_id, remove_flat
 from cluster_reconciler.executors.node.trees.delivery import (
     hard_link,

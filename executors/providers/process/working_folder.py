@@ -16,6 +16,7 @@ from cluster_reconciler.executors import code
 from cluster_reconciler.executors.log import logger
 from cluster_reconciler.executors.named_inputs import excluded_from_copy, link_in
 from cluster_reconciler.executors.node import files
+from cluster_reconciler.executors.node.globs import covers
 from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.stable_paths import LINK
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, deliver, delivered
@@ -170,8 +171,7 @@ class WorkingFolder:
             regular = [entry for entry in outputs.entries if stat.S_ISREG(entry.mode)]
             old = {entry.path for entry in regular if entry.mtime_ns < begun}
             matches = (
-                {entry.path for entry in regular if files.covers(glob, entry.path)}
-                for glob in paths
+                {entry.path for entry in regular if covers(glob, entry.path)} for glob in paths
             )
             return [
                 glob

@@ -7,7 +7,7 @@ from shlex import quote
 from msgspec import Struct
 
 from cluster_reconciler.executors.live import ANSWER_S, SourceFile, SourceListing, Span
-from cluster_reconciler.executors.node.files import parts_of
+from cluster_reconciler.executors.node.globs import parts_of
 from cluster_reconciler.executors.node.live import FILES_MAX, globs_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.docker.disk import Disk

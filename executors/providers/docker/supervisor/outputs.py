@@ -13,7 +13,8 @@ from shlex import quote
 
 from msgspec import Struct
 
-from cluster_reconciler.executors.node.files import LARGE_BYTES, covers, may_be_mistyped, parts_of
+from cluster_reconciler.executors.node.files import LARGE_BYTES, may_be_mistyped
+from cluster_reconciler.executors.node.globs import covers, parts_of
 from cluster_reconciler.executors.node.trees.listing import Entry
 from cluster_reconciler.executors.node.trees.tar import END, member_of
 from cluster_reconciler.executors.provider import ProviderError

@@ -1,0 +1,49 @@
+"""Matches relative paths against globs as in a shell, with `**` for any depth."""
+
+from __future__ import annotations
+
+import fnmatch
+import os
+
+
+def parts_of(pattern: str) -> list[str]:
+    """Split a relative path or glob into its components, without empty ones and "."."""
+    return [part for part in pattern.split("/") if part not in {"", "."}]
+
+
+def covers(pattern: str, path: str) -> bool:
+    """Return whether the glob matches the relative path or one of its parent folders."""
+    return _covers(parts_of(pattern), parts_of(path))
+
+
+def _covers(globs: list[str], names: list[str], is_open: bool = False) -> bool:
+    """Return whether a glob matches a path or one of its parent folders.  Both come split at their
+    slashes, as `globs` and `names`.
+
+    With `is_open`, also return True if the glob could match something inside the path, as
+    `logs/*.txt` could inside `logs`.
+    """
+    if not globs or not names:
+        return is_open or not globs
+    if globs[0] != "**":
+        return fits(globs[0], names[0]) and _covers(globs[1:], names[1:], is_open)
+    if _covers(globs[1:], names, is_open):
+        return True
+    return fits("*", names[0]) and _covers(globs, names[1:], is_open)
+
+
+def may_match_in(pattern: str, folder: str) -> bool:
+    """Return whether the glob covers the folder, or could match something inside it."""
+    return _covers(parts_of(pattern), parts_of(folder), is_open=True)
+
+
+def fits(glob: str, name: str) -> bool:
+    """Return whether one component of a glob matches a name.  No wildcard matches a first dot."""
+    is_hidden = name.startswith(".") and not glob.startswith(".")
+    return glob == name or (not is_hidden and fnmatch.fnmatchcase(name, glob))
+
+
+def is_generated(path: str) -> bool:
+    """Return whether the folder is `.git`, `__pycache__` or a virtual environment."""
+    is_named = os.path.basename(path) in {".git", "__pycache__"}
+    return is_named or os.path.exists(os.path.join(path, "pyvenv.cfg"))
