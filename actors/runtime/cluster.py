@@ -137,13 +137,11 @@ class RunningCluster(Orders):
         self._actor.watch(self._calls.driver_died)
 
     def _before_drain(self) -> None:
-        if self._driver.desired.lives and not (self.is_draining or self.internals.last_jobs):
-            with suppress(ClusterError):  # The drain meets the same error, and reports it.
-                self.internals.last_jobs = self.internals.moment(
-                    partial(self.status, details=False)
-                )
         for hook in self.internals.hooks.before_drain:
             hook()
+        if self._driver.desired.lives and not self.is_draining:
+            with suppress(ClusterError):  # The drain meets the same error, and reports it.
+                self.internals.keep_last_jobs(partial(self.status, details=False))
 
     def update_desired(self, shape: ClusterShape, *, restart: bool = True) -> None:
         """Change the desired shape, and return once the change is accepted.

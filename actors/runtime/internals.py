@@ -163,6 +163,11 @@ class ClusterInternals:
         now = BeforeDrain(desired, self.state().nodes, seen.at, seen)
         return self.before_drain or now
 
+    def keep_last_jobs(self, status: Callable[[], ClusterStatus]) -> BeforeDrain:
+        """Return `last_jobs`, which the first call sets to the present `moment`."""
+        self.last_jobs = self.last_jobs or self.moment(status)
+        return self.last_jobs
+
     def may_wait_for_jobs(self, deadline: float) -> bool:
         """Return whether to keep waiting for the jobs to finish.
 

@@ -409,8 +409,7 @@ class RunService:
         with desired.lock:
             if not self.phase.advance(Phase.SEALED):
                 return
-            before = cluster.internals.moment(partial(cluster.status, details=False))
-            cluster.internals.last_jobs = before  # The drain need not ask for it again.
+            before = cluster.internals.keep_last_jobs(partial(cluster.status, details=False))
             seen = before.status or cluster.status(details=False)
             status = view_of_run(self._info(desired), desired, before.desired.shape, seen)
             self._keep_results(at_the_end(status, before))
