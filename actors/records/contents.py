@@ -72,6 +72,23 @@ def with_contents(job: JobRecord, folder: str, mask: Callable[[str], str] = str)
     return replace(job, files=total, listed=listed, file_count=count, inode=inode)
 
 
+def is_untouched(folder: str, job: JobRecord) -> bool:
+    """Return whether one `stat` of each file shows that `folder` has the very files of the job.
+
+    Otherwise it takes the folder's label to tell whose it is, and a `Checker` to compare it.
+    """
+    if job.file_count or not job.listed:
+        return False
+    try:
+        for file in job.listed:
+            info = os.stat(f"{folder}/{file.path}")
+            if file.stamp == 0 or file.stamp != _stamp(info) or file.size != info.st_size:
+                return False
+    except (OSError, ValueError):
+        return False
+    return True
+
+
 class Checker:
     """Compares folders with job records, and reads only the files that were written since."""
 
@@ -115,8 +132,8 @@ class Checker:
 
 def _may_be_rewritten(file: OutputFile, info: os.stat_result) -> bool:
     """Return whether only its content can tell if a file of the recorded size is still the same."""
-    is_untouched = file.stamp != 0 and file.stamp == _stamp(info)
-    return file.size > 0 and not is_untouched
+    has_stamp = file.stamp != 0 and file.stamp == _stamp(info)
+    return file.size > 0 and not has_stamp
 
 
 def _are_same(folder: str, suspects: _Suspects) -> bool:

@@ -18,7 +18,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster_reconciler.actors.records.contents import Checker
+from cluster_reconciler.actors.records.contents import Checker, is_untouched
 from cluster_reconciler.actors.records.format import (
     LINE_START,
     SUFFIX,
@@ -174,7 +174,7 @@ class Records:
         self._holdings: dict[str, list[Holding]] = {}
         """What each recorded folder and its versions in `earlier/` hold."""
         self._labelled: dict[str, Holding] = {}
-        """The holdings whose label is right, by record id."""
+        """The holdings whose label is right or need not be read, by record id."""
 
     def add(self, record: StartRecord, jobs: list[tuple[JobRecord, str]]) -> None:
         """Add a run and its `jobs`, replacing any run with the same `record.id`.
@@ -248,6 +248,11 @@ class Records:
     def _holding_for(self, job: JobRecord) -> Holding | None:
         held = self._labelled.get(job.id)
         if held and held.job is job:
+            return held
+        home = self._homes[job.id]
+        folder = f"{home}/{job.outputs}"
+        if self._by_inode(home).get(job.inode) == job.outputs and is_untouched(folder, job):
+            held = self._labelled[job.id] = Holding(folder, job, "intact")
             return held
         return best_for(job, self.holdings_at(job))
 

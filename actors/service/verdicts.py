@@ -1,10 +1,12 @@
 """Asks the decider which results of a live run are stale."""
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from functools import cache
-from itertools import chain, repeat
+from itertools import chain, groupby, repeat
+from operator import attrgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -13,14 +15,14 @@ from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.short_status import AlikeTasks, ShortStatus, unlisted_in
 from cluster_reconciler.actors.control.api.stale_jobs import with_verdict
 from cluster_reconciler.actors.control.run_dir.moved_outputs import current_outputs_folder
-from cluster_reconciler.actors.records.contents import Checker
+from cluster_reconciler.actors.records.contents import Checker, is_untouched
 from cluster_reconciler.actors.records.judge import FreshnessJudge, notices_of, sources_by_group
 from cluster_reconciler.actors.records.reader import condition_in, read
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
-from cluster_reconciler.decider import Life, ManagedNode
+from cluster_reconciler.decider import ManagedNode
 from cluster_reconciler.executors import origins
 from cluster_reconciler.executors.made_from import Fingerprinter
-from cluster_reconciler.messages import ClusterShape, LogicalNodeId
+from cluster_reconciler.messages import ClusterShape
 from cluster_reconciler.messages.freshness import Assessment, Wanted, assess, wanted_in
 from cluster_reconciler.messages.records import Condition, JobRecord, TaskKey, task_key
 from cluster_reconciler.messages.verdicts import Stale, Verdict
@@ -28,14 +30,20 @@ from cluster_reconciler.messages.verdicts import Stale, Verdict
 if TYPE_CHECKING:  # The command `up -d` needs this module, but no runtime.
     from cluster_reconciler.actors.runtime.cluster import RunningCluster
 
+_MADE = attrgetter("made_from", "inputs", "run")
+"""Gives what the verdict on a success depends on, apart from its outputs."""
+_START = attrgetter("began_at")
+
 
 class _Batch(Struct, frozen=True):
-    """Names unlisted successes that get the verdict of the first of them, `task`."""
+    """Names unlisted successes that all get the verdict on one of them, `task`."""
 
-    kind: int
-    """The index in the status's `unlisted` that they are from."""
+    like: str
+    """The listed task that they are like."""
     task: TaskKey
     names: list[str]
+    condition: Condition | None = None
+    """The condition of their outputs, if they have been checked."""
 
 
 def judged(
@@ -43,7 +51,7 @@ def judged(
     cluster: "RunningCluster",
     fingerprinter: Fingerprinter,
     file: LoadedShape,
-    nodes: Mapping[LogicalNodeId, ManagedNode] = MappingProxyType({}),
+    nodes: Mapping[Any, ManagedNode] = MappingProxyType({}),
 ) -> RunStatus:
     """Return the status with each successful job marked as up to date or out of date.
 
@@ -61,113 +69,91 @@ def judged(
     records = cache(lambda: read(recorder.homes()))
 
     def present_condition(record: JobRecord) -> Condition:
-        job = jobs.get(record.node) or _with_folder(record, nodes.get(LogicalNodeId(record.node)))
-        if not job.outputs:
+        name = record.node
+        job = jobs.get(name) or (nodes[name].life if name in nodes else None)
+        if job is None or not (folder := job.outputs) or is_untouched(folder, record):
             return "intact"
-        folder = current_outputs_folder(job, listed)
+        view = NodeView(name, record.group, "", "succeeded", outputs=folder, origin=job.origin)
+        folder = current_outputs_folder(view, listed)
         return condition_in(folder, record, checker, records) if folder else "gone"
 
     def condition_of(record: JobRecord) -> Condition:
         if record.id not in present:  # It is an earlier success, which only the records know.
             return records().condition_of(record)
-        return successes.conditions.get(record.id) or present_condition(record)
+        return checked.get(record.id) or present_condition(record)
 
     recorder.flush()
     latest = recorder.latest()
     trimmed = _trimmed(status, shape, latest.values())
-    successes = _Successes(unlisted_in(status), trimmed, nodes)
-    done = successes.sort_in(latest, present_condition)
+    batches, done = _batched(unlisted_in(status), trimmed, latest, nodes, present_condition)
+    checked = {done[batch.task].id: batch.condition for batch in batches if batch.condition}
     present = {job.id for job in done.values()}
     judge = FreshnessJudge(fingerprinter, recorder.homes(), condition_of)
+    # The judge also needs the times at which the other jobs of each batch ran.
+    covered = (job for task, job in latest.items() if task not in done and job.is_settled)
     past = (job for run in {job.run for job in done.values()} for job in records().jobs_of(run))
-    wanted = _wanted(status, shape, [batch.task for batch in successes.batches], trimmed)
+    wanted = _wanted(status, shape, [batch.task for batch in batches], trimmed)
     sources = sources_by_group(shape, file.elsewhere)
-    # The judge also needs the times at which the covered jobs ran.
-    assessment = judge.assess(wanted, sources, done, chain(successes.covered, past))
+    assessment = judge.assess(wanted, sources, done, chain(covered, past))
     if not before:  # The results of an ending run are saved, and the notices would outlive it.
         status = replace(status, warnings=(*status.warnings, *notices_of(assessment)))
     if isinstance(status, ShortStatus):
-        status = replace(status, unlisted=tuple(successes.by_verdict(assessment)))
+        status = replace(status, unlisted=tuple(_by_verdict(status.unlisted, batches, assessment)))
     return with_assessment(status, assessment)
 
 
-class _Successes:
-    """Sorts unlisted successes into batches, so that only one task of each needs a verdict."""
+def _batched(
+    unlisted: Iterable[AlikeTasks],
+    trimmed: Container[str],
+    latest: Mapping[TaskKey, JobRecord],
+    nodes: Mapping[str, ManagedNode],
+    condition_of: Callable[[JobRecord], Condition],
+) -> tuple[list[_Batch], dict[TaskKey, JobRecord]]:
+    """Sort the unlisted successes into batches, and return those with the records to judge.
 
-    def __init__(
-        self,
-        unlisted: Sequence[AlikeTasks],
-        trimmed: Container[str],
-        nodes: Mapping[LogicalNodeId, ManagedNode],
-    ) -> None:
-        """Prepare to sort.  Outside the groups `trimmed`, each task is a batch of its own."""
-        self._unlisted = unlisted
-        self._trimmed = trimmed
-        self._nodes = cast("Mapping[str, ManagedNode]", nodes)
-        self.batches: list[_Batch] = []
-        self.covered: list[JobRecord] = []
-        """The records that need no verdict of their own."""
-        self.conditions: dict[str, Condition] = {}
-        """The condition of each batch's outputs, by the id of its first record."""
-
-    def sort_in(
-        self, latest: Mapping[TaskKey, JobRecord], condition_of: Callable[[JobRecord], Condition]
-    ) -> dict[TaskKey, JobRecord]:
-        """Fill the batches, and return the settled records that are not `covered`.
-
-        This looks at each record once, and relies on neighbours being mostly made from the same.
-        """
-        nodes, covered, trimmed = self._nodes, self.covered, self._trimmed
-        unsorted: dict[str, int] = {}
-        for index, tasks in enumerate(self._unlisted):
-            if tasks.like.result == "succeeded":
-                unsorted.update(zip(tasks.names, repeat(index)))
-        done: dict[TaskKey, JobRecord] = {}
-        shared: object = None
-        first_start, names = None, list[str]()
-        for task, job in latest.items():
-            name, start = job.node, job.began_at
-            is_unlisted = job.outcome == "succeeded" and job.group in trimmed and name in unsorted
-            # The name may have been that of another task.
-            may_be_batched = is_unlisted and job.values == nodes[name].record.desired.values
-            if not may_be_batched:
-                if job.is_settled:
-                    done[task] = job
-                continue
-            kind, condition = unsorted.pop(name), condition_of(job) if job.outputs else "intact"
-            facts = kind, condition, job.made_from, job.inputs, job.run
+    Outside the groups `trimmed`, each task is a batch of its own.
+    """
+    unsorted: dict[str, str] = {}
+    for tasks in unlisted:
+        if tasks.like.result == "succeeded":
+            unsorted.update(zip(tasks.names, repeat(tasks.like.node)))
+    done: dict[TaskKey, JobRecord] = {}
+    by_outputs: dict[tuple[str, Condition], list[JobRecord]] = defaultdict(list)
+    for task, job in latest.items():
+        name = job.node
+        is_unlisted = job.outcome == "succeeded" and job.group in trimmed and name in unsorted
+        # The name may have been that of another task.
+        if is_unlisted and job.values == nodes[name].record.desired.values:
+            condition = condition_of(job) if job.outputs else "intact"
+            by_outputs[unsorted.pop(name), condition].append(job)
+        elif job.is_settled:
+            done[task] = job
+    batches = []
+    for (like, condition), jobs in by_outputs.items():
+        for _, neighbours in groupby(jobs, _MADE):
+            alike = [*neighbours]
             # The earliest start decides which files of a `workdir` count as edited since.
-            is_earlier = start is not None and (first_start is None or start < first_start)
-            if facts == shared and not is_earlier:
-                covered.append(job)
-                names.append(name)
-            else:
-                shared, first_start, names = facts, start, [name]
-                done[task], self.conditions[job.id] = job, condition
-                self.batches.append(_Batch(kind, task, names))
-        for name, kind in unsorted.items():
-            spec = nodes[name].record.desired
-            self.batches.append(_Batch(kind, task_key(spec.group_id, name, spec.values), [name]))
-        return done
-
-    def by_verdict(self, assessment: Assessment) -> Iterator[AlikeTasks]:
-        """Yield the unlisted tasks, with the successes split by their verdicts."""
-        names: list[dict[Verdict | None, list[str]]] = [{} for _ in self._unlisted]
-        for batch in self.batches:
-            verdict = assessment.verdicts.get(batch.task)
-            names[batch.kind].setdefault(verdict, []).extend(batch.names)
-        for tasks, split in zip(self._unlisted, names, strict=True):
-            if tasks.like.result != "succeeded":
-                yield tasks
-            yield from (AlikeTasks(with_verdict(tasks.like, v), split[v]) for v in split)
+            first = min(filter(_START, alike), key=_START, default=alike[0])
+            done[first.task] = first
+            batches.append(_Batch(like, first.task, [job.node for job in alike], condition))
+    for name, like in unsorted.items():
+        spec = nodes[name].record.desired
+        batches.append(_Batch(like, task_key(spec.group_id, name, spec.values), [name]))
+    return batches, done
 
 
-def _with_folder(record: JobRecord, node: ManagedNode | None) -> NodeView:
-    """Return as much of an unlisted success as it takes to find its outputs."""
-    life = node.life if node and node.life and node.life.is_done else Life()
-    return NodeView(
-        record.node, record.group, "", "succeeded", outputs=life.outputs, origin=life.origin
-    )
+def _by_verdict(
+    unlisted: Iterable[AlikeTasks], batches: Iterable[_Batch], assessment: Assessment
+) -> Iterator[AlikeTasks]:
+    """Yield the unlisted tasks, with the successes split by their verdicts."""
+    names: dict[str, dict[Verdict | None, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for batch in batches:
+        names[batch.like][assessment.verdicts.get(batch.task)] += batch.names
+    for tasks in unlisted:
+        if tasks.like.result != "succeeded":
+            yield tasks
+        for verdict, alike in names[tasks.like.node].items():
+            yield AlikeTasks(with_verdict(tasks.like, verdict), alike)
 
 
 def _trimmed(status: RunStatus, shape: ClusterShape, records: Iterable[JobRecord]) -> set[str]:

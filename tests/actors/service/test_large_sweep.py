@@ -1,5 +1,6 @@
 """What `status` and the stored status say of a sweep whose tasks are not all listed."""
 
+import os
 import shutil
 import threading
 from datetime import timedelta
@@ -25,6 +26,7 @@ from cluster_reconciler.actors.service.changes import file_edits
 from cluster_reconciler.actors.service.run_service import RunSettings
 from cluster_reconciler.actors.service.supervisor import RunEnd, Supervisor
 from cluster_reconciler.actors.start.reconciler import open_run
+from cluster_reconciler.executors import origins
 from tests.kits.waiting import until
 
 pytestmark = pytest.mark.process
@@ -116,6 +118,25 @@ def test_alike_successes_share_one_verdict_but_none_that_differs(sweep, monkeypa
     short = unlisted_verdicts()
     assert {name for name, stale in short.items() if stale} == {"g-1", "g-4"}
     assert short == {n.node: n.stale for n in sweep.status(details=True).nodes if n.node in short}
+
+
+def test_only_the_label_of_a_folder_whose_files_were_touched_is_read(sweep, monkeypatch):
+    monkeypatch.setattr(origins, "fetches_of", labels := Mock(wraps=origins.fetches_of))
+    os.utime("outputs/g-0/out")
+    Path("outputs/g-1/out").write_text("7\n")  # It has the same size.
+    Path("outputs/g-3/out").unlink()
+
+    text = text_of(sweep, short=True)
+
+    assert "1 stale (its outputs were edited): g-1" in text
+    assert "1 stale (its outputs are gone): g-3" in text
+    assert "not listed: 2 tasks of g, succeeded\n" in text
+
+    labels.reset_mock()
+    Path("outputs/g-1/out").write_text("1\n")
+    assert "edited" not in text_of(sweep, short=True)
+    read = {Path(call.args[0]).name for call in labels.call_args_list}
+    assert read & {"g-0", "g-1", "g-4"} == {"g-0", "g-1"}
 
 
 def test_successes_that_keep_earlier_settings_are_counted_and_stale(sweep):
