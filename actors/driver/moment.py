@@ -1,6 +1,7 @@
 """Holds all that a status is made from, so that the asker's thread builds it, not the driver's."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta
 from functools import cached_property
 
@@ -10,10 +11,10 @@ from msgspec.structs import replace
 from cluster_reconciler.actors.driver.membership import with_verdict_waits
 from cluster_reconciler.actors.reports.gangs import gang_warnings
 from cluster_reconciler.actors.reports.status import ClusterStatus, FailureNote, cluster_status
-from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted, unlisted_tasks
+from cluster_reconciler.actors.reports.unlisted import NONE_UNLISTED, Unlisted, to_count
 from cluster_reconciler.decider import ClusterState, ExpandedShape, RetryPolicy
-from cluster_reconciler.decider.lives.groups import Groups
-from cluster_reconciler.messages import LogicalNodeId, NodeGroupId
+from cluster_reconciler.decider.lives.groups import Condition, Groups
+from cluster_reconciler.messages import Fetched, LogicalNodeId, NodeGroupId
 
 
 class Moment(Struct, frozen=True, dict=True):
@@ -51,7 +52,45 @@ class Moment(Struct, frozen=True, dict=True):
 
     def unlisted(self, examples: int) -> Unlisted:
         """Return the tasks that a short status only counts, if it lists this many of each kind."""
-        return unlisted_tasks(self.state, self.desired, self.groups, examples)
+        unlisted = {}
+        for name, group in self.desired.lives.items():
+            is_sweep = group.boot.is_job and name not in self.desired.pools.values()
+            if not is_sweep or group.count <= examples:
+                continue
+            if group.boot.lifecycle and group.boot.lifecycle.together:
+                continue  # The result of a gang's member depends on all the others.
+            queued, successes = self._kinds(name)
+            if counted := to_count(queued, examples, have_run=False):
+                unlisted[queued[0]] = counted
+            for alike in successes:
+                if counted := to_count(alike, examples, have_run=True):
+                    unlisted[alike[-1]] = counted
+        return unlisted
+
+    def _kinds(
+        self, group: NodeGroupId
+    ) -> tuple[list[LogicalNodeId], Iterable[list[LogicalNodeId]]]:
+        """Return the group's tasks that have not begun, and its successes by what they ran.
+
+        This is all that a short status does for each task, so it calls no Python function.
+        """
+        nodes, stopped = self.state.nodes, self.desired.stopped
+        conditions = self.groups.members[group]
+        pinned = enumerate(self.desired.shape.pinned)
+        pins = {name: index for index, pin in pinned for name in pin.nodes}
+        succeeded = Condition.SUCCEEDED
+        queued = []
+        successes: dict[object, list[LogicalNodeId]] = defaultdict(list)
+        for name in self.desired.members[group]:
+            if name in stopped:
+                continue
+            node = nodes.get(name)
+            if node is None:
+                queued.append(name)
+            elif succeeded in conditions[name] and (life := node.life):
+                missing = life.fetch.missing if type(life.fetch) is Fetched else ()
+                successes[life.code, life.version, pins.get(name), missing].append(name)
+        return queued, successes.values()
 
     def status(self, unlisted: Unlisted = NONE_UNLISTED) -> ClusterStatus:
         """Build the status.  The `unlisted` tasks are in its counts, but not among its nodes."""

@@ -15,7 +15,7 @@ from cluster_reconciler.actors.cli.arguments import Options
 from cluster_reconciler.actors.cli.exit_codes import DONE, LEFT_OR_DIED
 from cluster_reconciler.actors.cli.output import Output, as_json, harmless
 from cluster_reconciler.actors.cli.running import tables
-from cluster_reconciler.actors.cli.running.fitting import fitted
+from cluster_reconciler.actors.cli.running.fitting import fitted, shortened
 from cluster_reconciler.actors.cli.running.reporting import (
     print_report,
     print_success,
@@ -131,10 +131,13 @@ def status(options: Options, output: Output) -> int:
     """Show the run or one node.  Return 1 if the run has not ended but has no reconciler."""
     run, words = _run_and_words(options, output, most=1, results=True, look_up=with_uncollected)
     redraws = options.watch and output.stdout_is_terminal and not options.json
-    ask = partial(run.status, *words)
-    if not (words or options.json):
-        reader = reader_of(connection_of(run), with_uncollected, short=True)
-        ask = partial(reader.status, None, details=True)
+    reader = reader_of(connection_of(run), with_uncollected, short=True)
+
+    def ask() -> RunStatus:
+        if words or options.json:
+            return run.status(*words)
+        return shortened(reader.status(None, details=True))
+
     current = ask()
     shown = None
     while True:

@@ -1,6 +1,6 @@
-"""Fits the output of `status --watch` into the terminal, keeping failed and running jobs."""
+"""Shortens a status that has too many rows, and fits `status --watch` into the terminal."""
 
-from collections.abc import Collection
+from collections.abc import Iterable
 from textwrap import wrap
 
 from msgspec.structs import asdict, replace
@@ -9,16 +9,26 @@ from cluster_reconciler.actors.cli.running import tables
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import NodeView, RunStatus
 from cluster_reconciler.actors.control.api.short_status import AlikeTasks, ShortStatus, unlisted_in
+from cluster_reconciler.actors.reports.unlisted import EXAMPLES, to_count
 
 _CALM = ("succeeded", "queued", "skipped", "cancelled")
-_STEPS = ((_CALM, 5), (_CALM, 1), ((*_CALM, "failed"), 1))
+_STEPS = ((_CALM, EXAMPLES), (_CALM, 1), ((*_CALM, "failed"), 1))
 """Ever shorter forms: the states whose jobs are counted, and how many of each stay listed."""
+
+
+def shortened(status: RunStatus) -> RunStatus:
+    """Count the successes and the tasks that have not begun, unless a reconciler has done that."""
+    if status.run.pid is not None:
+        return status
+    jobs = (job for job in jobs_of(status) if job.state != "failed")
+    calm = (job for job in jobs if job.state == "succeeded" or not job.attempt)
+    return _counting(status, calm, EXAMPLES, is_tight=False)
 
 
 def fitted(text: str, status: RunStatus, width: int, height: int) -> list[str]:
     """Return fewer than `height` lines for the `status` whose whole output is `text`.
 
-    The status of an ended run is not redrawn, so it may scroll and stays whole.
+    The status of an ended run is not redrawn, so it may scroll.
     """
     lines = _wrapped(text, width)
     if status.run.state == "ended":
@@ -27,10 +37,10 @@ def fitted(text: str, status: RunStatus, width: int, height: int) -> list[str]:
     for states, examples in _STEPS:
         if len(lines) < height:
             return lines
-        short = _counting(status, states, examples)
+        jobs = (job for job in jobs_of(status) if job.state in states)
+        short = _counting(status, jobs, examples, is_tight=True)
         if len(short.nodes) < len(status.nodes):
-            _, *rest = tables.status_lines(short)
-            lines = _wrapped("\n".join([tables.headline(status), *rest]), width)
+            lines = _wrapped("\n".join(tables.status_lines(short)), width)
             counts = _wrapped("\n".join(tables.unlisted_lines(short)), width)
     if len(lines) < height:
         return lines
@@ -39,15 +49,17 @@ def fitted(text: str, status: RunStatus, width: int, height: int) -> list[str]:
     return [*first, f"and {len(lines) - len(first) - len(counts)} more lines", *counts]
 
 
-def _counting(status: RunStatus, states: Collection[str], examples: int) -> ShortStatus:
-    """Return the status with only the next or last `examples` jobs of each group and state."""
+def _counting(
+    status: RunStatus, jobs: Iterable[NodeView], examples: int, *, is_tight: bool
+) -> ShortStatus:
+    """Return the status with only `examples` of these jobs for each group and state."""
     kinds: dict[tuple[str, str], list[NodeView]] = {}
-    for job in jobs_of(status):
-        if job.state in states:
-            kinds.setdefault((job.group, job.state), []).append(job)
+    for job in jobs:
+        kinds.setdefault((job.group, job.state), []).append(job)
     counted: dict[str, AlikeTasks] = {}
-    for (_, state), jobs in kinds.items():
-        others = jobs[examples:] if state == "queued" else jobs[:-examples]
+    for alike in kinds.values():
+        have_run = alike[0].state in {"succeeded", "failed"}
+        others = to_count(alike, examples, have_run=have_run, is_tight=is_tight)
         counted |= {job.node: AlikeTasks(job, (job.node,)) for job in others}
     return replace(
         ShortStatus(**asdict(status)),

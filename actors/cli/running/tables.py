@@ -178,12 +178,13 @@ def _nodes_of(run: RunInfo) -> str:
 def headline(status: RunStatus) -> str:
     """Return a one-line summary, such as `run training: 2 of 3 nodes are running`."""
     run = status.run
-    if jobs := jobs_of(status):
+    if states := job_states(status):
         services = [node.state == "running" for node in status.nodes if node.is_service]
-        text = tally(job_states(status))
+        text = tally(states)
         if waiting := len(uncollected(status)):
-            ended = waiting + sum(node.result is not None for node in jobs)
-            text = f"{ended} of {counted(len(jobs), 'job')} ended, {waiting} not collected yet"
+            settled = (names for node, names in all_nodes(status) if node.is_job and node.result)
+            ended = waiting + sum(map(len, settled))
+            text = f"{ended} of {counted(states.total(), 'job')} ended, {waiting} not collected yet"
         if run.state != "running":
             text = f"{run.state}; {text}"
         elif services:
@@ -213,6 +214,7 @@ def status_lines(status: RunStatus) -> Iterator[str]:
     yield from (printable(text) for text in status.unfetched)
     if run.state == "ended":
         yield from ("", *result_lines(status, condensed=False)) if jobs_of(status) else ()
+        yield from _unlisted_part(status)
         return
     pid = "" if run.next_pass else f", pid {run.pid or 'none'}"
     yield printable(f"file {run.file or _PROGRAM}{pid}, unattended {_unattended(run)}")
@@ -241,8 +243,12 @@ def status_lines(status: RunStatus) -> Iterator[str]:
             yield ""
     if going or not ended:
         yield from nodes_lines(going, status.at)
+    yield from _unlisted_part(status)
+
+
+def _unlisted_part(status: RunStatus) -> Iterator[str]:
     if unlisted := [*unlisted_lines(status)]:
-        way = hint(files_of(run), "status", unlisted_in(status)[0].like.group)
+        way = hint(files_of(status.run), "status", unlisted_in(status)[0].like.group)
         yield from ("", *unlisted, printable(f"{way} lists all tasks of that group"))
 
 

@@ -4,9 +4,10 @@ from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.cli.running import reporting, tables
-from cluster_reconciler.actors.cli.running.fitting import fitted
+from cluster_reconciler.actors.cli.running.fitting import fitted, shortened
 from cluster_reconciler.actors.control.api.reports import NodeView, RunInfo, RunStatus
 from cluster_reconciler.actors.control.errors import NotReady
 
@@ -58,6 +59,29 @@ def test_the_counts_stay_if_the_running_rows_do_not_fit():
     lines, _ = watched(sweep(succeeded=20, running=40))
 
     assert lines[-2].endswith("more lines") and lines[-1] == "not listed: 19 tasks of t, succeeded"
+
+
+@pytest.mark.parametrize("state", ["ended", "unattended"])
+def test_without_a_reconciler_successes_and_tasks_that_have_not_begun_are_counted(state):
+    # given 120 successes, of which the first is stale, and 110 failures
+    status = sweep(succeeded=120, failed=110, stopped=131)
+    nodes = [replace(node, attempt=1 if n <= 230 else None) for n, node in enumerate(status.nodes)]
+    nodes[0] = replace(nodes[0], stale=("its outputs are gone",))
+    status = replace(status, run=replace(status.run, state=state, pid=None), nodes=tuple(nodes))
+
+    lines = [*tables.status_lines(shortened(status))]
+
+    assert lines[0] == tables.headline(status)
+    assert {line.split()[0] for line in lines if line.startswith("t-")} == {
+        f"t-{n}" for n in range(115, 236)
+    }
+    assert "1 stale (its outputs are gone): t-0" in lines
+    assert lines[-4:] == [
+        "not listed: 1 task of t, succeeded but stale",
+        "not listed: 114 tasks of t, succeeded",
+        "not listed: 125 tasks of t, stopped",
+        "status t lists all tasks of that group",
+    ]
 
 
 def test_a_late_wait_lists_running_nodes_first_and_says_how_many_it_leaves_out():
