@@ -282,8 +282,10 @@ def find_run(
         if ended or results:
             return last
         raise RequestRefused(f"run {name} has ended; {hint(last, 'status')} shows how")
-    status = saved_source(last).results() if last and results and not ended else None
-    if last and (ended or (status and is_of_jobs(status))):
+    if last and ended:
+        return last
+    status = saved_source(last).results(finds_outputs=False) if last and results else None
+    if last and status and is_of_jobs(status):
         return last
     if name is not None:
         cause = f"there is no run {name}"
@@ -341,7 +343,7 @@ def way_to_continue(ended: RunFiles, *, background: bool = True) -> str:
 
     Return "" if no jobs remain, or if there are no results or checkpoints to resume from.
     """
-    results = saved_source(ended).results()
+    results = saved_source(ended).results(finds_outputs=False)
     if results is None or not results.run.file or is_superseded(ended):
         return ""
     rest = [job for job in jobs_of(results) if job.state not in {"succeeded", "cancelled"}]

@@ -115,7 +115,7 @@ class RecordedSource:
             spend=spend,
         )
 
-    def results(self) -> RunStatus:
+    def results(self, *, finds_outputs: bool = True) -> RunStatus:  # noqa: ARG002 - it always does
         """Return the run's final status, as far as the records have it."""
         return self._status
 
