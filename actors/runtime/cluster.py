@@ -194,14 +194,21 @@ class RunningCluster(Orders):
         """
         return {group: edit.nodes for group, edit in self._edits().items()}
 
-    def _edits(self, planned: ClusterShape | None = None) -> dict[NodeGroupId, Edit]:
+    def _edits(
+        self, planned: ClusterShape | None = None, seen: Sequence[NodeStatus] = ()
+    ) -> dict[NodeGroupId, Edit]:
         """Find the nodes with old code, and the jobs that have kept earlier settings.
 
-        Settings are compared with the shape `planned`, or else with the current shape.
+        Settings are compared with the shape `planned`, or else with the current shape.  A caller
+        that has just `seen` the nodes with their details saves a second status by passing them.
         """
+
+        def nodes() -> Sequence[NodeStatus]:
+            return seen or self._short_status(details=True)[0].nodes
+
         desired, state = self._driver.desired, self._assembly.state
         same_code = self._snapshots.same_code
-        edited = edits(desired.shape, state, self._listed_nodes, self._images, same_code)
+        edited = edits(desired.shape, state, nodes, self._images, same_code)
         shape = planned or desired.shape
         return with_pinned(edited, shape, state()) if shape.pinned else edited
 
@@ -354,10 +361,6 @@ class RunningCluster(Orders):
         moment = self._moment()
         unlisted = moment.unlisted(examples)
         return self._status_at(moment, unlisted, details=details), unlisted
-
-    def _listed_nodes(self) -> tuple[NodeStatus, ...]:
-        """Return the nodes with their details, except most tasks that are queued or succeeded."""
-        return self._short_status(details=True)[0].nodes
 
     def _status_at(
         self, moment: Moment, unlisted: Unlisted = NONE_UNLISTED, *, details: bool

@@ -18,6 +18,7 @@ from cluster_reconciler.actors.control.api.jobs import FetchProgress, with_count
 from cluster_reconciler.actors.control.api.reports import RunEvent, RunStatus
 from cluster_reconciler.actors.control.api.short_status import all_nodes
 from cluster_reconciler.actors.control.errors import RequestRefused
+from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.control.run_dir.projects import full_name
 from cluster_reconciler.actors.control.run_dir.stored import StoredSource
 from cluster_reconciler.actors.control.server import Server
@@ -379,11 +380,14 @@ class ControlHandler:
         is_ending = self._phase.is_ending or run.state == "stopping" or desired.cluster.is_draining
         run = replace(run, state="stopping" if is_ending else "running")
         unlisted = NONE_UNLISTED if is_ending else unlisted
-        status = run_status(run, desired, details=details, moment=moment, unlisted=unlisted)
+        internals = desired.cluster.internals
+        seen = internals.status_at(moment or internals.look(), unlisted, details=details)
+        status = run_status(run, desired, seen, unlisted)
+        status = with_moves(status) if details else status
         if is_ending and (results := self._outcome.status):
             return _during_drain(results, status)
         if details and not is_ending:
-            status = file_edits.with_edited_code(status, desired, folder)
+            status = file_edits.with_edited_code(status, desired, folder, seen.nodes)
         faults = filter(None, (self._run.fault, self._journal.fault))
         edits = (
             file_edits.differences(desired, self._file_check)

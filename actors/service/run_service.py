@@ -388,7 +388,7 @@ class RunService:
 
     def status(self, desired: DesiredShape) -> RunStatus:
         """Return the run's status, without provider details.  The cluster's errors propagate."""
-        return run_status(self._info(desired), desired, details=False)
+        return run_status(self._info(desired), desired, desired.cluster.status(details=False))
 
     def _info(self, desired: DesiredShape) -> RunInfo:
         run = self._run

@@ -15,9 +15,7 @@ from cluster_reconciler.actors.control.api.reports import (
     UsageView,
 )
 from cluster_reconciler.actors.control.api.short_status import AlikeTasks, ShortStatus
-from cluster_reconciler.actors.control.run_dir.moved_outputs import with_moves
 from cluster_reconciler.actors.driver.interfaces import StatusQuery
-from cluster_reconciler.actors.driver.moment import Moment
 from cluster_reconciler.actors.reports.events import cause_of, state_word, waits_for
 from cluster_reconciler.actors.reports.reasons import with_lease_id
 from cluster_reconciler.actors.reports.status import ClusterStatus, NodeStatus
@@ -37,25 +35,18 @@ from cluster_reconciler.messages.addresses import LOCALHOST, group_of
 
 
 def run_status(
-    run: RunInfo,
-    desired: DesiredShape,
-    *,
-    details: bool,
-    moment: Moment | None = None,
-    unlisted: Unlisted = NONE_UNLISTED,
+    run: RunInfo, desired: DesiredShape, status: ClusterStatus, unlisted: Unlisted = NONE_UNLISTED
 ) -> RunStatus:
-    """Query the cluster for the status that commands such as `ps` show.  Its errors propagate.
+    """Return the status that commands such as `ps` show, given that of the cluster.
 
-    If some tasks of a given `moment` are `unlisted`, the result is a `ShortStatus`.
+    If some tasks are `unlisted`, the result is a `ShortStatus`.
     """
-    internals = desired.cluster.internals
-    status = internals.status_at(moment or internals.look(), unlisted, details=details)
-    view = view_of_run(run, desired, internals.shape, status)
+    view = view_of_run(run, desired, desired.cluster.internals.shape, status)
     if unlisted:
         view = _shortened(view, unlisted)
     if run.state == "running":
         view = replace(view, leaving=leaving_of(view, status.nodes, desired))
-    return with_moves(view) if details else view
+    return view
 
 
 def _shortened(view: RunStatus, unlisted: Unlisted) -> ShortStatus:

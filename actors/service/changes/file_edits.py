@@ -11,14 +11,16 @@ from cluster_reconciler.actors.control.api.reports import RunStatus
 from cluster_reconciler.actors.control.client.selection import hint
 from cluster_reconciler.actors.control.errors import RequestRefused
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
+from cluster_reconciler.actors.reports.status import NodeStatus
 from cluster_reconciler.actors.resume.state_file import stored_in
 from cluster_reconciler.actors.runtime.snapshots import Edit, stored_edits, with_later_steps
 from cluster_reconciler.actors.service.changes.desired_shape import DesiredShape
 from cluster_reconciler.actors.service.run_identity import is_same, settled, stored_file
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape, Loading, load
 from cluster_reconciler.actors.system.text import listed
+from cluster_reconciler.decider.state import is_asked_to_restart
 from cluster_reconciler.executors.providers.common.options import SAME_FOLDER
-from cluster_reconciler.messages import NodeGroupId, ShapeError
+from cluster_reconciler.messages import LogicalNodeId, NodeGroupId, ShapeError
 from cluster_reconciler.messages.conflicts import lifecycle_of
 from cluster_reconciler.messages.spec_changes import COPY
 
@@ -67,15 +69,18 @@ def refuse_rerun_in_vain(desired: DesiredShape, folder: RunFolder, names: Sequen
         )
 
 
-def with_edited_code(status: RunStatus, desired: DesiredShape, folder: RunFolder) -> RunStatus:
+def with_edited_code(
+    status: RunStatus, desired: DesiredShape, folder: RunFolder, nodes: Sequence[NodeStatus]
+) -> RunStatus:
     """Return `status` with a note for each group whose source code was edited but not yet rolled
     out.
 
     Each node that still runs the old code gets `has_old_code`.  This is set per node, because a
-    node that started after the edit may already have the new code.
+    node that started after the edit may already have the new code.  `nodes` are those that `status`
+    was made from, with their details.
     """
     try:
-        edited = desired.cluster.internals.edits()
+        edited = desired.cluster.internals.edits(seen=nodes)
     except ShapeError:  # The folder is gone, which `differences` reports.
         return status
     return _with_code_edits(status, edited, folder)
@@ -87,11 +92,16 @@ def with_stored_edits(status: RunStatus, folder: RunFolder) -> RunStatus:
     if record is None or stored is None or (file := stored_file(record)) is None:
         return status
     of_file = FileCheck(folder).differences(file) if file.file else ()
-    lives = {entry.node: entry.life for entry in (*stored.resting, *stored.attempts)}
-    shown = {node.node for node in status.nodes}
-    snapshots = {
-        n: life.code for n, life in lives.items() if n in shown and life and not life.is_done
-    }
+    nodes = stored.nodes_with_lives(status.at)
+    snapshots = {}
+    for view in status.nodes:
+        name = LogicalNodeId(view.node)
+        if (node := nodes.get(name)) is None or node.life is None or node.life.is_done:
+            continue
+        # Until its turn comes, such a task still names the code of its last try.
+        gets_latest = view.state == "queued" and is_asked_to_restart(node, stored.shape)
+        if not gets_latest:
+            snapshots[name] = node.life.code
     with suppress(ShapeError):  # The folder is gone, which is a fault of the file.
         edited = stored_edits(folder.store, stored.shape, snapshots)
         status = _with_code_edits(status, edited, folder)

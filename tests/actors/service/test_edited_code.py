@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from cluster_reconciler import connect
+from cluster_reconciler.actors.control.client.run import connection_of
 from cluster_reconciler.actors.records.same_code import SameCode
 from cluster_reconciler.actors.runtime.snapshots import Snapshots
+from cluster_reconciler.actors.service.changes import file_edits
 from cluster_reconciler.executors import code, copied_files, fingerprints
 from cluster_reconciler.executors.named_inputs import left_out_of
 from cluster_reconciler.executors.providers import started_files
@@ -264,6 +267,11 @@ def test_a_failed_task_that_waits_for_its_turn_after_apply_counts_as_having_the_
     status = user("status")
     assert "1 queued" in status and "differs" not in status and "older code" not in status
     assert "no changes" in user("apply --dry-run")
+
+    # and the state file says the same, which is all that `status` has between Slurm's passes
+    run = connection_of(connect())
+    stored = file_edits.with_stored_edits(run.status(), run.folder)
+    assert stored.differences == () and not any(node.has_old_code for node in stored.nodes)
 
     # and the task gets the new code, also after another change of the file
     write(

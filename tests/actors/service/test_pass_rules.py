@@ -120,7 +120,7 @@ def test_a_pass_ends_during_a_setup_that_starts_the_command_by_itself(is_early):
 
 
 def test_a_run_without_a_shape_file_misses_none_between_passes(monkeypatch):
-    monkeypatch.setattr(file_edits, "stored_in", lambda _: Mock(resting=(), attempts=()))
+    monkeypatch.setattr(file_edits, "stored_in", lambda _: Mock(nodes_with_lives=lambda _: {}))
     monkeypatch.setattr(file_edits, "stored_file", lambda _: Mock(file="", default_provider=None))
     monkeypatch.setattr(file_edits, "stored_edits", lambda *_: {})
     monkeypatch.setattr(file_edits, "hint", Mock())
