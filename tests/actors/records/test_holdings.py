@@ -1,11 +1,13 @@
 """A fetched folder is recognized by its files, whatever its label says."""
 
 import os
+import shutil
 import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from cluster_reconciler.actors.records import contents
 from cluster_reconciler.actors.records.details import origin_of
@@ -59,6 +61,24 @@ def test_the_files_in_a_folder_decide_whose_outputs_it_holds(act, holder, condit
     subprocess.run(["sh", "-ec", act], check=True)
 
     assert (records.holding_in("t-0").job.id, records.condition_of(new)) == (holder, condition)
+
+
+def test_an_untouched_folder_is_found_without_its_label(monkeypatch):
+    job, records = fetched("t-0", "new"), Records([], [], {})
+    records.add(START, [(job, os.getcwd())])
+
+    monkeypatch.delattr(origins, "fetches_of")
+
+    assert (records.outputs_of(job), records.condition_of(job)) == (f"{os.getcwd()}/t-0", "intact")
+
+
+def test_hard_links_in_a_later_jobs_folder_do_not_make_it_that_of_the_earlier_job():
+    old, records = fetched("earlier/t-0-1", "old"), Records([], [], {})
+    shutil.copytree("earlier/t-0-1", "t-0", copy_function=os.link)
+    records.add(START, [(old, os.getcwd())])
+    origins.write("t-0", replace(origins.read("t-0"), ids=("other",)))
+
+    assert records.outputs_of(old) == f"{os.getcwd()}/earlier/t-0-1"
 
 
 def test_a_removed_file_is_noticed_among_too_many_to_list():
