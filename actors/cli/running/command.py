@@ -157,8 +157,9 @@ def status(options: Options, output: Output) -> int:
             if current.warnings and not options.json:  # Those from the run's own time are over.
                 over = saved_source(files).last_status().warnings
                 output.inform_escaped(*(text for text in current.warnings if text not in over))
-            way = selection.way_to_continue(files, background=current.run.background)
-            if way and not options.json:
+            if options.json or current.run.succeeded == current.run.jobs:
+                return DONE
+            if way := selection.way_to_continue(files, background=current.run.background):
                 output.inform_escaped(f"raise budget.total; {way}" if is_spent(current) else way)
             return DONE
         if not options.watch:
