@@ -175,7 +175,7 @@ def settings_of(boot: BootSpec, count: int, *, is_matrix: bool) -> Settings:
     return Settings(
         count=1 if is_matrix and not together else count,
         together=together,
-        shell="" if boot.shell == "/bin/sh" else without_evident_secrets(boot.shell),
+        shell="" if boot.shell in {"", "/bin/sh"} else without_evident_secrets(boot.shell),
         env={name: _variable_digest(name, value) for name, value in passed_on.items()},
         outputs=tuple(boot.lifecycle.outputs) if boot.lifecycle else (),
         has_mounts=bool(boot.mounts),

@@ -17,11 +17,12 @@ from tests.kits.waiting import DEADLINE_S
 __all__ = ["user"]
 
 OF_READING_SHAPES = {"actors.shapes.shape_file", "tomllib"}
-OF_JUDGING = {*OF_READING_SHAPES, "decider", "executors.made_from"}
-OF_DETACHING = {
-    *OF_JUDGING,
-    "actors.driver.driver",
+OF_JUDGING = {*OF_READING_SHAPES, "executors.made_from"}
+OF_DETACHING = {*OF_JUDGING, "actors.driver.driver", "decider", "executors.node.files"}
+OF_RECONCILING = {
+    *OF_DETACHING,
     "actors.runtime.cluster",
+    "actors.service.supervisor",
     "asyncio",
     "executors.code",
     "executors.node.keeper.keeper",
@@ -30,10 +31,10 @@ OF_DETACHING = {
     "pykka",
     "tarfile",
 }
-OF_RECONCILING = {*OF_DETACHING, "actors.service.supervisor"}
 HEAVY = {
     *OF_RECONCILING,
     "actors.metrics.collector",
+    "actors.trace.format",
     "actors.trace.replay",
     "actors.web",
     "aiohttp",
@@ -85,8 +86,8 @@ def check_imports(line, most, heavy=frozenset(), code=0):
         ("--help", 32, set()),
         ("up --help", 32, set()),
         ("ps", 130, set()),
-        ("validate shape.toml", 125, OF_READING_SHAPES),
-        ("validate shape.yaml", 125, {*OF_READING_SHAPES, "yaml"}),
+        ("validate shape.toml", 101, OF_READING_SHAPES),
+        ("validate shape.yaml", 101, {*OF_READING_SHAPES, "yaml"}),
     ],
 )
 def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, heavy):
@@ -100,18 +101,36 @@ def test_a_command_without_a_run_imports_only_what_it_needs(user, line, most, he
 def test_a_local_job_and_the_commands_on_its_ended_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("true"))
 
-    check_imports("up", 560, OF_RECONCILING)
-    check_imports("status", 260, OF_JUDGING)
-    check_imports("results", 265, OF_JUDGING)
-    check_imports("wait", 260, OF_JUDGING)
-    check_imports("logs", 180, {"decider"})
+    check_imports("up", 550, OF_RECONCILING)
+    check_imports("status", 211, OF_JUDGING)
+    check_imports("results", 213, OF_JUDGING)
+    check_imports("wait", 211, OF_JUDGING)
+    check_imports("logs", 136)
+
+
+@pytest.mark.process
+def test_the_status_of_an_ended_job_does_not_search_the_shape_file_for_secrets(user):
+    Path("cluster.toml").write_text(JOB.format("true"))
+    imports_of("up")
+    program = """
+from cluster_reconciler.actors.cli.main import main
+from cluster_reconciler.executors.redaction import secret_words
+secret_words._words_shown = None  # Every search calls it.
+exit(main(["status"]))
+"""
+
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, check=False, timeout=DEADLINE_S
+    )
+
+    assert (done.returncode, b"succeeded" in done.stdout) == (0, True)
 
 
 @pytest.mark.process
 def test_a_detached_start_and_the_commands_on_its_live_run_import_only_what_they_need(user):
     Path("cluster.toml").write_text(JOB.format("sleep 600"))
 
-    check_imports("up -d", 495, OF_DETACHING)
+    check_imports("up -d", 320, OF_DETACHING)
     check_imports("status", 127)
     check_imports("logs", 127)
     check_imports("wait --timeout 0.01s", 127, code=NOT_CONVERGED)

@@ -135,6 +135,22 @@ def test_the_node_output_writer_reports_a_full_disk_until_a_write_succeeds(tmp_p
     assert (kept.fault, OutputReader(tmp_path).read("w-0")[-1].text) == (None, "3")
 
 
+def test_the_reconcilers_own_log_passes_on_only_the_warnings_of_providers(tmp_path):
+    noted = []
+    name = "cluster_reconciler.executors.providers.process.leases"
+    provider = log.logger.patch(lambda record: record.update(name=name))
+    log.keep_log(tmp_path / "log", Options(verbose=0), noted.append)
+    try:
+        provider.info("a detail")
+        provider.warning("files are kept")
+        log.logger.warning("of another part")
+    finally:
+        log.restore_log()
+
+    assert noted == ["files are kept"]
+    assert len(_all_text(tmp_path).splitlines()) == 3
+
+
 def test_the_reconcilers_own_log_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(log, "KEPT_MAX", 1000)
     log.keep_log(tmp_path / "log", Options(verbose=0))

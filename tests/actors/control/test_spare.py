@@ -90,3 +90,26 @@ sys.exit(run())
     done = up([sys.executable, "-c", with_handler])
 
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, b"handled")
+
+
+@pytest.mark.parametrize("verb", ["status", "results"])
+def test_the_quick_exit_of_a_query_fails_as_python_does_if_buffered_output_is_lost(user, verb):
+    # given an ended run, and an exit handler whose output finds the disk full
+    Path("cluster.toml").write_text('[groups.w]\ncommand = "true"\nrestart = "never"\n')
+    subprocess.run([*PROGRAM, "up"], capture_output=True, timeout=DEADLINE_S, check=True)
+    with_handler = """
+import atexit, sys
+from cluster_reconciler.actors.cli.program import run
+def late():
+    sys.stdout = open("/dev/full", "w")
+    print("lost")
+atexit.register(late)
+sys.exit(run())
+"""
+
+    # when
+    command = [sys.executable, "-c", with_handler, verb]
+    done = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False)
+
+    # then
+    assert (done.returncode, b"succeeded" in done.stdout) == (120, True)
