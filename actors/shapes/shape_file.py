@@ -220,13 +220,7 @@ def load(
             from cluster_reconciler.executors.providers import started_files  # noqa: PLC0415  # slow
 
             started_files.note(file)
-            # A secret that only an unused provider lacks does not concern this start.
-            unused = tuple(f"providers.{name}." for name in loaded.unused_providers())
-            document.cautions = [
-                caution
-                for caution in document.cautions
-                if not (isinstance(caution, Unresolved) and caution.path.startswith(unused))
-            ]
+            _drop_cautions_of_unused_providers(document, loaded)
         files += (path for entry in checked.providers.values() for path in entry.watched_files())
         files += document.matrix_tables.values()
         for group in checked.groups.values():
@@ -239,6 +233,16 @@ def load(
     return Loading(
         file, loaded, tuple(sorted_faults), tuple(cautions), tuple(dict.fromkeys(files)), nodes
     )
+
+
+def _drop_cautions_of_unused_providers(document: Document, loaded: LoadedShape) -> None:
+    """Drop the warnings about secrets that only unused providers lack, which no start needs."""
+    unused = tuple(f"providers.{name}." for name in loaded.unused_providers())
+    document.cautions = [
+        caution
+        for caution in document.cautions
+        if not (isinstance(caution, Unresolved) and caution.path.startswith(unused))
+    ]
 
 
 def _with_passes(document: Document, loaded: LoadedShape) -> LoadedShape | None:
