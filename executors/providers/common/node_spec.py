@@ -134,7 +134,7 @@ def time_to_finish(boot: BootSpec | None) -> float:
 def shell_of(boot: BootSpec) -> list[str]:
     """Split the `shell` setting into words.  The default shell gives [].  Raises ProviderError."""
     try:
-        return shlex.split(boot.shell)
+        return shlex.split(boot.shell) if boot.shell else []
     except ValueError:
         raise ProviderError(
             f'shell has an open quote: {boot.shell!r}; give a program, such as "bash -l"'

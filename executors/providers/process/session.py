@@ -9,6 +9,7 @@ import signal
 import threading
 from collections.abc import Hashable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from time import monotonic
 
@@ -254,6 +255,7 @@ class Session(KeeperReports):
         return line and f": {line[:LAST_WORDS_MAX]}"
 
 
+@lru_cache(maxsize=8)
 def kept_hello(its_terms: bytes) -> bytes:
     """Return the handshake that greets a node's supervisor process and asks it for heartbeats.
 
@@ -263,6 +265,7 @@ def kept_hello(its_terms: bytes) -> bytes:
     return encoded(HELLO) + its_terms + beat
 
 
+@lru_cache(maxsize=8)
 def terms(unattended: float, *, finishes: bool) -> bytes:
     """Encode the messages that tell a node's supervisor process how long the node may run without a
     reconciler.
