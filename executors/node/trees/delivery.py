@@ -136,13 +136,14 @@ def deliver(
     kind: str = CODE,
     *,
     make: Callable[[Entry, Source, str], None] = copy_file,
+    notes_entries: bool = True,
 ) -> None:
     """Update the node's working folder `work` to match the upload `tree`: write new and changed
     files, and delete files of the previous upload that `tree` no longer has.
 
     `kind` says whether the upload is code or inputs, and `name` identifies its version.  The record
-    of what was delivered is kept in `folder`.  Unchanged files are not read.  It is safe to call
-    this again after a crash or an error.
+    of what was delivered is kept in `folder`.  Unchanged files are not read, if the previous call
+    had `notes_entries`.  It is safe to call this again after a crash or an error.
     """
     if not os.path.isdir(work):
         os.makedirs(os.path.realpath(work), 0o700, exist_ok=True)
@@ -171,8 +172,9 @@ def deliver(
     for entry in reversed(folders):
         if entry.path not in others:
             stamp(f"{work}/{entry.path}", entry)
-    with suppress(OSError):  # This record only speeds up the next delivery.
-        write_atomically(f"{record}.entries", b"".join(packed(tree.entries)))
+    if notes_entries:
+        with suppress(OSError):  # This record only speeds up the next delivery.
+            write_atomically(f"{record}.entries", b"".join(packed(tree.entries)))
     write_atomically(f"{record}.name", os.fsencode(name))
 
 

@@ -470,7 +470,10 @@ def free_bytes(folder: str) -> int:
     """Return the bytes that a transfer may write to `folder`: the free disk space less a safety
     reserve.
     """
-    disk = os.statvfs(folder)
+    return _free_on(os.statvfs(folder))
+
+
+def _free_on(disk: os.statvfs_result) -> int:
     if not disk.f_blocks:  # Some network disks do not tell.
         return 2**63
     return disk.f_bavail * disk.f_frsize - min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 100)
@@ -491,18 +494,19 @@ class Room:
         size = max(size, 4096)
         if size > self._bytes or not self._files:
             folder = os.path.dirname(path) or "."
-            check_room(folder, size, 1)
-            self._bytes, self._files = min(free_bytes(folder), CHECK_BYTES), 100
+            self._bytes, self._files = min(check_room(folder, size, 1), CHECK_BYTES), 100
         self._bytes, self._files = self._bytes - size, self._files - 1
 
 
-def check_room(folder: str, size: int, files: int) -> None:
+def check_room(folder: str, size: int, files: int) -> int:
     """Raise OSError with ENOSPC unless the folder's disk has room for `size` bytes and `files`
-    files.
+    files.  Otherwise return its `free_bytes`.
     """
     disk = os.statvfs(folder)
+    free = _free_on(disk)
     if disk.f_files and 0 <= disk.f_favail < files:  # CephFS says -1.
         raise OSError(errno.ENOSPC, f"the disk has room for {disk.f_favail} of {files} files")
-    if size and size > (free := free_bytes(folder)):
+    if size and size > free:
         room = f"{size / 1e6:.1f} MB are needed, and {max(0, free) / 1e6:.1f} MB are free"
         raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} ({room})")
+    return free

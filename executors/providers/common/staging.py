@@ -5,7 +5,7 @@
 
 `content` survives an error or a kill, and the next fetch resumes from it.  It is not synced, so it
 is valid only until a reboot.  A tar stream cannot be resumed, so its files are written straight
-into `tree`.  Functions raise OSError.
+into `tree`, as are files that are in memory.  Functions raise OSError.
 """
 
 import errno
@@ -85,12 +85,14 @@ class Staging:
         if os.path.lexists(self.tree):
             remove(self.tree)
         os.mkdir(self.tree)
-        os.makedirs(self.content, exist_ok=True)
 
     def remove(self) -> None:
         """Delete the temporary folder, and ignore errors."""
         # Once the tree has been moved into place, only the plain files of `content` are left.
-        if not (remove_flat(self.content) and _remove_empty(self.path)):
+        remove_flat(self.content)
+        try:
+            os.rmdir(self.path)
+        except OSError:
             remove(self.path)
 
     def keep_only(self, entries: Sequence[Entry]) -> None:
@@ -100,6 +102,7 @@ class Staging:
         A file cannot be used if the new file list `entries` does not have it, or if it is
         hard-linked to a file that has since been edited.
         """
+        os.makedirs(self.content, exist_ok=True)
         by_key = {entry.key: entry for entry in entries if entry.size}
         for file in list(os.scandir(self.content)):
             info, entry = file.stat(), by_key.get(file.name)
@@ -257,13 +260,6 @@ def remove(path: str) -> None:
                 with suppress(OSError):
                     os.chmod(folder, 0o700)
         shutil.rmtree(path, ignore_errors=True)
-
-
-def _remove_empty(folder: str) -> bool:
-    with suppress(OSError):
-        os.rmdir(folder)
-        return True
-    return False
 
 
 def remove_copy(folder: str) -> None:

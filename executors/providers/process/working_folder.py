@@ -20,7 +20,7 @@ from cluster_reconciler.executors.node.globs import covers
 from cluster_reconciler.executors.node.keeper.logs import write_file
 from cluster_reconciler.executors.node.stable_paths import LINK
 from cluster_reconciler.executors.node.trees.delivery import CODE, INPUTS, deliver, delivered
-from cluster_reconciler.executors.node.trees.listing import Entry, Tree
+from cluster_reconciler.executors.node.trees.listing import Entry, Tree, content_of
 from cluster_reconciler.executors.provider import ProviderError
 from cluster_reconciler.executors.providers.common.options import OF_PROCESS, Options
 from cluster_reconciler.executors.providers.common.outputs import Transfer, fetched_in
@@ -30,6 +30,8 @@ from cluster_reconciler.messages import BootstrapSessionSpec, Lifecycle, LifeSpe
 
 LINK_BYTES_MIN = 1024 * 1024
 """The size from which a local output is hard-linked instead of copied."""
+SMALL_FILES_MAX, SMALL_BYTES_MAX = 8, 256 * 1024
+"""The limits of a tree that is cheaper to copy again than to keep records for resuming its copy."""
 LINKED_FILE = "linked.list"
 """The file that lists which of a node's outputs were fetched as hard links instead of copies.  Each
 path in it ends with a NUL.
@@ -61,7 +63,7 @@ class WorkingFolder:
         """`is_unused` says that the node directory `lease` has no records of earlier starts."""
         self._lease, self._copy = str(lease), options.copy
         self._is_unused = is_unused
-        self.workdir = os.path.expanduser(options.workdir)
+        self.workdir = options.workdir and os.path.expanduser(options.workdir)
         """The user's existing folder in which the command runs, or "" if the node gets a folder of
         its own.
         """
@@ -102,7 +104,7 @@ class WorkingFolder:
             self._unshare()
         if life.code and not self.workdir:
             if self._delivered(CODE) != (name := os.path.basename(life.code)):
-                deliver(code.saved_tree(life.code), self._lease, self.path, name)
+                self._deliver(name, code.saved_tree(life.code))
         elif not self._delivered(CODE):
             left_out = (*lifecycle.outputs, *filter(None, [lifecycle.outputs_to]))
             self._copy_as_it_is(
@@ -148,12 +150,15 @@ class WorkingFolder:
             return fetched and fetched.search(f"/{path}/")
 
         outputs = files.outputs_to_fetch(self._lease, self.path, paths, is_fetched)
-        tree, large = outputs.tree(as_it_is=as_it_is), self._to_link(outputs)
-        at_hand = {entry.key: tree.sources[entry.key].path for entry in large}
-        listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
-        with listed as receiver:
-            if receiver is not None:
-                receiver.copy(tree, transfer.raise_if_cancelled)
+        tree = outputs.tree(as_it_is=as_it_is)
+        if not outputs.unreadable and (contents := _read_if_small(tree)) is not None:
+            transfer.take(tree.entries, contents)
+        else:
+            at_hand = {entry.key: tree.sources[entry.key].path for entry in self._to_link(outputs)}
+            listed = transfer.listed(tree.entries, outputs.unreadable, outputs.large_links, at_hand)
+            with listed as receiver:
+                if receiver is not None:
+                    receiver.copy(tree, transfer.raise_if_cancelled)
         if self.workdir and not as_it_is and (old := self._untouched(paths, outputs)):
             text = "fetched to {}, although the job's last try has not written it: {}"
             logger.warning(text, transfer.folder, some([*map(quoted, old)], 3))
@@ -185,12 +190,14 @@ class WorkingFolder:
             state_dir = os.path.dirname(os.path.dirname(self._lease))  # It may lie in the folder.
             folder, left_out = os.path.expanduser(folder), (*left_out, state_dir)
             try:
-                self._deliver(*code.tree_in(folder, left_out))
+                fingerprint, tree = code.tree_in(folder, left_out)
+                self._deliver(fingerprint + code.SUFFIX, tree)
             except code.CHANGES:
-                self._deliver(*code.frozen_tree_in(folder, left_out))
+                fingerprint, tree = code.frozen_tree_in(folder, left_out)
+                self._deliver(fingerprint + code.SUFFIX, tree)
 
-    def _deliver(self, fingerprint: str, tree: Tree) -> None:
-        deliver(tree, self._lease, self.path, fingerprint + code.SUFFIX)
+    def _deliver(self, name: str, tree: Tree) -> None:
+        deliver(tree, self._lease, self.path, name, notes_entries=not _is_small(tree))
 
     def _to_copy(self, named: Mapping[str, str], inputs: Mapping[str, str]) -> dict[str, str]:
         """Return the task's own files among the `named` ones, which also include its `inputs`.
@@ -257,6 +264,19 @@ class WorkingFolder:
                 if os.path.isfile(path) and os.lstat(path).st_nlink > 1:
                     os.replace(shutil.copy2(path, new), path)
             noted.unlink()
+
+
+def _is_small(tree: Tree) -> bool:
+    return len(tree.entries) <= SMALL_FILES_MAX and tree.size <= SMALL_BYTES_MAX
+
+
+def _read_if_small(tree: Tree) -> dict[str, list[tuple[int, bytes]]] | None:
+    """Return the pieces of each file by its key, or None if the tree is large or cannot be read."""
+    with suppress(OSError):  # The copy of single files says which one fails, and why.
+        if _is_small(tree):
+            filled = (entry for entry in tree.entries if entry.size)
+            return {entry.key: [*content_of(entry, tree.sources[entry.key])] for entry in filled}
+    return None
 
 
 def _is_own(path: str) -> bool:

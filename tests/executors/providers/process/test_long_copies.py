@@ -21,10 +21,10 @@ def test_copying_code_to_a_local_node_times_out_only_when_stalled(tmp_path, monk
     )
     go, deliver = threading.Event(), working_folder.deliver
 
-    def slowly(*arguments):
+    def slowly(*arguments, **options):
         while not go.wait(0.01 if moves else None):
             (tmp_path / "more").write_bytes(b"x")
-        deliver(*arguments)
+        deliver(*arguments, **options)
 
     monkeypatch.setattr(working_folder, "deliver", slowly)
     monkeypatch.setattr(copy_progress, "LOOK_S", 0.05)
