@@ -242,7 +242,8 @@ class Reader:
 
     def _unwatch(self, *descriptors: int | None) -> None:
         for descriptor in descriptors:
-            if descriptor is not None and self._handlers.pop(descriptor, None):
+            if descriptor is not None and descriptor in self._handlers:
+                del self._handlers[descriptor]
                 self._epoll.unregister(descriptor)
 
     def _let_go(self) -> None:
