@@ -381,7 +381,9 @@ class Connection:
             return damaged(self.folder)
         if self.folder.is_ending():
             return f"the end of run {run.name} was not finished; {self.hint('down')} finishes it"
-        if StoredSource(self.folder).last_status().is_warm:
+        source = StoredSource(self.folder)
+        saved = source.as_saved()
+        if saved and saved.is_warm and source.last_status().is_warm:
             return (
                 f"no reconciler keeps run {run.name}, whose jobs have ended; "
                 f"{self.hint('down')} ends its idle machines"
@@ -389,9 +391,7 @@ class Connection:
         left = format_duration(timedelta(seconds=round(run.unattended_left or 0)))
         nodes = f"go on for at most {left}" if run.unattended_left else "have run out of time"
         if run.finishes_jobs and run.file:
-            has_services = any(
-                node.is_service for node in StoredSource(self.folder).last_status().nodes
-            )
+            has_services = saved is not None and any(node.is_service for node in saved.nodes)
             return (
                 f"no reconciler keeps run {run.name}: jobs that have started run to their end"
                 f"{f', and services {nodes}' * has_services}; "

@@ -221,6 +221,10 @@ class StoredSource:
         nodes = last.nodes if last else ()
         return [node for node in nodes if node.machine and node.wait_kind == WaitKind.QUEUE]
 
+    def as_saved(self) -> RunStatus | None:
+        """Return what `last_status` starts from, without its slow reading of the state file."""
+        return self._status_in("results.json") or self._latest()
+
     def _latest(self) -> RunStatus | None:
         changes = status_changes.lines_in(self._folder.path)
         whole = self._status_in("status.json")
