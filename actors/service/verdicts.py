@@ -3,8 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from functools import cache
-from itertools import chain, groupby, repeat
-from operator import attrgetter
+from itertools import chain, repeat
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
@@ -29,10 +28,6 @@ from cluster_reconciler.messages.verdicts import Stale, Verdict
 
 if TYPE_CHECKING:  # The command `up -d` needs this module, but no runtime.
     from cluster_reconciler.actors.runtime.cluster import RunningCluster
-
-_MADE = attrgetter("made_from", "inputs", "run")
-"""Gives what the verdict on a success depends on, apart from its outputs."""
-_START = attrgetter("began_at")
 
 
 class _Batch(Struct, frozen=True):
@@ -111,31 +106,34 @@ def _batched(
 ) -> tuple[list[_Batch], dict[TaskKey, JobRecord]]:
     """Sort the unlisted successes into batches, and return those with the records to judge.
 
-    Outside the groups `trimmed`, each task is a batch of its own.
+    Outside the groups `trimmed`, each task is a batch of its own.  Fetching a record from memory is
+    most of the cost, so this looks at each only once, and relies on neighbours being mostly alike.
     """
     unsorted: dict[str, str] = {}
     for tasks in unlisted:
         if tasks.like.result == "succeeded":
             unsorted.update(zip(tasks.names, repeat(tasks.like.node)))
     done: dict[TaskKey, JobRecord] = {}
-    by_outputs: dict[tuple[str, Condition], list[JobRecord]] = defaultdict(list)
+    batches: list[_Batch] = []
+    shared: object = None
+    first_start, names = None, list[str]()
     for task, job in latest.items():
-        name = job.node
+        name, start = job.node, job.began_at
         is_unlisted = job.outcome == "succeeded" and job.group in trimmed and name in unsorted
         # The name may have been that of another task.
-        if is_unlisted and job.values == nodes[name].record.desired.values:
-            condition = condition_of(job) if job.outputs else "intact"
-            by_outputs[unsorted.pop(name), condition].append(job)
-        elif job.is_settled:
+        if not (is_unlisted and job.values == nodes[name].record.desired.values):
+            if job.is_settled:
+                done[task] = job
+            continue
+        like, condition = unsorted.pop(name), condition_of(job) if job.outputs else "intact"
+        facts = like, condition, job.made_from, job.inputs, job.run
+        # The earliest start decides which files of a `workdir` count as edited since.
+        is_earlier = start is not None and (first_start is None or start < first_start)
+        if is_earlier or facts != shared:
+            shared, first_start, names = facts, start, []
             done[task] = job
-    batches = []
-    for (like, condition), jobs in by_outputs.items():
-        for _, neighbours in groupby(jobs, _MADE):
-            alike = [*neighbours]
-            # The earliest start decides which files of a `workdir` count as edited since.
-            first = min(filter(_START, alike), key=_START, default=alike[0])
-            done[first.task] = first
-            batches.append(_Batch(like, first.task, [job.node for job in alike], condition))
+            batches.append(_Batch(like, task, names, condition))
+        names.append(name)
     for name, like in unsorted.items():
         spec = nodes[name].record.desired
         batches.append(_Batch(like, task_key(spec.group_id, name, spec.values), [name]))
