@@ -302,8 +302,7 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     `unlisted` tasks are only counted.
     """
     hidden = frozenset(chain.from_iterable(unlisted.values()))
-    listed_state = _without(hidden, state)
-    shown = _shown(listed_state, desired, now, hidden)
+    shown, listed_state = _shown(state, desired, now, hidden), _without(hidden, state)
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
     only = {*shown, *listed_state.nodes} if hidden else None
@@ -385,8 +384,7 @@ def job_status(
 
 def _without(hidden: frozenset[LogicalNodeId], state: ClusterState) -> ClusterState:
     """Return the state without unlisted tasks, which have no machine to repair, stop or bill."""
-    listed = filterfalse(hidden.__contains__, state.nodes)
-    return replace(state, nodes={name: state.nodes[name] for name in listed})
+    return replace(state, nodes={n: node for n, node in state.nodes.items() if n not in hidden})
 
 
 def _unobserved(
@@ -406,9 +404,9 @@ def _unobserved(
 def _shown(
     state: ClusterState, desired: ExpandedShape, now: datetime, hidden: frozenset[LogicalNodeId]
 ) -> list[LogicalNodeId]:
-    """Return the ids of the nodes to show in the status, sorted.  `state` lacks the `hidden` ones.
+    """Return the ids of the nodes to show in the status, sorted.
 
-    Two other kinds are hidden once they have no machine: those that only provide a machine for
+    Two kinds of node are hidden once they have no machine: those that only provide a machine for
     tasks to share, and tasks whose row was deleted from the `matrix`.
     """
     gone = {
@@ -416,7 +414,7 @@ def _shown(
         for n in desired.removed & state.nodes.keys()
         if state.nodes[n].record.stage is NodeStage.DESTROYED
     }
-    present = state.nodes.keys() - gone
+    present = {*filterfalse(hidden.__contains__, state.nodes)} - gone
     shown = present.union(filterfalse(hidden.__contains__, desired.nodes), desired.stopped)
     pools = (name for pool in desired.pools.values() for name in desired.members[pool])
     spare = {
