@@ -6,7 +6,6 @@ import threading
 from collections.abc import Hashable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import timedelta
-from functools import lru_cache
 from pathlib import Path
 from time import monotonic
 
@@ -41,11 +40,6 @@ itself.
 """
 LOOK_SECONDS = 0.1
 """The seconds between checks whether a stopping node's grace period has been shortened."""
-INHERITED_SECONDS = 1.0
-"""The longest time for which a group's tasks may still start with this process's earlier umask,
-limits and the like.  Reading those takes 27 system calls.  A change of the user or group counts at
-once.
-"""
 
 DEVICE_LIMITS = (
     "CUDA_VISIBLE_DEVICES",
@@ -268,16 +262,7 @@ def _kind_of(identity: AttemptIdentity, spec: Spec) -> Hashable:
 
     It includes the task's secrets, because they may remain in that process's memory.
     """
-    inherited = _recent_inheritance(
-        os.getresuid(), os.getresgid(), monotonic() // INHERITED_SECONDS
-    )
-    return group_of(identity.node), tuple(spec["secrets"]), spec["open_files"], inherited
-
-
-@lru_cache(maxsize=1)
-def _recent_inheritance(_users: Hashable, _groups: Hashable, _period: float) -> Hashable:
-    """Return `inheritance()`, which is read anew for another user, group or period."""
-    return inheritance()
+    return group_of(identity.node), tuple(spec["secrets"]), spec["open_files"], inheritance()
 
 
 def _unheard(identity: AttemptIdentity) -> BootstrapContext:

@@ -72,33 +72,6 @@ def test_a_supervising_process_is_reused_after_the_reconciler_has_raised_its_lim
     assert keeper_of(node) == first
 
 
-def test_a_later_task_gets_the_umask_that_the_reconciler_has_by_then(ground, monkeypatch):
-    monkeypatch.setattr(sessions, "INHERITED_SECONDS", 1e-6)
-    ran(ground, "n-0")
-
-    umask = os.umask(0o027)
-    try:
-        live(ground, 1, "umask", name="n-1").wait_said("0027")
-    finally:
-        os.umask(umask)
-
-
-def test_a_supervising_process_is_not_reused_once_the_reconciler_has_changed_its_group(
-    ground, monkeypatch
-):
-    if os.geteuid():
-        pytest.skip("only root can change its group")
-    monkeypatch.setattr(sessions, "INHERITED_SECONDS", 1e12)
-    ran(ground, "n-0")
-
-    before = os.getresgid()
-    os.setresgid(4711, 4711, 4711)
-    try:
-        live(ground, 1, "id -g", name="n-1").wait_said("4711")
-    finally:
-        os.setresgid(*before)
-
-
 def test_a_supervising_process_is_not_reused_while_its_previous_node_exists(ground):
     first = live(ground, 1, "true")
     first.wait_end()
