@@ -72,6 +72,16 @@ def test_a_supervising_process_is_reused_after_the_reconciler_has_raised_its_lim
     assert keeper_of(node) == first
 
 
+def test_the_next_task_gets_the_umask_that_the_reconciler_has_by_then(ground):
+    ran(ground, "n-0")
+
+    umask = os.umask(0o027)
+    try:
+        live(ground, 1, "umask", name="n-1").wait_said("0027")
+    finally:
+        os.umask(umask)
+
+
 def test_a_supervising_process_is_not_reused_while_its_previous_node_exists(ground):
     first = live(ground, 1, "true")
     first.wait_end()
