@@ -265,21 +265,21 @@ class LeaseDirectories:
         """
         for directory in (path.parent, path):
             regain(directory)
+        refuse_mounts(path)
         lost, names = list[str](), set[str]()
         is_large = False
         if is_folder(path):
             is_moved = os.path.islink(f"{path}/{LINK}")
-            if is_moved or not _remove_empty_work(path):
-                refuse_mounts(path)
-                if (is_moved or _may_have_results(path)) and not self._spare_outputs(path):
-                    lost = left_behind(str(path), f"{path}/work")
+            may_have_results = is_moved or (
+                not _remove_empty_work(path) and _may_have_results(path)
+            )
+            if may_have_results and not self._spare_outputs(path):
+                lost = left_behind(str(path), f"{path}/work")
             try:
                 names = set(os.listdir(path))
                 self.ended.keep(path, names)
             except OSError as error:
                 logger.warning("the logs of {} cannot be kept: {}", path, error)
-            if "identity.json" not in names:  # Another disk may hide the node's own files.
-                refuse_mounts(path)
             # The identity first: after an interruption, the rest does not count as a lease.
             remove_tree(path / "identity.json")
             names.discard("identity.json")

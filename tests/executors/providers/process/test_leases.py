@@ -332,6 +332,21 @@ def test_destroying_a_local_node_is_refused_while_its_folder_contains_a_mount_po
     assert ground.destroy(node)
 
 
+def test_a_node_with_an_empty_working_folder_stays_whole_while_a_disk_is_mounted_beside_it(
+    ground, monkeypatch
+):
+    node = ground.create()
+    (mounted := node.directory / "data").mkdir()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(process_files, "mounts_at", lambda _path: [str(mounted)])
+        with pytest.raises(ProviderError, match="unmount that first"):
+            ground.destroy(node)
+
+    assert ground.listed() == [node.identity]
+    assert (node.directory / "work").is_dir()
+
+
 def test_a_disk_that_is_mounted_over_a_nodes_folder_keeps_its_files(ground, monkeypatch):
     node = ground.create()
     (node.directory / "identity.json").rename(node.directory / "precious")
