@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 EXEC_VARIABLE = "CLUSTER_RECONCILER_VISIT"
 END_S = 3.0
 """The seconds to wait for a node's `exec` sessions to exit when the node is stopped."""
-_RECORDS, _STATE_FILE = "visits", "state.json"
-"""Two names in a node's folder.  `_RECORDS` is the subfolder with a lock file for each running
-`exec` command.  `_STATE_FILE` is the file with the node's state.
+_RECORDS, _STATE_FILE, _LIFE_FILE = "visits", "state.json", "life.json"
+"""Three names in a node's folder.  `_RECORDS` is the subfolder with a lock file for each running
+`exec` command.  The two files have the node's state, and the record of its command's latest start.
 
-`keeper.py` defines the second name too, but an `exec` process cannot import that module.
+The keeper defines the files' names too, but an `exec` process cannot import its modules.
 """
 
 
@@ -74,7 +74,7 @@ def end_commands(*folders: str, is_removed: bool) -> None:
         for folder in folders:
             records = os.path.join(folder, _RECORDS)
             keys = names_in(records)
-            if keys and not is_removed and _ends_by_itself(read_record(folder, _STATE_FILE)):
+            if keys and not is_removed and _has_ended_by_itself(folder):
                 continue
             for key in keys:
                 with suppress(OSError):
@@ -113,6 +113,11 @@ def _last_state(folder: str) -> dict[str, Any] | None:
     except (OSError, LookupError, TypeError, OverflowError):
         pass
     return state if state.get("stage") == "ended" else None
+
+
+def _has_ended_by_itself(folder: str) -> bool:
+    # A local job that succeeds at once saves no state.
+    return _ends_by_itself(read_record(folder, _STATE_FILE) or read_record(folder, _LIFE_FILE))
 
 
 def _ends_by_itself(state: dict[str, Any]) -> bool:

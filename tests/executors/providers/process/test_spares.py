@@ -9,12 +9,14 @@ from subprocess import PIPE
 
 import pytest
 
+from cluster_reconciler.executors.inside import Run, Visit
 from cluster_reconciler.executors.node.keeper.logs import encoded
 from cluster_reconciler.executors.node.machine import read
 from cluster_reconciler.executors.providers.process import Containment, kept, sessions, spares
 from cluster_reconciler.executors.providers.process.open_files import OPEN_FILES
 from cluster_reconciler.executors.providers.process.processes import identify
 from cluster_reconciler.messages import EndCause
+from tests.kits.exec_streams import read_until
 from tests.kits.process.lives import live, stop
 from tests.kits.process.process_kit import SLEEP, STUBBORN, Ground
 from tests.kits.waiting import until
@@ -134,6 +136,20 @@ def test_a_brief_success_of_a_reused_supervising_process_leaves_no_state_file_an
         return files.isdisjoint({"state.json", "keeper.log"})
 
     until(leaves_neither, "a task that is brief enough")
+
+
+def test_an_exec_session_survives_the_stop_that_follows_a_brief_success(ground):
+    node = live(ground, 1, "true")
+    assert node.wait_end().is_success and stop(ground, node, 1).is_success
+    (node.directory / "state.json").unlink(missing_ok=True)  # A busy machine is not brief enough.
+    echo = Run((b"/bin/sh", b"-c", b"echo begun; read word; echo $word"))
+    with Visit(ground.provider.open_node(node.identity, echo)) as visit:
+        read_until(visit, b"begun")
+
+        stop(ground, node, 1)
+
+        visit.send(b"still\n")
+        read_until(visit, b"still")
 
 
 def test_a_brief_success_is_known_after_a_provider_restart_and_is_not_repeated(
