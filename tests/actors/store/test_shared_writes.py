@@ -1,5 +1,6 @@
 """What a sweep's writes of the state file cost: nodes share a sync, and old results are skipped."""
 
+import errno
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -94,6 +95,19 @@ def test_a_write_handles_only_the_new_results(sweep):
 
     assert [entry.node for stored in written for entry in stored.resting] == RUNNING
     assert len(sweep.results_on_disk()) == RESTING_MANY + len(RUNNING)
+
+
+def test_a_result_whose_write_has_failed_is_stored_by_the_next_write(sweep, monkeypatch):
+    monkeypatch.setattr(writer, "RETRY_S", 0.01)
+    full = OSError(errno.ENOSPC, "No space")
+    with patch("cluster_reconciler.actors.store.file.write_synced", side_effect=full):
+        sweep.world.exit(RUNNING[0])
+        sweep.writer.flush()
+
+    sweep.world.exit(RUNNING[1])
+
+    assert sweep.writer.is_stored_within(DEADLINE_S)
+    assert len(sweep.results_on_disk()) == RESTING_MANY + 2
 
 
 def test_the_result_of_a_task_that_runs_again_leaves_the_state_file(sweep):
