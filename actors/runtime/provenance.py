@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -56,9 +56,6 @@ from cluster_reconciler.messages import (
 )
 from cluster_reconciler.messages.records import JobRecord
 from cluster_reconciler.messages.spec_changes import COPY
-
-_without_secrets = lru_cache(maxsize=256)(without_secrets)
-"""The search for secrets is slow, and the tasks of a group share their command and variables."""
 
 
 class Provenance:
@@ -425,7 +422,7 @@ class Provenance:
         workdir = spec.shape.options.get("workdir", "").removesuffix(SAME_FOLDER)
 
         def shown(text: str, name: str = "") -> str:
-            return references.mask(_without_secrets(text, name), secrets)
+            return references.mask(without_secrets(text, name), secrets)
 
         return Origin(
             ids=(id_,),

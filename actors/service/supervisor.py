@@ -536,10 +536,8 @@ class Supervisor:
     def _end_if_finished(self, *, is_news: bool) -> RunEnd | None:
         desired, cluster = self._desired, self._cluster
         with desired.lock:  # A restart may have come since the event.
-            if (
-                not has_jobs(cluster.internals.shape)
-                or not cluster.internals.look().have_jobs_ended()
-            ):
+            internals = cluster.internals
+            if not (has_jobs(internals.shape) and internals.look().have_jobs_ended()):
                 return None
             is_warm = desired.stays_warm and warm_machines(self.service.status(desired))
             if desired.ends_with_jobs and not is_warm:
@@ -547,7 +545,7 @@ class Supervisor:
                 return RunEnd.COMPLETED
         self._limit.lift()
         if is_news:
-            fingerprinter = cluster.internals.recorder.fingerprinter
+            fingerprinter = internals.recorder.fingerprinter
             self._listener.kept(
                 judged(self.service.status(desired), cluster, fingerprinter, desired.file)
             )

@@ -155,7 +155,7 @@ def _literal_secrets(commands: tuple[str, ...], args: tuple[str, ...]) -> tuple[
     return tuple(sorted(parts | passwords))
 
 
-@lru_cache(maxsize=64)  # The tasks of a group share their commands.
+@lru_cache(maxsize=256)  # The tasks of a group share their commands and variables.
 def without_secrets(text: str, name: str = "") -> str:
     """Return the text with `***` in place of anything that looks like a secret.  References such as
     `env:NAME` stay visible.

@@ -228,7 +228,7 @@ def _has_own_cgroup() -> bool:
 
 @lru_cache(maxsize=None)
 def _cgroups() -> bytes:
-    """Return the cgroups in which this keeper has started its first command."""
+    """Return this keeper's cgroups, as they were when it started its first command."""
     return read(os.getpid(), "cgroup")
 
 
