@@ -20,7 +20,8 @@ def shortened(status: RunStatus) -> RunStatus:
     """Count the successes and the tasks that have not begun, unless a reconciler has done that."""
     if status.run.pid is not None:
         return status
-    jobs = (job for job in jobs_of(status) if job.state != "failed")
+    # A task that began after the last status was saved has no attempt, even once it has ended.
+    jobs = (job for job in jobs_of(status) if job.state not in {"failed", "finishing"})
     calm = (job for job in jobs if job.state == "succeeded" or not job.attempt)
     return _counting(status, calm, EXAMPLES, is_tight=False)
 

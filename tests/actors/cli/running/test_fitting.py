@@ -84,6 +84,15 @@ def test_without_a_reconciler_successes_and_tasks_that_have_not_begun_are_counte
     ]
 
 
+def test_uncollected_tasks_that_began_after_the_last_saved_status_are_all_reported():
+    status = sweep(finishing=150)
+    status = replace(status, run=replace(status.run, state="unattended", pid=None))
+
+    headline = tables.headline(shortened(status))
+
+    assert headline.endswith("150 of 150 jobs ended, 150 not collected yet")
+
+
 def test_a_late_wait_lists_running_nodes_first_and_says_how_many_it_leaves_out():
     late, output = NotReady("the time is up", sweep(queued=30, running=1)), Mock()
 
