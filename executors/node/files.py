@@ -3,8 +3,7 @@
 `folder` is the node's own folder, which has the records below.  `work` is where its command starts.
 
     begun                    dated to the first command's start; older files are not its results
-    outputs.json             the declared outputs, and whether they were fetched since the start;
-                             a local node without any has no such file
+    outputs.json             the declared outputs, and whether they were fetched since the start
     found.json               with a `workdir`: the files that the outputs matched before the start
 
 Outputs are globs as in a shell, with `**` for any depth.  A matched folder counts with all that is
@@ -21,12 +20,7 @@ import stat
 from contextlib import suppress
 from functools import lru_cache
 
-from cluster_reconciler.executors.node.globs import (
-    covers,
-    fits,
-    is_generated,
-    parts_of,
-)
+from cluster_reconciler.executors.node.globs import covers, fits, is_generated, parts_of
 from cluster_reconciler.executors.node.keeper.life import LIFE_FILE, read_life
 from cluster_reconciler.executors.node.keeper.logs import write_atomically, write_file
 from cluster_reconciler.executors.node.machine import read_file, read_record, workdir_of
@@ -558,12 +552,10 @@ def _declares_nothing(folder: str) -> bool:
     The summary file that the reconciler adds to a job's outputs by itself does not count.
     """
     paths = read_record(folder, OUTPUTS_FILE).get("paths")
-    life = read_life(folder)
-    if not (life and life.get("may_end") and _has_succeeded(folder)):
+    if paths is None or len(paths) > 1 or not _has_succeeded(folder):
         return False
-    if paths is None:
-        return life.get("results") == []
-    return len(paths) <= 1 and not {*paths} & {*life.get("results", paths)}
+    life = read_life(folder)
+    return bool(life and life.get("may_end") and not {*paths} & {*life.get("results", paths)})
 
 
 def has_new_outputs(folder: str, work: str, paths: Sequence[str]) -> bool:

@@ -117,10 +117,7 @@ class WorkingFolder:
             own = self._to_copy(named, lifecycle.inputs) if lifecycle.matrix_files else {}
             link_in(self.path, {name: named[name] for name in named if name not in own})
             self._bring_inputs(life, own)
-        if self._is_unused and not (lifecycle.outputs or life.is_setup):
-            write_file(f"{self._lease}/{files.BEGUN}", b"", 0)
-        else:
-            files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
+        files.note_start(self._lease, lifecycle.outputs, is_setup=life.is_setup)
 
     def _delivered(self, kind: str) -> str:
         return "" if self._is_unused else delivered(self._lease, kind)

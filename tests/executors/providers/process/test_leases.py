@@ -26,6 +26,7 @@ from cluster_reconciler.executors.providers.process.files import mounts_at, remo
 from cluster_reconciler.executors.providers.process.leases import MANY_FILES, LeaseDirectories
 from cluster_reconciler.executors.providers.run_lock import RunHeld
 from cluster_reconciler.messages import EndpointLookup, LeaseAbsent, LeaseFacts, LocalEndpoint
+from tests.kits.process.lives import live
 from tests.kits.process.process_kit import KIND, Ground
 from tests.kits.variants import proofs
 
@@ -79,6 +80,16 @@ def test_a_node_whose_folder_is_deleted_before_its_first_start_is_not_started(gr
 
     with pytest.raises(ProviderError, match="is gone: there is no"):
         ground.bootstrap(node)
+
+
+@pytest.mark.process
+def test_a_task_without_outputs_has_the_record_by_which_earlier_releases_keep_its_files(ground):
+    ground.create("other")  # The run's folder exists, as for most tasks of a sweep.
+
+    node = live(ground, 1, "true")
+    node.wait_end()
+
+    assert (node.directory / "outputs.json").read_text() == '{"paths": [], "fetched": false}'
 
 
 def test_taking_the_run_lock_finishes_an_interrupted_removal_of_a_node_folder(ground):
