@@ -7,7 +7,8 @@ from typing import AnyStr, cast
 def lazy_pattern(pattern: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
     """Return what `re.compile` would, but compile it only when it is first used.
 
-    Only call its methods.  Functions such as `re.sub` do not accept it, and no `match.re` is it.
+    The result is a stand-in with the pattern's methods.  Functions such as `re.sub` do not accept
+    it, and `match.re is pattern` is always false.
     """
     return cast("re.Pattern[AnyStr]", _LazyPattern(pattern, flags))
 

@@ -71,7 +71,7 @@ def logging_to(output: Output, *, quiet: bool = True) -> Iterator[None]:
         restore_log()
 
 
-def keep_log(path: Path, options: Options, note: Callable[[str], object] = bool) -> None:
+def keep_log(path: Path, options: Options, note: Callable[[str], object]) -> None:
     """Also write this process's log messages to the file at `path`.
 
     The file is rotated at `KEPT_MAX` bytes, and one older file is kept.
@@ -94,7 +94,7 @@ def keep_log(path: Path, options: Options, note: Callable[[str], object] = bool)
 
 
 class _KeptLog:
-    """Serves both purposes of `keep_log` as one sink, because loguru is slow to add another."""
+    """Writes to the log file, and passes on providers' warnings.  Two sinks are slower to add."""
 
     def __init__(self, file: Writer, note: Callable[[str], object]) -> None:
         self._file = file

@@ -142,9 +142,11 @@ def _with_spare(
     from cluster_reconciler.actors.control.client import launch, spare  # noqa: PLC0415  # slow
     from cluster_reconciler.executors.redaction import secret_words  # noqa: PLC0415  # slow
 
-    secret_words.words_without_secrets(["a"])  # Compiles, once, patterns that both processes use.
+    # Both processes mask secrets.  A call before the fork compiles the patterns for that only once.
+    secret_words.words_without_secrets(["word"])
     if order := spare.fork():
-        with redirect_stderr(None):  # Else loguru takes 4 ms to add a sink that `up` removes.
+        # Without a stderr, loguru adds no default sink, which is slow and which `up` would remove.
+        with redirect_stderr(None):
             import_module("loguru")
         return run_in_fork(launch.service_words(*order))
     # Python's own shutdown would copy every page that this process shares with the reconciler.

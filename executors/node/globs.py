@@ -38,7 +38,7 @@ def may_match_in(pattern: str, folder: str) -> bool:
 
 
 def fits(glob: str, name: str) -> bool:
-    """Return whether one component of a glob matches a name.  No wildcard matches a first dot."""
+    """Return whether one component of a glob matches a name.  Wildcards skip hidden names."""
     is_hidden = name.startswith(".") and not glob.startswith(".")
     return glob == name or (not is_hidden and fnmatch.fnmatchcase(name, glob))
 

@@ -141,6 +141,7 @@ class LeaseDirectories:
         self._instance = instance
         self._maker: tuple[float, ProcessIdentity, str, Hardware] | None = None
         self._unused: dict[AttemptIdentity, LeaseRecord] = {}
+        """The records of the new directories in which no command was started or stopped yet."""
         self._changing_runs = threading.Lock()
         """Keeps the removal of a run's last node from taking the directory of its next one."""
 
@@ -187,9 +188,9 @@ class LeaseDirectories:
         just made it, so that it has nothing else, and otherwise None.
         """
         record = self._unused.pop(identity, None)
-        return (
-            record if record and os.path.lexists(f"{self.path(identity)}/identity.json") else None
-        )
+        if record and os.path.lexists(f"{self.path(identity)}/identity.json"):
+            return record
+        return None
 
     def write(self, path: Path, record: LeaseRecord) -> None:
         """Replace `identity.json` in the node directory `path`.  Raises OSError."""

@@ -98,7 +98,7 @@ class Lives:
         prepare: Callable[[], None],
     ) -> None:
         """Start the command as `start` does, in a directory that is known to have no process and no
-        record of this life.  The keeper checks the latter again.
+        record of this life.  The keeper still refuses a life that has begun or was stopped.
         """
         self._followed.add(context.identity)
         try:

@@ -153,7 +153,7 @@ def test_the_reconcilers_own_log_passes_on_only_the_warnings_of_providers(tmp_pa
 
 def test_the_reconcilers_own_log_is_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(log, "KEPT_MAX", 1000)
-    log.keep_log(tmp_path / "log", Options(verbose=0))
+    log.keep_log(tmp_path / "log", Options(verbose=0), lambda _warning: None)
     try:
         for number in range(60):
             log.logger.warning("line {}.", number)
