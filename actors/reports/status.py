@@ -301,11 +301,11 @@ def cluster_status(  # noqa: PLR0913 - all but three are optional keywords
     The four mappings give each node's history.  `groups` saves counting the jobs again.  The
     `unlisted` tasks are only counted.
     """
-    hidden = frozenset(chain.from_iterable(unlisted.values()))
-    shown, listed_state = _shown(state, desired, now, hidden), _without(hidden, state)
+    listed_state, wanted = _without(unlisted, state, desired)
+    shown = _shown(listed_state, wanted, desired, now)
     notes, restarted, codes = failures or {}, restarts or {}, exit_codes or {}
     repairs = Counter(n.record.group_id for n in listed_state.nodes.values() if n.under_repair)
-    only = {*shown, *listed_state.nodes} if hidden else None
+    only = {*shown, *listed_state.nodes} if unlisted else None
     lives = Lives(state, desired, now, costs or {}, groups, only)
     changes, order = Changes(state, desired, now), StopOrder.of(listed_state, now)
 
@@ -382,9 +382,16 @@ def job_status(
     return _with_lives_and_stops((status,), lives, desired)[0]
 
 
-def _without(hidden: frozenset[LogicalNodeId], state: ClusterState) -> ClusterState:
-    """Return the state without unlisted tasks, which have no machine to repair, stop or bill."""
-    return replace(state, nodes={n: node for n, node in state.nodes.items() if n not in hidden})
+def _without(
+    unlisted: Unlisted, state: ClusterState, desired: ExpandedShape
+) -> tuple[ClusterState, list[LogicalNodeId]]:
+    """Return the state and the desired nodes without the unlisted tasks.
+
+    Those have no machine to repair, stop or bill.
+    """
+    is_hidden = frozenset(chain.from_iterable(unlisted.values())).__contains__
+    nodes = {name: state.nodes[name] for name in filterfalse(is_hidden, state.nodes)}
+    return replace(state, nodes=nodes), [*filterfalse(is_hidden, desired.nodes)]
 
 
 def _unobserved(
@@ -402,9 +409,9 @@ def _unobserved(
 
 
 def _shown(
-    state: ClusterState, desired: ExpandedShape, now: datetime, hidden: frozenset[LogicalNodeId]
+    state: ClusterState, wanted: list[LogicalNodeId], desired: ExpandedShape, now: datetime
 ) -> list[LogicalNodeId]:
-    """Return the ids of the nodes to show in the status, sorted.
+    """Return the ids of the present, `wanted` and stopped nodes to show in the status, sorted.
 
     Two kinds of node are hidden once they have no machine: those that only provide a machine for
     tasks to share, and tasks whose row was deleted from the `matrix`.
@@ -414,8 +421,7 @@ def _shown(
         for n in desired.removed & state.nodes.keys()
         if state.nodes[n].record.stage is NodeStage.DESTROYED
     }
-    present = {*filterfalse(hidden.__contains__, state.nodes)} - gone
-    shown = present.union(filterfalse(hidden.__contains__, desired.nodes), desired.stopped)
+    shown = (state.nodes.keys() - gone).union(wanted, desired.stopped)
     pools = (name for pool in desired.pools.values() for name in desired.members[pool])
     spare = {
         name for name in pools if name in desired.nodes and _is_spare(state.nodes.get(name), now)
