@@ -78,6 +78,8 @@ class JobRecords:
         the run's end changes such a record.
         """
         self._steps: dict[str, EarlierStep] = {}
+        self._made_from = MadeFrom()
+        """What the job of the last stored record was made from."""
         self._has_observed = False
         self._outdated = frozenset(start.outdated)
         """The jobs that were to run again when a shutdown was killed, which left no shape."""
@@ -87,6 +89,10 @@ class JobRecords:
         if home:
             self._homes[job.id] = home
         if self.latest.get(task := job.task) != job:
+            # A sweep's tasks then share one value, which `status` compares by its identity.
+            if job.made_from == self._made_from:
+                job = replace(job, made_from=self._made_from)
+            self._made_from = job.made_from
             self.latest[task] = self._by_id[job.id] = job
             self._steps.pop(job.group, None)
             self.changed.append((job, home))

@@ -65,3 +65,14 @@ def test_an_edit_of_the_command_withdraws_the_recorded_success(done):
     done.observe()
 
     assert done.record.outcome != "succeeded"
+
+
+def test_records_share_what_they_were_made_from_only_if_it_is_equal(done):
+    first = done.record
+    same, other = replace(first.made_from), replace(first.made_from, code="other")
+
+    done.records.put(replace(first, id="b", node="g-1", made_from=same))
+    done.records.put(replace(first, id="c", node="g-2", made_from=other))
+
+    _, second, third = done.records.latest.values()
+    assert second.made_from is first.made_from and third.made_from == other
