@@ -14,8 +14,8 @@ from tests.proofs.task_costs import SYNCS
 pytestmark = pytest.mark.process
 
 COUNT = 150
-IN_ITS_FOLDER_MAX = 4
-"""The syncs that the keeper and the provider make in a task's own folder."""
+IN_ITS_FOLDER = 4
+"""The syncs in a task's own folder: one for its identity, two for its start and one for its end."""
 SHARED_MAX = 2
 """A task's share of the other syncs, mostly those of the state file.  It is usually about 1."""
 
@@ -32,7 +32,7 @@ def test_a_trivial_task_takes_a_limited_number_of_syncs(tmp_path):
 
     paths = re.findall(r"sync\w*\(\d+<([^>]*)>", (tmp_path / "log").read_text())
     shared = [path for path in paths if not re.search(r"/task-\d+-", path)]
-    assert COUNT <= len(paths) - len(shared) <= IN_ITS_FOLDER_MAX * COUNT
+    assert len(paths) - len(shared) == IN_ITS_FOLDER * COUNT
     # Until then the state file is replaced whole, which takes two syncs.
     first_append = [path.endswith(".changes") for path in shared].index(True)
     assert len(shared) - first_append <= SHARED_MAX * (COUNT - RESTING_MANY)
