@@ -130,7 +130,10 @@ def _counts(offer: OfferedJob, entry: StoredAttempt | None, facts: EarlierWork) 
         # The success gets the present spec, so that no edit undoes it.
         return entry.attempt == job.attempt and life.is_done and not life.is_overtaken
     if entry.attempt == job.attempt:
-        return life.result is None and entry in facts.stored.attempts
+        # The machine may be gone, so a second fetch would fail the job.
+        has_missed_fetch = life.is_done and life.fetch is None and bool(job.outputs)
+        is_behind = life.result is None or (has_missed_fetch and not life.is_overtaken)
+        return is_behind and entry in facts.stored.attempts
     return entry.attempt < job.attempt
 
 

@@ -5,7 +5,8 @@ has these records for each kind of tree, "code" or "inputs":
 
     KIND.name      which tree was delivered completely; it is written last
     KIND.list      the paths delivered so far, each ended by a NUL
-    KIND.entries   the entries of that tree, so that the next one leaves equal files alone
+    KIND.entries   the entries of that tree, so that the next one leaves equal files alone; a small
+                   local tree has none
 
 The tree is the user's own, so its links may lead anywhere.  Functions raise OSError.
 """

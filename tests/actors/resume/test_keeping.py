@@ -43,6 +43,7 @@ def store_with(state):
     entries = {
         "done": (entry,),
         "overtaken": (replace(entry, life=replace(entry.life, is_overtaken=True)),),
+        "unfetched": (replace(entry, ending=False, life=replace(entry.life, fetch=None)),),
         "running": (replace(entry, ending=False, life=Life(1, may_run=True)),),
         "absent": (),
     }
@@ -62,6 +63,9 @@ def store_with(state):
         (StoreTrust.DOUBTED, "absent", offer(outcome="stopped"), False),
         (StoreTrust.DOUBTED, "running", offer(), True),
         (StoreTrust.DOUBTED, "running", offer(attempt=4), False),
+        (StoreTrust.DOUBTED, "unfetched", offer(), True),
+        (StoreTrust.DOUBTED, "unfetched", offer(outputs=""), False),
+        (StoreTrust.DOUBTED, "done", offer(), False),
         (StoreTrust.DOUBTED, "overtaken", offer(), False),
         (StoreTrust.DOUBTED, "done", offer(attempt=6), True),
     ],
