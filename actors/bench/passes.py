@@ -4,6 +4,7 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
+from enum import Enum
 from statistics import median
 from time import perf_counter_ns
 from types import FunctionType, MethodType, ModuleType
@@ -23,7 +24,7 @@ from cluster_reconciler.decider import (
 from cluster_reconciler.decider.folding.observe import observe
 from cluster_reconciler.messages import LogicalNodeId, NodeLost
 
-_NO_VALUES = (type, FunctionType, MethodType, ModuleType)
+_NO_VALUES = (type, Enum, FunctionType, MethodType, ModuleType)
 
 
 def pass_cost(ready: Ready, *, turns: int, planned: int) -> dict[str, float]:
