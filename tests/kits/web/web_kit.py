@@ -59,17 +59,22 @@ class Site:
 @contextmanager
 def dashboard(run=None, port=0):
     server, stop, loop = Dashboard(port, run), asyncio.Event(), asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_until_complete, args=[server.serve(stop)])
+
+    def serve():
+        loop.run_until_complete(server.serve(stop))
+        # The test's own thread cannot do this, because Playwright's loop may be running there.
+        for task in (tasks := asyncio.all_tasks(loop)):
+            task.cancel()
+        if tasks:
+            loop.run_until_complete(asyncio.wait(tasks))
+
+    thread = threading.Thread(target=serve)
     thread.start()
     try:
         yield Site(server.port, server.token)
     finally:
         loop.call_soon_threadsafe(stop.set)
         thread.join()
-        for task in (tasks := asyncio.all_tasks(loop)):
-            task.cancel()
-        if tasks:
-            loop.run_until_complete(asyncio.wait(tasks))
         loop.close()
 
 
