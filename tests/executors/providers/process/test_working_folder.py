@@ -16,7 +16,7 @@ from cluster_reconciler.messages import Fetched
 @pytest.mark.parametrize(("most", "staged"), [(8, ["tree"]), (0, ["content", "tree"])])
 def test_outputs_keep_their_links_modes_and_times(tmp_path, monkeypatch, most, staged):
     monkeypatch.setattr(working_folder, "SMALL_FILES_MAX", most)
-    (made := tmp_path / "node/work/d").mkdir(parents=True)
+    (made := tmp_path / "node" / "work" / "d").mkdir(parents=True)
     (tmp_path / "node/begun").touch()
     (made / "a").write_text("1")
     (made / "a").chmod(0o750)
