@@ -1,8 +1,6 @@
 """Starts, reattaches to and ends the background run in which an executor's calls are jobs."""
 
 import os
-import shlex
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
@@ -12,6 +10,7 @@ from typing import Any, Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster_reconciler.actors.control import PROJECT_FILE
 from cluster_reconciler.actors.control.api.jobs import jobs_of
 from cluster_reconciler.actors.control.api.reports import Quote, RunStatus
 from cluster_reconciler.actors.control.api.wording import ARGUMENTS, FLAGS
@@ -21,6 +20,7 @@ from cluster_reconciler.actors.control.errors import ControlError, RequestRefuse
 from cluster_reconciler.actors.control.run_dir.folder import RunFolder
 from cluster_reconciler.actors.functions.call_folder import CallFolder
 from cluster_reconciler.actors.functions.calls import group_keys
+from cluster_reconciler.actors.functions.python_name import local_python
 from cluster_reconciler.actors.functions.reuse import NOT_DONE
 from cluster_reconciler.actors.functions.surroundings import Surroundings
 from cluster_reconciler.actors.records.homes import homes_for
@@ -29,6 +29,7 @@ from cluster_reconciler.actors.reports.staleness import reasons_text
 from cluster_reconciler.actors.resume.progress import history_of, progress_of, with_recorded_rows
 from cluster_reconciler.actors.service.project_provider import from_project
 from cluster_reconciler.actors.service.run_identity import stored_file
+from cluster_reconciler.actors.shapes.schema.group_keys import OUTPUTS_TO
 from cluster_reconciler.actors.shapes.shape_file import LoadedShape
 from cluster_reconciler.actors.start.background import up
 from cluster_reconciler.actors.start.detached import launch_in
@@ -36,7 +37,8 @@ from cluster_reconciler.actors.start.last_run import StartRequest
 from cluster_reconciler.actors.start.loop import Actions, follow_table
 from cluster_reconciler.actors.start.program_run import inform, mode_of
 from cluster_reconciler.actors.start.table import StartStep, Way
-from cluster_reconciler.executors.kinds import BUILT_IN, DEFAULT
+from cluster_reconciler.executors.kinds import DEFAULT
+from cluster_reconciler.executors.kinds.paths import full_path
 from cluster_reconciler.messages import ClusterShape, NodeGroupId
 from cluster_reconciler.messages.start_mode import Mode
 
@@ -166,11 +168,18 @@ class CallRun:
             defaults |= {"parallel": 1, "reuse": True}
         elif "parallel" in given and (given.get("setup") or table.get("setup")):
             defaults["reuse"] = True
-        python = shlex.quote(sys.executable) if kind == "process" else "python3"
-        if given.get("requirements", table.get("requirements") if kind in BUILT_IN else None):
-            python = "python3"  # The environment's comes first on the PATH.
-        keys = group_keys(str(self.files.path), self._settings.python or python, given)
+        keys = group_keys(str(self.files.path), self._python(kind, table), given)
         return defaults | keys | {"open_matrix": True}
+
+    def _python(self, kind: str, table: Mapping[str, object]) -> str:
+        """Return the shell's command for Python on a node."""
+        if self._settings.python:
+            return self._settings.python
+        keys = {**table, **self._settings.keys}
+        if kind != "process" or keys.get("requirements"):
+            return "python3"  # That of the requirements comes first on the PATH.
+        home = full_path(PROJECT_FILE, str(keys.get("outputs_to") or OUTPUTS_TO))
+        return local_python(self.name, home)
 
     def _meet_earlier_run(self, folder: RunFolder) -> None:
         """Take the steps of the table of starts that come before `up`."""

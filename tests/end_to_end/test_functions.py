@@ -5,10 +5,12 @@ import os
 import random
 import shutil
 import signal
+import site
 import subprocess
 import sys
 import time
 import tomllib
+import venv
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, contextmanager
 from fractions import Fraction
@@ -73,9 +75,9 @@ with ClusterExecutor(name="tune", parallel=2, resume=True) as pool:
 
 
 @contextmanager
-def script(text, *arguments):
+def script(text, *arguments, python=sys.executable):
     Path("tune.py").write_text(text)
-    command = [sys.executable, "tune.py", *map(str, arguments)]
+    command = [python, "tune.py", *map(str, arguments)]
     with subprocess.Popen(
         command,
         stdout=subprocess.PIPE,
@@ -88,8 +90,8 @@ def script(text, *arguments):
             process.kill()
 
 
-def output_of(text, *arguments):
-    with script(text, *arguments) as process:
+def output_of(text, *arguments, python=sys.executable):
+    with script(text, *arguments, python=python) as process:
         output, _ = process.communicate(timeout=DEADLINE_S)
     assert process.returncode == 0
     return output
@@ -237,6 +239,88 @@ def test_the_calls_of_0_5_0_keep_their_keys_beside_large_arguments_and_module_va
 
         assert process.communicate(timeout=DEADLINE_S)[0].split() == ["2", "4", "6"]
     assert begun() == [0, 1, 2, 3]
+
+
+def new_environment(folder, *, symlinks=True):
+    """Make a virtual environment that has our packages, and return its folder of programs."""
+    venv.create(folder, symlinks=symlinks)
+    lines = (f"import site; site.addsitedir({path!r})\n" for path in site.getsitepackages())
+    (next(folder.glob("lib/*/site-packages")) / "ours.pth").write_text("".join(lines))
+    return folder / "bin"
+
+
+@contextmanager
+def scripts_of_release(commit, folder):
+    """Let the scripts in the block import this release, or the present code if it is None."""
+    with pytest.MonkeyPatch.context() as patch:
+        if commit:
+            if released_build(commit, folder) is None:
+                pytest.skip(f"this clone lacks the commit {commit}")
+            patch.setenv("PYTHONPATH", str(folder))
+        yield
+
+
+VERSIONED = f"python3.{sys.version_info.minor}"
+
+
+@pytest.mark.parametrize(
+    ("release", "names", "symlinks"),
+    [
+        ("7d3884cf", ("python3", "python", VERSIONED), True),
+        *proofs(
+            ("9567853", (VERSIONED, "python3", "python"), True),
+            (None, ("python", "python3", VERSIONED), False),
+        ),
+    ],
+)
+def test_another_name_of_python_repeats_no_call_but_another_environment_does(
+    user, tmp_path, release, names, symlinks
+):
+    programs = new_environment(tmp_path / "my env", symlinks=symlinks)
+    first, second, third = (programs / name for name in names)
+    let_finish(0)
+    with scripts_of_release(release, tmp_path / "old"), script(GATED, 2, python=first) as process:
+        assert process.stdout.readline() == "0.5\n"
+        until(lambda: begun() == [0, 1])
+
+    with script(GATED, 3, python=second) as process:
+        until(lambda: 2 in begun())
+        let_finish(1, 2)
+        assert process.wait(DEADLINE_S) == 0
+
+    assert output_of(GATED, 3, python=third).split() == ["0.5", "1.5", "2.5"]
+    assert begun() == [0, 1, 2]
+
+    output_of(GATED, 1, python=new_environment(tmp_path / "other") / first.name)
+
+    assert begun() == [0, 0, 1, 2]
+
+
+@pytest.mark.proof
+def test_a_running_call_goes_on_under_another_name_of_python_before_any_has_ended(user, tmp_path):
+    programs = new_environment(tmp_path / "env")
+    text = GATED.replace("resume=True", "resume='stale', outputs_to='elsewhere'")
+    with script(text, 1, python=programs / "python"):
+        until(lambda: begun() == [0])
+
+    with script(text, 2, python=programs / "python3") as process:
+        until(lambda: 1 in begun())
+        let_finish(0, 1)
+        assert process.wait(DEADLINE_S) == 0
+
+    assert begun() == [0, 1]
+
+
+@pytest.mark.proof
+def test_the_calls_of_0_6_0_are_kept_after_it_has_run_others_by_another_name(user, tmp_path):
+    programs = new_environment(tmp_path / "env")
+    let_finish(0)
+    with scripts_of_release("7d3884cf", tmp_path / "old"):
+        output_of(GATED, 1, python=programs / "python")
+        output_of(GATED.replace("0.5}", "0.25}"), 1, python=programs / "python3")
+
+    assert output_of(GATED, 1, python=programs / "python") == "0.5\n"
+    assert begun() == [0, 0]
 
 
 def test_an_edit_gets_no_old_result_and_deletes_none_and_ctrl_c_ends_the_run(user):
